@@ -12,7 +12,7 @@ use small_code::StableSort;
 /// The requests that a pod is resizing to, and what ranks it among other pending resizes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PendingResize {
-    pub amount: Resources,
+    pub requests: Resources,
     pub priority: i32,
     pub class: QosClass,
 }
@@ -32,73 +32,80 @@ pub(crate) enum ResizeOutcome {
 struct Allocations {
     milli_cpu: i64,
     memory: i64,
-    open: bool,
+    accepts_resizes: bool,
     granted: BTreeMap<String, Resources>,
     /// In order of arrival.
-    waiting: Vec<(String, PendingResize)>,
+    deferred: Vec<(String, PendingResize)>,
 }
 
 impl Allocations {
     fn request_resize(&mut self, uid: &str, resize: PendingResize) -> ResizeOutcome {
-        self.waiting.retain(|(other, _)| other != uid);
-        if let Some(detail) = self.infeasible(&resize.amount) {
-            return ResizeOutcome::Infeasible(detail);
+        self.deferred.retain(|(other, _)| other != uid);
+        if let Some(message) = self.infeasible(&resize.requests) {
+            return ResizeOutcome::Infeasible(message);
         }
-        if !self.open {
+        if !self.accepts_resizes {
             return ResizeOutcome::TooEarly;
         }
-        match self.insufficient(uid, &resize.amount) {
-            Some(detail) => {
-                self.waiting.push((uid.to_owned(), resize));
-                ResizeOutcome::Deferred(detail)
+        match self.insufficient(uid, &resize.requests) {
+            Some(message) => {
+                self.deferred.push((uid.to_owned(), resize));
+                ResizeOutcome::Deferred(message)
             }
             None => {
-                self.granted.insert(uid.to_owned(), resize.amount);
+                self.granted.insert(uid.to_owned(), resize.requests);
                 ResizeOutcome::Granted
             }
         }
     }
 
-    fn infeasible(&self, amount: &Resources) -> Option<String> {
-        let all = [("memory", amount.memory, self.memory), ("cpu", amount.milli_cpu, self.milli_cpu)];
-        let (name, requested, there) = all.into_iter().find(|(_, requested, there)| requested > there)?;
-        Some(format!("Node didn't have enough capacity: {name}, requested: {requested}, capacity: {there}"))
+    fn infeasible(&self, requests: &Resources) -> Option<String> {
+        let check = |name: &str, requested: i64, capacity: i64| {
+            (requested > capacity).then(|| {
+                format!(
+                    "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
+                )
+            })
+        };
+        check("memory", requests.memory, self.memory)
+            .or_else(|| check("cpu", requests.milli_cpu, self.milli_cpu))
     }
 
     /// Why the requests do not fit beside the other pods. A pod may always keep its current allocation.
-    fn insufficient(&self, uid: &str, amount: &Resources) -> Option<String> {
+    fn insufficient(&self, uid: &str, requests: &Resources) -> Option<String> {
         let mut others = Resources::default();
         for (_, granted) in self.granted.iter().filter(|(other, _)| *other != uid) {
             others.add(granted);
         }
-        let has = self.granted.get(uid).cloned().unwrap_or_default();
-        let all = [
-            ("cpu", amount.milli_cpu, has.milli_cpu, others.milli_cpu, self.milli_cpu),
-            ("memory", amount.memory, has.memory, others.memory, self.memory),
-        ];
-        let mut short = all.into_iter().filter(|(_, requested, has, used, there)| {
-            requested > has && requested.saturating_add(*used) > *there
-        });
-        let (name, requested, _, used, there) = short.next()?;
-        Some(format!(
-            "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {there}"
-        ))
+        let current = self.granted.get(uid).cloned().unwrap_or_default();
+        let check = |name: &str, capacity: i64, amount_of: fn(&Resources) -> i64| {
+            let requested = amount_of(requests);
+            let used = amount_of(&others);
+            if requested <= amount_of(&current) || requested.saturating_add(used) <= capacity {
+                return None;
+            }
+            Some(format!(
+                "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
+            ))
+        };
+        let cpu_shortage = check("cpu", self.milli_cpu, |resources| resources.milli_cpu);
+        cpu_shortage.or_else(|| check("memory", self.memory, |resources| resources.memory))
     }
 
     /// Grants the pending resizes that fit, highest priority first. Returns their pods' UIDs.
     fn grant_pending(&mut self) -> Vec<String> {
-        let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.stable_sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
-        let mut served = Vec::new();
-        for (uid, resize) in waiting {
-            if self.insufficient(&uid, &resize.amount).is_some() {
-                self.waiting.push((uid, resize));
+        let mut deferred = std::mem::take(&mut self.deferred);
+        deferred.stable_sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
+        let mut granted_uids = Vec::new();
+        for (uid, resize) in deferred {
+            if self.insufficient(&uid, &resize.requests).is_some() {
+                self.deferred.push((uid, resize));
             } else {
-                self.granted.insert(uid.clone(), resize.amount);
-                served.push(uid);
+                self.granted.insert(uid.clone(), resize.requests);
+                granted_uids.push(uid);
             }
         }
-        served
+        granted_uids
     }
 }
 
@@ -122,13 +129,13 @@ impl AllocationManager {
 
     /// Starts granting resizes, once all pods of the node are recorded.
     pub fn open(&self, uids: impl IntoIterator<Item = String>) {
-        self.lock().open = true;
+        self.lock().accepts_resizes = true;
         uids.into_iter().for_each(|uid| (self.wake)(&uid));
     }
 
-    pub fn record(&self, uid: &str, amount: Resources) {
-        let before = self.lock().granted.insert(uid.to_owned(), amount.clone());
-        if before.is_some_and(|before| before != amount) {
+    pub fn record(&self, uid: &str, requests: Resources) {
+        let before = self.lock().granted.insert(uid.to_owned(), requests.clone());
+        if before.is_some_and(|before| before != requests) {
             self.grant_pending();
         }
     }
@@ -148,7 +155,7 @@ impl AllocationManager {
     }
 
     pub fn cancel_resize(&self, uid: &str) {
-        self.lock().waiting.retain(|(other, _)| other != uid);
+        self.lock().deferred.retain(|(other, _)| other != uid);
     }
 
     pub fn release(&self, uid: &str) {
@@ -159,8 +166,8 @@ impl AllocationManager {
     }
 
     fn grant_pending(&self) {
-        let served = self.lock().grant_pending();
-        served.iter().for_each(|uid| (self.wake)(uid));
+        let granted_uids = self.lock().grant_pending();
+        granted_uids.iter().for_each(|uid| (self.wake)(uid));
     }
 }
 
@@ -175,7 +182,7 @@ mod tests {
     }
 
     fn resize(milli_cpu: i64, priority: i32) -> PendingResize {
-        PendingResize { amount: cpu(milli_cpu), priority, class: QosClass::Burstable }
+        PendingResize { requests: cpu(milli_cpu), priority, class: QosClass::Burstable }
     }
 
     #[test]
@@ -186,8 +193,8 @@ mod tests {
             notes.lock().expect("fine").push(uid.to_owned())
         });
         let reported = || std::mem::take(&mut *reported.lock().expect("fine"));
-        for (uid, amount) in [("a", 400), ("b", 100), ("c", 100), ("d", 300)] {
-            ledger.record(uid, cpu(amount));
+        for (uid, requests) in [("a", 400), ("b", 100), ("c", 100), ("d", 300)] {
+            ledger.record(uid, cpu(requests));
         }
         assert_eq!(ledger.request_resize("b", resize(200, 0)), ResizeOutcome::TooEarly);
         ledger.open(["b".to_owned()]);
@@ -219,9 +226,9 @@ mod tests {
         ledger.open([]);
         ledger.record("a", Resources { milli_cpu: 900, memory: 900, ..Resources::default() });
         ledger.record("b", Resources { milli_cpu: 900, memory: 900, ..Resources::default() });
-        let amount = Resources { milli_cpu: 800, memory: 900, ..Resources::default() };
+        let requests = Resources { milli_cpu: 800, memory: 900, ..Resources::default() };
         assert_eq!(
-            ledger.request_resize("a", PendingResize { amount, ..resize(0, 0) }),
+            ledger.request_resize("a", PendingResize { requests, ..resize(0, 0) }),
             ResizeOutcome::Granted
         );
     }

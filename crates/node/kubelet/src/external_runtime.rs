@@ -34,7 +34,7 @@ pub(crate) struct ExternalRuntimeManager {
     pub workers: WorkerRegistry,
     pub names: ImportedNames,
     /// The node's pod CIDR, once it is known.
-    pub range: watch::Receiver<Option<String>>,
+    pub pod_cidr: watch::Receiver<Option<String>>,
     /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
@@ -113,11 +113,11 @@ impl ExternalRuntimeManager {
 
     /// Keeps the CNI configuration up to date. `directory` is where the runtime is expected to read it.
     async fn provide_network(&self, directory: &Path) {
-        let mut range = self.range.clone();
+        let mut pod_cidr = self.pod_cidr.clone();
         let mut backoff = RETRY;
         let mut reported = None;
         loop {
-            let cidr = range.borrow_and_update().clone();
+            let cidr = pod_cidr.borrow_and_update().clone();
             let problem = self.write_network(cidr.as_deref(), directory).err().map(|error| error.to_string());
             match &problem {
                 None => self.workers.raise_all(Signal::RuntimeRecovered),
@@ -129,7 +129,7 @@ impl ExternalRuntimeManager {
             }
             reported = problem;
             tokio::select! {
-                Ok(()) = range.changed() => {}
+                Ok(()) = pod_cidr.changed() => {}
                 () = backoff.wait(), if reported.is_some() => {}
                 else => return,
             }
@@ -202,14 +202,14 @@ mod tests {
         }
         let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
         runtime.set_info("cniconfig", json!({"PluginConfDir": directory}).to_string());
-        let (cidr, range) = watch::channel(Some("10.42.0.0/24".to_owned()));
+        let (cidr, pod_cidr) = watch::channel(Some("10.42.0.0/24".to_owned()));
         let (ready, mut imported) = watch::channel(false);
         let events = EventRecorder::new(&context, "node-1", None);
         let workers = WorkerRegistry::default();
         let socket = PathBuf::from("/r.sock");
         let names = ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into());
         let manager =
-            ExternalRuntimeManager { config, socket, runtime, events, workers, names, range, ready };
+            ExternalRuntimeManager { config, socket, runtime, events, workers, names, pod_cidr, ready };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));
         imported.wait_for(|done| *done).await.expect("the first imports end");
         tokio::time::sleep(Duration::from_secs(5)).await;

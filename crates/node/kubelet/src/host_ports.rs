@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::value_ext::ValueExt;
 use cri::messages::PodSandboxState;
 use host::ip_family::IpFamily;
 use host::iptables::{Backend, Iptables, TableMonitor};
@@ -49,7 +50,7 @@ struct HostPorts {
 impl HostPorts {
     /// Reads containerd's verbose information about a sandbox.
     fn mappings(info: &Value) -> Vec<Value> {
-        let all = info.pointer("/config/port_mappings").and_then(Value::as_array).into_iter().flatten();
+        let all = info.array_at("/config/port_mappings").iter();
         let mapping = |port: &Value| {
             let protocol = match port["protocol"].as_u64() {
                 Some(1) => "udp",
@@ -58,7 +59,7 @@ impl HostPorts {
             };
             let host = port["host_port"].as_u64()?;
             let container = port["container_port"].as_u64()?;
-            let host_ip = port["host_ip"].as_str().unwrap_or_default();
+            let host_ip = port.str_field("host_ip");
             Some(
                 json!({"hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": host_ip}),
             )
@@ -75,7 +76,7 @@ impl HostPorts {
         let distinct: BTreeSet<String> = self
             .mappings
             .iter()
-            .filter(|mapping| applies(mapping["hostIP"].as_str().unwrap_or_default()))
+            .filter(|mapping| applies(mapping.str_field("hostIP")))
             .map(Value::to_string)
             .collect_btree();
         distinct.len()
@@ -84,9 +85,9 @@ impl HostPorts {
 
 /// The number of DNAT rules by sandbox ID in a `nat` table. Rules that no packet reaches are not counted.
 fn installed(saved: &str) -> BTreeMap<&str, usize> {
-    let has = |chain: &str, end: &str| {
+    let count_rules = |chain: &str, target: &str| {
         let start = format!("-A {chain} ");
-        saved.lines().filter(|line| line.starts_with(&start) && line.contains(end)).count()
+        saved.lines().filter(|line| line.starts_with(&start) && line.contains(target)).count()
     };
     let reachable = [
         ("PREROUTING", "-j CNI-HOSTPORT-DNAT"),
@@ -96,12 +97,12 @@ fn installed(saved: &str) -> BTreeMap<&str, usize> {
         ("CNI-HOSTPORT-SETMARK", "-j MARK"),
     ]
     .into_iter()
-    .all(|(chain, end)| has(chain, end) > 0);
+    .all(|(chain, target)| count_rules(chain, target) > 0);
     let owner = format!("name: \\\"{}\\\" id: \\\"", NAME);
     let entries = saved.lines().filter(|line| line.starts_with("-A CNI-HOSTPORT-DNAT ")).filter_map(|line| {
         let (id, _) = line.split_once(&owner)?.1.split_once('\\')?;
         let (_, chain) = line.rsplit_once("-j ")?;
-        Some((id, if reachable { has(chain, "-j DNAT") } else { 0 }))
+        Some((id, if reachable { count_rules(chain, "-j DNAT") } else { 0 }))
     });
     entries.collect_btree()
 }
@@ -128,18 +129,18 @@ impl HostPortRestorer {
         };
         let mut known = BTreeMap::new();
         let mut backoff = RETRY;
-        let mut reported = None;
+        let mut last_error = None;
         let mut recheck = true;
         loop {
             let error = self.sync(&mut known).await.err().map(|error| error.to_string());
-            if let Some(error) = error.as_ref().filter(|_| error != reported) {
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 tracing::warn!(error, "failed to check or restore hostPort rules; retrying");
             }
-            reported = error;
+            last_error = error;
             tokio::select! {
                 () = monitor.changed() => recheck = true,
                 () = tokio::time::sleep(RECHECK_DELAY), if recheck => recheck = false,
-                () = backoff.wait(), if reported.is_some() => {}
+                () = backoff.wait(), if last_error.is_some() => {}
             }
         }
     }
@@ -225,11 +226,11 @@ impl HostPortRestorer {
     async fn portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
         let cidrs = self.pod_cidr.borrow().clone().unwrap_or_default();
         let entry = |address: &IpAddr| {
-            let (version, whole) = IpFamily::of(*address).select(("4", 32), ("6", 128));
+            let (version, host_prefix) = IpFamily::of(*address).select(("4", 32), ("6", 128));
             // The plugin masquerades clients in the pod's own subnet.
             let subnet =
                 cidrs.split(',').filter_map(host::network::parse_cidr).find(|net| net.contains(address));
-            let length = subnet.map_or(whole, |subnet| subnet.prefix_len());
+            let length = subnet.map_or(host_prefix, |subnet| subnet.prefix_len());
             json!({"version": version, "address": format!("{address}/{length}")})
         };
         let addresses: Vec<Value> = ports.addresses.iter().map(entry).collect();

@@ -31,15 +31,15 @@ enum Error {
     Record(io::Error),
 }
 
-/// Runs until shutdown. `own` watches this Node.
-pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, paths: Paths) {
+/// Runs until shutdown. `own_node` watches this Node.
+pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
     let (news, mut changed) = watch::channel(());
-    own.on_change(move |_: Change<'_, Node>| news.send_replace(()));
+    own_node.on_change(move |_: Change<'_, Node>| news.send_replace(()));
     let key = ObjectKey::new("", name);
     let mut backoff = RETRY;
     loop {
         changed.mark_unchanged();
-        let node = own.get(&key);
+        let node = own_node.get(&key);
         let kept = match &node {
             Some(node) => keep(&context, node, &paths).await,
             None => Ok(()),

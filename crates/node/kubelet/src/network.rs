@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use api_client::informer::{Change, Informer};
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 use tokio::sync::watch;
@@ -27,20 +28,20 @@ const FILE: &str = "10-skiff.conflist";
 /// Parts of the names of files that come with container tools, and are not meant for a cluster.
 const PACKAGED: [&str; 4] = ["crio", "podman", "nerdctl", "loopback"];
 
-/// Keeps `range` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
-pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>) {
-    own.on_change(move |change: Change<'_, Node>| {
+/// Keeps `pod_cidr` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
+pub(crate) fn follow(own_node: &Informer<Node>, pod_cidr: watch::Sender<Option<String>>) {
+    own_node.on_change(move |change: Change<'_, Node>| {
         let spec = change.new.and_then(|node| node.spec.as_ref());
-        let given = spec.and_then(|spec| {
+        let assigned = spec.and_then(|spec| {
             let all = spec.pod_cidrs.as_ref().filter(|all| !all.is_empty());
-            all.map(|all| all.join(",")).or(spec.pod_cidr.clone()).filter(|given| !given.is_empty())
+            all.map(|all| all.join(",")).or(spec.pod_cidr.clone()).filter(|assigned| !assigned.is_empty())
         });
-        range.send_if_modified(|known| {
-            let news = given.is_some() && *known != given;
-            if news {
-                known.clone_from(&given);
+        pod_cidr.send_if_modified(|current| {
+            let has_changed = assigned.is_some() && *current != assigned;
+            if has_changed {
+                current.clone_from(&assigned);
             }
-            news
+            has_changed
         });
     });
 }
@@ -109,7 +110,7 @@ pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: 
     // Without a configuration, another pod network is in use.
     let Ok(text) = std::fs::read(directory.join(FILE)) else { return false };
     let Ok(config) = serde_json::from_slice::<serde_json::Value>(&text) else { return false };
-    let ranges = config["plugins"][0]["ipam"]["ranges"].as_array().into_iter().flatten();
+    let ranges = config["plugins"][0]["ipam"]["ranges"].array_or_empty().iter();
     let cidrs: Vec<ipnet::IpNet> =
         ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect();
     let is_outside = |ip: IpAddr| !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(&ip));

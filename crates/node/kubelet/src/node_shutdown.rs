@@ -25,9 +25,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// The rejection of a pod that has not started yet, during a shutdown.
-pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
-    let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-    (ending && !began).then(|| Eviction {
+pub(crate) fn refusal(shutting_down: bool, pod: &Pod) -> Option<Eviction> {
+    let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    (shutting_down && !has_started).then(|| Eviction {
         reason: "NodeShutdown".to_owned(),
         message: format!("{REJECTED}{REJECTED_MESSAGE}"),
         grace: Duration::ZERO,
@@ -40,7 +40,7 @@ pub(crate) struct ShutdownManager {
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
     /// Whether the machine is shutting down.
-    pub ending: watch::Sender<bool>,
+    pub shutting_down: watch::Sender<bool>,
 }
 
 impl ShutdownManager {
@@ -53,51 +53,51 @@ impl ShutdownManager {
             };
             tracing::warn!(%error, "graceful node shutdown is unavailable: failed to watch logind; retrying");
             // Without logind, a cancellation of the shutdown would never be seen.
-            self.ending.send_replace(false);
+            self.shutting_down.send_replace(false);
             backoff.wait().await;
         }
     }
 
     /// Handles shutdown events until the connection fails, and returns that error.
-    pub async fn follow(&self, machine: &mut dyn Inhibitor) -> io::Error {
-        match self.try_follow(machine).await {
+    pub async fn follow(&self, inhibitor: &mut dyn Inhibitor) -> io::Error {
+        match self.try_follow(inhibitor).await {
             Ok(never) => match never {},
             Err(error) => error,
         }
     }
 
-    async fn try_follow(&self, machine: &mut dyn Inhibitor) -> io::Result<std::convert::Infallible> {
-        machine.hold().await?;
-        let mut news = None;
+    async fn try_follow(&self, inhibitor: &mut dyn Inhibitor) -> io::Result<std::convert::Infallible> {
+        inhibitor.hold().await?;
+        let mut interrupting_event = None;
         loop {
-            let begins = match news.take() {
-                Some(begins) => begins,
-                None => machine.next().await?,
+            let is_shutdown = match interrupting_event.take() {
+                Some(is_shutdown) => is_shutdown,
+                None => inhibitor.next().await?,
             };
-            let what = if begins { "event" } else { "cancellation" };
+            let what = if is_shutdown { "event" } else { "cancellation" };
             let note = format!("Shutdown manager detected shutdown {what}");
             self.events.node_event(EventType::Normal, "NodeShutdown", note);
-            self.ending.send_replace(begins);
-            if !begins {
-                machine.hold().await?;
+            self.shutting_down.send_replace(is_shutdown);
+            if !is_shutdown {
+                inhibitor.hold().await?;
                 continue;
             }
             tokio::select! {
-                () = self.terminate_pods() => machine.release(),
+                () = self.terminate_pods() => inhibitor.release(),
                 // The shutdown was cancelled: the remaining groups keep running.
-                next = machine.next() => news = Some(next?),
+                next = inhibitor.next() => interrupting_event = Some(next?),
             }
         }
     }
 
     async fn terminate_pods(&self) {
         let active = self.workers.active();
-        for (time, pods) in self.settings.groups(active.clone()) {
-            let all = join_all(pods.iter().map(|pod| self.end(pod, time)));
-            if tokio::time::timeout(time, all).await.is_err() {
+        for (grace, pods) in self.settings.groups(active.clone()) {
+            let all = join_all(pods.iter().map(|pod| self.end(pod, grace)));
+            if tokio::time::timeout(grace, all).await.is_err() {
                 let pods = pods.iter().map(|pod| full_name(pod)).collect::<Vec<_>>().join(", ");
                 tracing::warn!(
-                    seconds = time.as_secs(),
+                    seconds = grace.as_secs(),
                     pods,
                     "not all of these pods terminated within their shutdown grace period"
                 );

@@ -68,8 +68,32 @@ fn describe(error: &cri::Error) -> String {
     error.to_string()
 }
 
-/// The pod UID and state of each container and sandbox, by ID.
-type States = BTreeMap<String, (String, i32)>;
+/// A sandbox or a container as the runtime lists it.
+#[derive(PartialEq)]
+struct Listed {
+    pod_uid: String,
+    state: ListedState,
+}
+
+/// With the number of the state in the CRI.
+#[derive(Clone, Copy, PartialEq)]
+enum ListedState {
+    Sandbox(i32),
+    Container(i32),
+}
+
+impl ListedState {
+    /// A short-lived container may be listed as created and then as running after its exit event.
+    fn has_exited(self) -> bool {
+        match self {
+            Self::Sandbox(state) => state == cri::messages::PodSandboxState::SandboxNotready as i32,
+            Self::Container(state) => state == cri::messages::ContainerState::ContainerExited as i32,
+        }
+    }
+}
+
+/// By ID.
+type States = BTreeMap<String, Listed>;
 
 /// Relists until a call to the runtime fails, and returns that error.
 async fn connected(
@@ -79,12 +103,12 @@ async fn connected(
     known: &mut States,
 ) -> cri::Error {
     let stop = context.shutdown.child_token();
-    let _ends_with_us = stop.clone().drop_guard();
+    let _unsubscribe_on_return = stop.clone().drop_guard();
     let mut events = None;
-    let mut ending = PendingExits::default();
+    let mut pending_exits = PendingExits::default();
     let mut resubscribe = RESUBSCRIBE_BACKOFF;
     let mut subscribe_at = Instant::now();
-    let mut settled = Instant::now();
+    let mut poll_until = Instant::now();
     let mut last_relist = None;
     loop {
         if events.is_none() && Instant::now() >= subscribe_at {
@@ -96,7 +120,7 @@ async fn connected(
                 }
             }
             // A container that exited just before the subscription has no event, and the lists may not show it yet.
-            settled = Instant::now() + EXIT_TIMEOUT;
+            poll_until = Instant::now() + EXIT_TIMEOUT;
         }
         let started = Instant::now();
         if let Some(last) = last_relist.replace(started) {
@@ -112,25 +136,28 @@ async fn connected(
             output.health.send_replace(RuntimeHealth::Up);
             output.workers.raise_all(Signal::RuntimeRecovered);
         }
-        ending.settle(known);
-        let usual = if events.is_some() && Instant::now() > settled {
+        pending_exits.settle(known);
+        let interval = if events.is_some() && Instant::now() > poll_until {
             EVENTED_RELIST_INTERVAL
         } else {
             RELIST_INTERVAL
         };
-        let next = ending.next().unwrap_or(usual).min(usual);
+        let next = pending_exits.next().unwrap_or(interval).min(interval);
         tokio::select! {
             changed = receive(&mut events) => match changed {
-                Some(Changed::Ended(id)) => ending.add(id),
+                Some(Changed::Exited(id)) => pending_exits.add(id),
                 Some(Changed::Other) => {}
-                None => (events, subscribe_at) = (None, Instant::now() + resubscribe.next_delay()),
+                None => {
+                    events = None;
+                    subscribe_at = Instant::now() + resubscribe.next_delay();
+                }
             },
             () = tokio::time::sleep(next) => {}
         }
         // One relist serves all events that have arrived.
         while let Some(changed) = events.as_mut().and_then(|events| events.try_recv().ok()) {
-            if let Changed::Ended(id) = changed {
-                ending.add(id);
+            if let Changed::Exited(id) = changed {
+                pending_exits.add(id);
             }
         }
     }
@@ -159,7 +186,9 @@ impl PendingExits {
 
     fn settle(&mut self, known: &States) {
         let now = Instant::now();
-        self.ids.retain(|id, limit| *limit > now && known.get(id).is_some_and(|(_, state)| !is_over(*state)));
+        self.ids.retain(|id, deadline| {
+            *deadline > now && known.get(id).is_some_and(|listed| !listed.state.has_exited())
+        });
         self.relists = self.relists.saturating_add(1);
     }
 
@@ -168,34 +197,34 @@ impl PendingExits {
     }
 }
 
-/// Sandbox states are negative here to tell them from container states: -2 is NotReady. A short-lived container may be
-/// listed as created and then as running after its exit event.
-fn is_over(state: i32) -> bool {
-    state == cri::messages::ContainerState::ContainerExited as i32 || state == -2
-}
-
 async fn relist(runtime: &dyn Runtime, output: &PlegOutput, known: &mut States) -> Result<(), cri::Error> {
-    let mut seen = States::new();
+    let mut current = States::new();
     for sandbox in runtime.sandboxes(None).await? {
         if let Some(uid) = sandbox.labels.get(POD_UID) {
-            seen.insert(sandbox.id, (uid.clone(), -1 - sandbox.state));
+            current.insert(
+                sandbox.id,
+                Listed { pod_uid: uid.clone(), state: ListedState::Sandbox(sandbox.state) },
+            );
         }
     }
     for container in runtime.containers(None).await? {
         if let Some(uid) = container.labels.get(POD_UID) {
-            seen.insert(container.id, (uid.clone(), container.state));
+            current.insert(
+                container.id,
+                Listed { pod_uid: uid.clone(), state: ListedState::Container(container.state) },
+            );
         }
     }
-    let mut changed = BTreeSet::new();
-    for (id, now) in &seen {
-        if known.get(id) != Some(now) {
-            changed.insert(now.0.clone());
+    let mut changed_pods = BTreeSet::new();
+    for (id, listed) in &current {
+        if known.get(id) != Some(listed) {
+            changed_pods.insert(listed.pod_uid.clone());
         }
     }
-    let gone = known.iter().filter(|(id, _)| !seen.contains_key(*id));
-    changed.extend(gone.map(|(_, (uid, _))| uid.clone()));
-    *known = seen;
-    for uid in &changed {
+    let gone = known.iter().filter(|(id, _)| !current.contains_key(*id));
+    changed_pods.extend(gone.map(|(_, listed)| listed.pod_uid.clone()));
+    *known = current;
+    for uid in &changed_pods {
         output.workers.raise(uid, Signal::Runtime);
     }
     Ok(())
@@ -209,17 +238,22 @@ mod tests {
 
     #[tokio::test]
     async fn an_exit_is_relisted_until_it_is_visible() {
-        let listed = |state: ContainerState| States::from([("c".to_owned(), ("u".to_owned(), state as i32))]);
-        let mut ending = PendingExits::default();
-        ending.add("c".to_owned());
+        let listed = |state: ContainerState| {
+            States::from([(
+                "c".to_owned(),
+                Listed { pod_uid: "u".to_owned(), state: ListedState::Container(state as i32) },
+            )])
+        };
+        let mut pending_exits = PendingExits::default();
+        pending_exits.add("c".to_owned());
         for state in [ContainerCreated, ContainerRunning] {
-            ending.settle(&listed(state));
-            assert!(ending.next().is_some(), "{state:?}");
+            pending_exits.settle(&listed(state));
+            assert!(pending_exits.next().is_some(), "{state:?}");
         }
         // The delay must not overflow, however many relists follow an exit.
         for _ in 0..1000 {
-            ending.settle(&listed(ContainerExited));
+            pending_exits.settle(&listed(ContainerExited));
         }
-        assert_eq!(ending.next(), None);
+        assert_eq!(pending_exits.next(), None);
     }
 }

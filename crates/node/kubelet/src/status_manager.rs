@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use api_client::Api;
 use api_client::events::EventType;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Map, Value, json};
-use small_code::CollectBTree;
 
 use crate::api::{REQUEST_TIMEOUT, RequestError, delete_pod};
 use crate::events::EventRecorder;
@@ -32,7 +32,16 @@ pub(crate) enum WriteResult {
     Failed(anyhow::Error),
 }
 
-type PendingWrite = Pin<Box<dyn Future<Output = WriteResult> + Send>>;
+struct WrittenStatus {
+    status: PodStatus,
+    /// That of the pod after the write.
+    resource_version: Option<String>,
+}
+
+struct WriteInFlight {
+    status: PodStatus,
+    response: Pin<Box<dyn Future<Output = WriteResult> + Send>>,
+}
 
 /// Writes pod statuses to the API server, and deletes pods that have terminated.
 #[derive(Clone)]
@@ -43,10 +52,9 @@ pub(crate) struct StatusManager {
 
 #[derive(Default)]
 pub(crate) struct PodStatusWriter {
-    wanted: Option<PodStatus>,
-    /// The last written status, and the resulting resourceVersion.
-    written: Option<(PodStatus, Option<String>)>,
-    sending: Option<(PodStatus, PendingWrite)>,
+    desired: Option<PodStatus>,
+    written: Option<WrittenStatus>,
+    in_flight: Option<WriteInFlight>,
     retry_at: Option<Timestamp>,
     failures: u32,
 }
@@ -54,29 +62,29 @@ pub(crate) struct PodStatusWriter {
 impl PodStatusWriter {
     /// Sets the desired status, and starts a write if one is needed and allowed.
     pub fn want(&mut self, manager: &StatusManager, pod: &Arc<Pod>, status: PodStatus, now: Timestamp) {
-        self.wanted = Some(status);
-        if self.sending.is_some() || self.retry_at.is_some_and(|time| time > now) {
+        self.desired = Some(status);
+        if self.in_flight.is_some() || self.retry_at.is_some_and(|time| time > now) {
             return;
         }
         self.retry_at = None;
         let Some(patch) = self.pending(pod) else { return };
-        let wanted = self.wanted.clone().unwrap_or_default();
+        let desired = self.desired.clone().unwrap_or_default();
         let manager = manager.clone();
         let pod = pod.clone();
-        self.sending = Some((wanted, Box::pin(async move { manager.write(&pod, &patch).await })));
+        let response = Box::pin(async move { manager.write(&pod, &patch).await });
+        self.in_flight = Some(WriteInFlight { status: desired, response });
     }
 
     /// The patch that would bring the API up to date, if it is not.
     pub fn pending(&self, pod: &Pod) -> Option<Value> {
-        let wanted = self.wanted.as_ref()?;
+        let desired = self.desired.as_ref()?;
         // A static pod has no UID until its mirror pod exists.
         pod.metadata.uid.as_ref()?;
         // A value that the server normalizes would otherwise be written forever.
-        let same_as_written = self
-            .written
-            .as_ref()
-            .is_some_and(|(written, version)| written == wanted && *version == pod.metadata.resource_version);
-        if same_as_written { None } else { difference(pod, wanted) }
+        let same_as_written = self.written.as_ref().is_some_and(|written| {
+            written.status == *desired && written.resource_version == pod.metadata.resource_version
+        });
+        if same_as_written { None } else { difference(pod, desired) }
     }
 
     pub fn retry_at(&self) -> Option<Timestamp> {
@@ -91,11 +99,13 @@ impl PodStatusWriter {
 
     /// Waits for the write in progress; forever if there is none.
     pub async fn completed(&mut self) -> WriteResult {
-        let Some((_, sending)) = &mut self.sending else { return std::future::pending().await };
-        let response = sending.await;
-        let status = self.sending.take().map(|(status, _)| status).unwrap_or_default();
+        let Some(in_flight) = &mut self.in_flight else { return std::future::pending().await };
+        // The future stays in `self`, so the write continues after the worker's `select!` has dropped this call.
+        let response = in_flight.response.as_mut().await;
+        let status = self.in_flight.take().map(|write| write.status).unwrap_or_default();
         if let WriteResult::Written(pod) = &response {
-            self.written = Some((status, pod.metadata.resource_version.clone()));
+            self.written =
+                Some(WrittenStatus { status, resource_version: pod.metadata.resource_version.clone() });
             self.failures = 0;
         }
         response
@@ -157,13 +167,13 @@ impl StatusManager {
 const MERGE_KEYS: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"), ("hostIPs", "ip")];
 
 /// The strategic merge patch from the object's status to the wanted one; `None` when they are the same.
-fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
+fn difference(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     let object = |status: &PodStatus| match api_client::api::to_json_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
     let old = pod.status.as_ref().map(object).unwrap_or_default();
-    let new = object(wanted);
+    let new = object(desired);
     let mut changes = Map::new();
     for (field, value) in &new {
         let before = old.get(field);
@@ -183,23 +193,24 @@ fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
 /// The patch of a merged list: new and changed items, and deletions. Removed fields must be null, or the API keeps
 /// them.
 fn items(old: Option<&Value>, new: &Value, key: &str) -> Value {
-    let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-    let old = list(old);
-    let new = list(Some(new));
-    let gone = old.iter().filter(|item| !new.iter().any(|other| other.get(key) == item.get(key)));
-    let gone = gone.map(|item| json!({"$patch": "delete", key: item.get(key)}));
-    let changed = new.iter().filter(|item| !old.contains(item)).map(|item| {
-        let before = old.iter().find(|other| other.get(key) == item.get(key)).and_then(Value::as_object);
-        let left_out = before.into_iter().flatten().filter(|(field, _)| item.get(field).is_none());
-        let left_out = left_out.map(|(field, _)| (field.clone(), Value::Null));
-        left_out
-            .chain(
-                item.as_object().into_iter().flatten().map(|(field, value)| (field.clone(), value.clone())),
-            )
-            .collect_btree::<Map<_, _>>()
-            .into()
-    });
-    Value::Array(changed.chain(gone).collect())
+    let old = old.map(ValueExt::array_or_empty).unwrap_or_default();
+    let new = new.array_or_empty();
+    let mut patch = Vec::new();
+    for item in new.iter().filter(|item| !old.contains(item)) {
+        let mut fields = Map::new();
+        if let Some(Value::Object(before)) = old.iter().find(|other| other.get(key) == item.get(key)) {
+            let removed = before.keys().filter(|field| item.get(field).is_none());
+            fields.extend(removed.map(|field| (field.clone(), Value::Null)));
+        }
+        fields.extend(item.as_object().cloned().unwrap_or_default());
+        patch.push(Value::Object(fields));
+    }
+    for item in old {
+        if !new.iter().any(|other| other.get(key) == item.get(key)) {
+            patch.push(json!({"$patch": "delete", key: item.get(key)}));
+        }
+    }
+    Value::Array(patch)
 }
 
 #[cfg(test)]

@@ -133,10 +133,10 @@ impl Amount {
 
     /// The absolute value for this capacity.
     #[must_use]
-    pub fn of(self, whole: u64) -> u64 {
+    pub fn of(self, capacity: u64) -> u64 {
         match self {
             Self::Units(units) => units,
-            Self::Share(share) => (whole as f64 * share) as u64,
+            Self::Share(share) => (capacity as f64 * share) as u64,
         }
     }
 }
@@ -186,12 +186,12 @@ pub struct Fields {
 
 /// An invalid configuration field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {words}")]
+#[error("{field}: {message}")]
 pub struct Invalid {
     /// The field of upstream's KubeletConfiguration.
     pub field: &'static str,
     /// Why it is invalid.
-    pub words: String,
+    pub message: String,
 }
 
 /// The validated eviction settings.
@@ -254,7 +254,7 @@ impl Settings {
         for (signal, amount) in soft {
             let grace = configured.soft_grace.get(signal.name()).ok_or_else(|| Invalid {
                 field: "evictionSoftGracePeriod",
-                words: format!(
+                message: format!(
                     "grace period must be specified for the soft eviction threshold {}",
                     signal.name()
                 ),
@@ -271,24 +271,34 @@ impl Settings {
         Ok(Settings { thresholds, transition: Duration::from_secs(300), max_pod_grace: Duration::ZERO })
     }
 
-    /// The hard or the soft thresholds in the form of KubeletConfiguration.
+    /// `evictionHard` in the form of KubeletConfiguration.
     #[must_use]
-    pub fn reported(&self, soft: bool) -> BTreeMap<&'static str, String> {
-        let wanted = self.thresholds.iter().filter(|threshold| threshold.grace.is_some() == soft);
-        wanted.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect_btree()
+    pub fn eviction_hard(&self) -> BTreeMap<&'static str, String> {
+        self.format_thresholds(|threshold| threshold.grace.is_none())
     }
 
-    /// The part of `whole` that eviction thresholds take from the node's allocatable resources.
+    /// `evictionSoft` in the form of KubeletConfiguration.
     #[must_use]
-    pub fn kept_back(&self, signal: Signal, whole: u64) -> u64 {
+    pub fn eviction_soft(&self) -> BTreeMap<&'static str, String> {
+        self.format_thresholds(|threshold| threshold.grace.is_some())
+    }
+
+    fn format_thresholds(&self, include: fn(&Threshold) -> bool) -> BTreeMap<&'static str, String> {
+        let thresholds = self.thresholds.iter().filter(|threshold| include(threshold));
+        thresholds.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect_btree()
+    }
+
+    /// The part of `capacity` that eviction thresholds take from the node's allocatable resources.
+    #[must_use]
+    pub fn kept_back(&self, signal: Signal, capacity: u64) -> u64 {
         let mut hard = self.thresholds.iter().filter(|threshold| threshold.grace.is_none());
-        hard.find(|threshold| threshold.signal == signal).map_or(0, |found| found.amount.of(whole))
+        hard.find(|threshold| threshold.signal == signal).map_or(0, |found| found.amount.of(capacity))
     }
 }
 
 fn signal(field: &'static str, name: &str) -> Result<Signal, Invalid> {
     let found = Signal::ALL.into_iter().find(|signal| signal.name() == name);
-    found.ok_or_else(|| Invalid { field, words: format!("unsupported eviction signal {name}") })
+    found.ok_or_else(|| Invalid { field, message: format!("unsupported eviction signal {name}") })
 }
 
 fn amounts(
@@ -298,8 +308,8 @@ fn amounts(
     let mut found = BTreeMap::new();
     for (name, text) in list {
         let signal = signal(field, name)?;
-        let amount =
-            Amount::parse(text).map_err(|words| Invalid { field, words: format!("{name}: {words}") })?;
+        let amount = Amount::parse(text)
+            .map_err(|message| Invalid { field, message: format!("{name}: {message}") })?;
         found.insert(signal, amount);
     }
     Ok(found)
@@ -331,8 +341,8 @@ mod tests {
         assert_eq!(names(&Settings::new(&configured).expect("sound")), ["pid.available"]);
         configured.merge_defaults = true;
         assert_eq!(names(&Settings::new(&configured).expect("sound")).len(), 7);
-        assert_eq!(Settings::default().reported(false)["memory.available"], "100Mi");
-        assert_eq!(Settings::default().reported(false)["nodefs.available"], "10%");
+        assert_eq!(Settings::default().eviction_hard()["memory.available"], "100Mi");
+        assert_eq!(Settings::default().eviction_hard()["nodefs.available"], "10%");
         let none = Fields { hard: Some(list(&[("nodefs.available", "0%")])), ..Fields::default() };
         assert!(Settings::new(&none).expect("sound").thresholds.is_empty());
         assert_eq!(Settings::default().kept_back(Signal::MemoryAvailable, 1 << 40), 100 << 20);
@@ -363,9 +373,9 @@ mod tests {
             ),
             (Fields { soft_grace: grace, ..Fields::default() }, "evictionSoftGracePeriod: unsupported"),
         ];
-        for (reported, words) in cases {
-            let error = Settings::new(&reported).expect_err(words).to_string();
-            assert!(error.starts_with(words), "{error}");
+        for (reported, message) in cases {
+            let error = Settings::new(&reported).expect_err(message).to_string();
+            assert!(error.starts_with(message), "{error}");
         }
     }
 }

@@ -10,9 +10,9 @@ pub struct ImageSettings {
     /// `imageGCLowThresholdPercent`: the disk usage at which it stops.
     pub low: u8,
     /// `imageMinimumGCAge`: younger images are kept.
-    pub least_age: Duration,
+    pub minimum_age: Duration,
     /// `imageMaximumGCAge`: an image unused for this long is always removed; zero disables that.
-    pub most_age: Duration,
+    pub maximum_age: Duration,
     /// `--pod-infra-container-image`: the sandbox image, which is never removed. Nor is any image named `pause`.
     pub sandbox: Option<String>,
 }
@@ -22,8 +22,8 @@ impl Default for ImageSettings {
         Self {
             high: 85,
             low: 80,
-            least_age: Duration::from_secs(120),
-            most_age: Duration::ZERO,
+            minimum_age: Duration::from_secs(120),
+            maximum_age: Duration::ZERO,
             sandbox: None,
         }
     }

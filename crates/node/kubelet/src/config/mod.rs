@@ -275,17 +275,17 @@ impl Config {
             "podLogsDir": self.paths().logs_dir(),
             "providerID": self.provider_id,
             "registerWithTaints": self.taints,
-            "evictionHard": self.pressure.reported(false),
-            "evictionSoft": self.pressure.reported(true),
+            "evictionHard": self.pressure.eviction_hard(),
+            "evictionSoft": self.pressure.eviction_soft(),
             "evictionPressureTransitionPeriod": time(self.pressure.transition),
             "evictionMaxPodGracePeriod": self.pressure.max_pod_grace.as_secs(),
             "shutdownGracePeriodByPodPriority": self.shutdown.reported(),
             "imageGCHighThresholdPercent": self.images.high,
             "imageGCLowThresholdPercent": self.images.low,
-            "imageMinimumGCAge": time(self.images.least_age),
+            "imageMinimumGCAge": time(self.images.minimum_age),
             "serializeImagePulls": self.parallel_pulls == 1,
             "maxParallelImagePulls": (self.parallel_pulls < usize::MAX).then_some(self.parallel_pulls),
-            "imageMaximumGCAge": time(self.images.most_age),
+            "imageMaximumGCAge": time(self.images.maximum_age),
         });
         let basic = api_machinery::patch::merge::apply(&basic, &self.cpu_manager.published());
         api_machinery::patch::merge::apply(&basic, &self.published_limits())

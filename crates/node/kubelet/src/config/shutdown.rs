@@ -15,7 +15,7 @@ pub struct Period {
     /// The lowest priority that it covers.
     pub priority: i32,
     /// The grace period. It is skipped if it covers no pod.
-    pub time: Duration,
+    pub grace: Duration,
 }
 
 /// The shutdown fields of KubeletConfiguration.
@@ -39,22 +39,22 @@ impl Settings {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
         let second = Duration::from_secs(1);
-        for (field, time) in [(GRACE, configured.grace), (CRITICAL_PODS, configured.critical)] {
-            if !time.is_zero() && time < second {
+        for (field, grace) in [(GRACE, configured.grace), (CRITICAL_PODS, configured.critical)] {
+            if !grace.is_zero() && grace < second {
                 return Err(Invalid {
                     field,
-                    words: format!("{time:?} must be either zero or otherwise >= 1 sec"),
+                    message: format!("{grace:?} must be either zero or otherwise >= 1 sec"),
                 });
             }
         }
         if configured.critical > configured.grace {
-            let words = format!("{:?} must be <= {GRACE} {:?}", configured.critical, configured.grace);
-            return Err(Invalid { field: CRITICAL_PODS, words });
+            let message = format!("{:?} must be <= {GRACE} {:?}", configured.critical, configured.grace);
+            return Err(Invalid { field: CRITICAL_PODS, message });
         }
         if !configured.by_priority.is_empty() {
             if !configured.grace.is_zero() {
                 let field = "shutdownGracePeriodByPodPriority";
-                return Err(Invalid { field, words: format!("cannot be specified together with {GRACE}") });
+                return Err(Invalid { field, message: format!("cannot be specified together with {GRACE}") });
             }
             let mut periods = configured.by_priority.clone();
             periods.stable_sort_by_key(|period| period.priority);
@@ -63,8 +63,8 @@ impl Settings {
         if configured.grace.is_zero() {
             return Ok(Self::default());
         }
-        let others = Period { priority: 0, time: configured.grace.saturating_sub(configured.critical) };
-        Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, time: configured.critical }]))
+        let others = Period { priority: 0, grace: configured.grace.saturating_sub(configured.critical) };
+        Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, grace: configured.critical }]))
     }
 
     /// Whether graceful node shutdown is disabled.
@@ -77,7 +77,7 @@ impl Settings {
     pub(crate) fn reported(&self) -> serde_json::Value {
         let period = |period: &Period| {
             serde_json::json!({
-                "priority": period.priority, "shutdownGracePeriodSeconds": period.time.as_secs(),
+                "priority": period.priority, "shutdownGracePeriodSeconds": period.grace.as_secs(),
             })
         };
         self.0.iter().map(period).collect()
@@ -85,12 +85,12 @@ impl Settings {
 
     /// The longest delay of a shutdown.
     pub(crate) fn total(&self) -> Duration {
-        self.0.iter().map(|period| period.time).sum()
+        self.0.iter().map(|period| period.grace).sum()
     }
 
     /// Groups pods by period, in the order in which the groups terminate.
     pub(crate) fn groups(&self, pods: Vec<Arc<Pod>>) -> Vec<(Duration, Vec<Arc<Pod>>)> {
-        let mut groups: Vec<_> = self.0.iter().map(|period| (period.time, Vec::new())).collect();
+        let mut groups: Vec<_> = self.0.iter().map(|period| (period.grace, Vec::new())).collect();
         for pod in pods {
             let priority = spec(&pod).priority.unwrap_or(0);
             let above = self.0.partition_point(|period| period.priority <= priority);
@@ -129,7 +129,7 @@ mod tests {
             let priority = |pod: &Arc<Pod>| spec(pod).priority.unwrap_or(0);
             groups
                 .into_iter()
-                .map(|(time, pods)| (time.as_secs(), pods.iter().map(priority).collect()))
+                .map(|(grace, pods)| (grace.as_secs(), pods.iter().map(priority).collect()))
                 .collect()
         };
         let configured = Fields { grace: seconds(30), critical: seconds(10), ..Fields::default() };
@@ -138,7 +138,7 @@ mod tests {
             &[Some(CRITICAL_PRIORITY + 1000), None, Some(-5), Some(1000), Some(CRITICAL_PRIORITY)],
         );
         assert_eq!(found, [(20, vec![0, -5, 1000]), (10, vec![CRITICAL_PRIORITY + 1000, CRITICAL_PRIORITY])]);
-        let period = |priority, time| Period { priority, time: seconds(time) };
+        let period = |priority, grace| Period { priority, grace: seconds(grace) };
         let by_priority = vec![period(1000, 3), period(10, 1), period(100, 2)];
         let configured = Fields { by_priority, ..Fields::default() };
         let found = of(&configured, &[Some(5), Some(99), Some(1000), Some(999), Some(5000)]);
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_invalid_field() {
-        let period = Period { priority: 0, time: seconds(1) };
+        let period = Period { priority: 0, grace: seconds(1) };
         let cases = [
             (
                 Fields { grace: Duration::from_millis(5), ..Fields::default() },
@@ -168,9 +168,9 @@ mod tests {
                 "shutdownGracePeriodByPodPriority: cannot be specified together",
             ),
         ];
-        for (reported, words) in cases {
-            let error = Settings::new(&reported).expect_err(words).to_string();
-            assert!(error.starts_with(words), "{error}");
+        for (reported, message) in cases {
+            let error = Settings::new(&reported).expect_err(message).to_string();
+            assert!(error.starts_with(message), "{error}");
         }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct ContainerdManager {
     pub external_cni: bool,
     pub workers: WorkerRegistry,
     /// The node's pod CIDR, once it is known.
-    pub range: watch::Receiver<Option<String>>,
+    pub pod_cidr: watch::Receiver<Option<String>>,
     /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
@@ -58,18 +58,18 @@ impl ContainerdManager {
 
     /// Keeps the CNI configuration up to date.
     async fn provide_network(&self) {
-        let mut range = self.range.clone();
-        while range.changed().await.is_ok() {
+        let mut pod_cidr = self.pod_cidr.clone();
+        while pod_cidr.changed().await.is_ok() {
             self.write_network();
             self.workers.raise_all(Signal::RuntimeRecovered);
         }
     }
 
     fn write_network(&self) {
-        let Some(range) = self.range.borrow().clone().filter(|_| !self.external_cni) else { return };
+        let Some(pod_cidr) = self.pod_cidr.borrow().clone().filter(|_| !self.external_cni) else { return };
         let addresses = self.paths.ipam_dir();
         if let Err(error) =
-            network::write(&self.containerd.layout().cni_config, &range, self.pod_mtu, &addresses)
+            network::write(&self.containerd.layout().cni_config, &pod_cidr, self.pod_mtu, &addresses)
         {
             tracing::error!(%error, "failed to write the CNI configuration");
         }

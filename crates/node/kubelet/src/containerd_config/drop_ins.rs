@@ -194,7 +194,9 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
         return Ok(Vec::new());
     }
     let known = match dump(settings, program).await? {
-        Ok(text) => toml_text::parse(&text).map_err(|error| anyhow!("containerd config dump: {error}"))?,
+        ConfigDump::Accepted(text) => {
+            toml_text::parse(&text).map_err(|error| anyhow!("containerd config dump: {error}"))?
+        }
         ConfigDump::Rejected { message } => {
             // Its messages do not name the setting.
             for setting in settings {

@@ -100,11 +100,11 @@ fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Keeps a CSINode for the Node that `own` watches, with or without drivers: schedulers and autoscalers take a missing one for
+/// Keeps a CSINode for the Node that `own_node` watches, with or without drivers: schedulers and autoscalers take a missing one for
 /// a node that is still starting. Runs until shutdown.
-pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own: Informer<Node>) {
+pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>) {
     let (sender, mut replaced) = watch::channel(());
-    own.on_change(move |change: Change<'_, Node>| {
+    own_node.on_change(move |change: Change<'_, Node>| {
         if change.old.map(|node| &node.metadata.uid) != change.new.map(|node| &node.metadata.uid) {
             sender.send_replace(());
         }
@@ -113,7 +113,7 @@ pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own: Informer<Node>) {
     loop {
         let mut backoff = RETRY;
         replaced.mark_unchanged();
-        while let Some(node) = own.get(&key) {
+        while let Some(node) = own_node.get(&key) {
             let alone = csi.writer.lock().await;
             let Err(error) = request(adopt_csi_node(&csi, &node)).await else { break };
             tracing::warn!(error = error.to_string(), "failed to create the CSINode; retrying");

@@ -11,7 +11,7 @@ use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALT
 pub(super) type Ids = BTreeSet<String>;
 
 /// Why a container cannot have its devices, with upstream's messages.
-#[derive(Debug, PartialEq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum AllocationError {
     #[error("cannot allocate unregistered device {resource}")]
     Unregistered { resource: String },
@@ -337,8 +337,8 @@ mod tests {
     fn devices_are_exclusive_until_released() {
         let mut allocations = allocations("a b");
         let none = Ids::new();
-        assert_eq!(allocations.take(&request("u", 1, &none), &[]), Ok(ids("a")));
-        assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
+        assert_eq!(allocations.take(&request("u", 1, &none), &[]).ok(), Some(ids("a")));
+        assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]).ok(), Some(ids("b")));
         assert!(allocations.take(&request("w", 1, &none), &[]).is_err());
         assert_eq!(figures(&allocations), (2, 2), "what is used counts all the same");
         let health = |allocations: &DeviceAllocations| {
@@ -357,7 +357,7 @@ mod tests {
         assert_eq!(health(&allocations), ["b Unknown"]);
         allocations.list(GPU, 1, devices("a b"));
         allocations.release("u");
-        assert_eq!(allocations.take(&request("w", 1, &none), &[]), Ok(ids("a")));
+        assert_eq!(allocations.take(&request("w", 1, &none), &[]).ok(), Some(ids("a")));
         assert_eq!(allocations.devices_of("w", "c"), [reported(GPU, "a", None)]);
         assert!(
             allocations.devices_of("w", "other").is_empty() && allocations.devices_of("u", "c").is_empty()
@@ -372,7 +372,7 @@ mod tests {
         allocations.lose(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "it may come back");
         let refused = format!("no healthy devices present; cannot allocate unhealthy devices {GPU}");
-        assert_eq!(allocations.take(&request("u", 1, &none), &[]), Err(refused));
+        assert_eq!(allocations.take(&request("u", 1, &none), &[]).unwrap_err().to_string(), refused);
         assert_eq!(allocations.succeed(GPU), 2);
         allocations.forget(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "there is another one already");

@@ -66,21 +66,36 @@ async fn devices_of_init_containers_are_reused() {
     devices.serve();
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");
     let early = pod("early", &[], &["1"]);
-    assert_eq!(devices.admit(&early).await, Ok(()), "no plugin is registered");
+    assert_eq!(
+        devices.admit(&early).await.map_err(|error| error.to_string()),
+        Ok(()),
+        "no plugin is registered"
+    );
     plugin.register().await;
     until(&devices, 5).await;
     assert!(plugin.calls().is_empty());
 
     // The sidecar reuses one of the first init container's two devices; the last container gets the other and a new
     // one.
-    assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()));
+    assert_eq!(
+        devices.admit(&pod("u", &["2", "1+"], &["2"])).await.map_err(|error| error.to_string()),
+        Ok(())
+    );
     assert_eq!(plugin.calls(), ["allocate a e", "allocate a", "allocate b e"]);
-    assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()), "it has them");
+    assert_eq!(
+        devices.admit(&pod("u", &["2", "1+"], &["2"])).await.map_err(|error| error.to_string()),
+        Ok(()),
+        "it has them"
+    );
     let detail =
         format!("requested number of devices unavailable for {RESOURCE}. Requested: 2, Available: 1");
-    assert_eq!(devices.admit(&pod("v", &[], &["1", "2"])).await, Err(detail));
+    assert_eq!(devices.admit(&pod("v", &[], &["1", "2"])).await.unwrap_err().to_string(), detail);
     assert_eq!(plugin.calls(), ["allocate d"]);
-    assert_eq!(devices.admit(&pod("w", &[], &["2"])).await, Ok(()), "of what failed nothing is held");
+    assert_eq!(
+        devices.admit(&pod("w", &[], &["2"])).await.map_err(|error| error.to_string()),
+        Ok(()),
+        "of what failed nothing is held"
+    );
 
     let known = DeviceManager::new(context(), &config);
     assert_eq!(

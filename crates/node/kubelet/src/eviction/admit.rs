@@ -10,8 +10,8 @@ use crate::worker_registry::Eviction;
 
 /// The rejection of a pod that has not started yet, if the conditions call for one.
 pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
-    let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-    if conditions.is_empty() || began || is_critical(pod) {
+    let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    if conditions.is_empty() || has_started || is_critical(pod) {
         return None;
     }
     if conditions.iter().eq([&Condition::MemoryPressure]) {

@@ -84,9 +84,9 @@ pub(crate) struct EvictionManager {
 
 impl EvictionManager {
     pub async fn run(self) {
-        let mut memory = ThresholdHistory::default();
+        let mut history = ThresholdHistory::default();
         loop {
-            let evicted = self.look(&mut memory).await.unwrap_or_else(|error| {
+            let evicted = self.look(&mut history).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to evaluate eviction thresholds");
                 Vec::new()
             });
@@ -102,18 +102,18 @@ impl EvictionManager {
     }
 
     /// One evaluation. Returns the pods that it evicted, and their grace periods.
-    async fn look(&self, memory: &mut ThresholdHistory) -> Result<Vec<(Arc<Pod>, Duration)>, StatsError> {
-        let seen = self.observe().await?;
-        let verdict = evaluate(&self.settings, &seen, memory, self.clock.now());
-        self.conditions.send_if_modified(|held| {
-            let changed = *held != verdict.conditions;
-            held.clone_from(&verdict.conditions);
+    async fn look(&self, history: &mut ThresholdHistory) -> Result<Vec<(Arc<Pod>, Duration)>, StatsError> {
+        let observations = self.observe().await?;
+        let verdict = evaluate(&self.settings, &observations, history, self.clock.now());
+        self.conditions.send_if_modified(|current| {
+            let changed = *current != verdict.conditions;
+            current.clone_from(&verdict.conditions);
             changed
         });
         let over_limits = self.enforce_limits().await?;
         match verdict.shortage {
             Some(shortage) if over_limits.is_empty() => {
-                Ok(self.reclaim(&shortage, memory).await?.into_iter().collect())
+                Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
             }
             _ => Ok(over_limits.into_iter().map(|pod| (pod, IMMEDIATE_GRACE)).collect()),
         }
@@ -122,27 +122,33 @@ impl EvictionManager {
     async fn observe(&self) -> Result<Observations, StatsError> {
         // Active page cache counts as used in reported statistics, here and upstream. It must not cause evictions,
         // because the kernel reclaims it on demand.
-        let memory = host::system::memory_use()?.total;
-        let free = host::system::memory_available()?;
-        let pods = self.stats.all_pods()?.memory.held();
-        let (used, most) = host::system::processes()?;
+        let total_memory = host::system::memory_use()?.total;
+        let available_memory = host::system::memory_available()?;
+        let used_by_pods = self.stats.all_pods()?.memory.held();
+        let (used_pids, max_pids) = host::system::processes()?;
         let disk = host::system::disk(&self.data_dir)?;
-        let images = self.images.disk().await.unwrap_or(disk);
-        let mut seen = Observations::from([
-            (Signal::MemoryAvailable, Observation { available: free, whole: memory }),
+        let image_disk = self.images.disk().await.unwrap_or(disk);
+        let mut observations = Observations::from([
+            (Signal::MemoryAvailable, Observation { available: available_memory, capacity: total_memory }),
             (
                 Signal::AllocatableMemoryAvailable,
-                Observation { available: self.pods_memory.saturating_sub(pods), whole: self.pods_memory },
+                Observation {
+                    available: self.pods_memory.saturating_sub(used_by_pods),
+                    capacity: self.pods_memory,
+                },
             ),
             (Signal::NodeFsAvailable, bytes(&disk)),
             (Signal::NodeFsInodesFree, inodes(&disk)),
-            (Signal::ImageFsAvailable, bytes(&images)),
-            (Signal::ImageFsInodesFree, inodes(&images)),
-            (Signal::PidAvailable, Observation { available: most.saturating_sub(used), whole: most }),
+            (Signal::ImageFsAvailable, bytes(&image_disk)),
+            (Signal::ImageFsInodesFree, inodes(&image_disk)),
+            (
+                Signal::PidAvailable,
+                Observation { available: max_pids.saturating_sub(used_pids), capacity: max_pids },
+            ),
         ]);
         // Some file systems report no inode limit.
-        seen.retain(|_, observation| observation.whole > 0);
-        Ok(seen)
+        observations.retain(|_, observation| observation.capacity > 0);
+        Ok(observations)
     }
 
     fn pods(&self) -> Vec<Arc<Pod>> {
@@ -156,14 +162,14 @@ impl EvictionManager {
         let mut evicted = Vec::new();
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
-            let Some(found) = exceeded_limit(&pod, &disks) else { continue };
+            let Some(exceeded) = exceeded_limit(&pod, &disks) else { continue };
             let eviction = Eviction {
                 reason: EVICTED.to_owned(),
-                message: found.message,
+                message: exceeded.message,
                 grace: IMMEDIATE_GRACE,
                 disruption_target: false,
             };
-            if self.evict(&pod, eviction, found.signal) {
+            if self.evict(&pod, eviction, exceeded.signal) {
                 evicted.push(pod);
             }
         }
@@ -174,7 +180,7 @@ impl EvictionManager {
     async fn reclaim(
         &self,
         shortage: &MetThreshold,
-        memory: &ThresholdHistory,
+        history: &ThresholdHistory,
     ) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
         let signal = shortage.threshold.signal;
         let resource = signal.resource();
@@ -183,7 +189,8 @@ impl EvictionManager {
         if signal.condition() == Condition::DiskPressure && self.reclaim_unused_disk(signal).await {
             self.images.wait_for_deletions().await;
             let now = self.clock.now();
-            if evaluate(&self.settings, &self.observe().await?, &mut memory.clone(), now).shortage.is_none() {
+            if evaluate(&self.settings, &self.observe().await?, &mut history.clone(), now).shortage.is_none()
+            {
                 return Ok(None);
             }
         }
@@ -220,7 +227,7 @@ impl EvictionManager {
     /// its volume.
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
         let samples = self.stats.samples().await?;
-        let apart = self.images.is_apart().await;
+        let has_dedicated_image_fs = self.images.is_apart().await;
         let mut candidates = Vec::new();
         for pod in self.pods() {
             let Some(observed) = self.workers.observed(&pod) else { continue };
@@ -230,13 +237,16 @@ impl EvictionManager {
                 Condition::DiskPressure => self.stats.pod_disks(&pod).await?,
                 Condition::MemoryPressure | Condition::PidPressure => PodDisks::default(),
             };
-            let mut used = PodUsage { disk: on_short_disk(&disks, signal, apart), ..PodUsage::default() };
+            let mut used = PodUsage {
+                disk: on_short_disk(&disks, signal, has_dedicated_image_fs),
+                ..PodUsage::default()
+            };
             let sample = samples.now.pods.iter().find(|sample| sample.uid == uid(&pod));
             if let Some(sample) = sample {
                 used.memory = sample.usage.memory.working_set();
                 used.processes = sample.usage.processes;
                 used.containers =
-                    sample.containers.iter().map(|found| container_usage(found, &disks)).collect();
+                    sample.containers.iter().map(|container| container_usage(container, &disks)).collect();
             }
             let is_known = sample.is_some() || !is_running;
             candidates.push(Candidate { pod, used: is_known.then_some(used) });
@@ -262,7 +272,7 @@ pub(crate) async fn wait_for_release(workers: &WorkerRegistry, pod: &Pod, grace:
     let released = async {
         workers.wait_until_torn_down(uid(pod)).await;
         // It fails if the worker has finished, which has removed them too.
-        observed.wait_for(|seen| seen.containers.is_empty()).await.is_ok()
+        observed.wait_for(|runtime_pod| runtime_pod.containers.is_empty()).await.is_ok()
     };
     if tokio::time::timeout(grace + TERMINATION_TIMEOUT, released).await.is_err() {
         tracing::warn!(pod = crate::pod::full_name(pod), "timed out waiting for an evicted pod to terminate");
@@ -280,19 +290,19 @@ fn container_usage(sample: &ContainerSample, disks: &PodDisks) -> ContainerUsage
 
 /// Reserved blocks are never available, so counting them as capacity could put a nearly empty disk under pressure.
 fn bytes(disk: &Disk) -> Observation {
-    Observation { available: disk.available, whole: disk.total.saturating_sub(disk.reserved) }
+    Observation { available: disk.available, capacity: disk.total.saturating_sub(disk.reserved) }
 }
 
 fn inodes(disk: &Disk) -> Observation {
-    Observation { available: disk.inodes_free, whole: disk.inodes }
+    Observation { available: disk.inodes_free, capacity: disk.inodes }
 }
 
 /// A pod's usage of the signal's file system. With a dedicated imagefs, writable layers are on it.
-fn on_short_disk(disks: &PodDisks, signal: Signal, apart: bool) -> DiskUsage {
+fn on_short_disk(disks: &PodDisks, signal: Signal, has_dedicated_image_fs: bool) -> DiskUsage {
     let layers: DiskUsage = disks.layers.values().copied().sum();
     match signal {
-        Signal::ImageFsAvailable | Signal::ImageFsInodesFree if apart => layers,
-        _ if apart => {
+        Signal::ImageFsAvailable | Signal::ImageFsInodesFree if has_dedicated_image_fs => layers,
+        _ if has_dedicated_image_fs => {
             let all = disks.ephemeral();
             DiskUsage { bytes: all.bytes - layers.bytes, inodes: all.inodes - layers.inodes }
         }
@@ -307,10 +317,10 @@ mod tests {
     #[test]
     fn reserved_disk_blocks_do_not_cause_pressure() {
         let disk = Disk { total: 1000, reserved: 900, available: 11, ..Disk::default() };
-        let seen = Observations::from([(Signal::NodeFsAvailable, bytes(&disk))]);
+        let observations = Observations::from([(Signal::NodeFsAvailable, bytes(&disk))]);
         let verdict = evaluate(
             &Settings::default(),
-            &seen,
+            &observations,
             &mut ThresholdHistory::default(),
             jiff::Timestamp::UNIX_EPOCH,
         );
@@ -331,8 +341,12 @@ mod tests {
             (Signal::NodeFsAvailable, true, 3),
             (Signal::ImageFsAvailable, true, 20),
         ];
-        for (signal, apart, bytes) in cases {
-            assert_eq!(on_short_disk(&disks, signal, apart).bytes, bytes, "{signal:?} {apart}");
+        for (signal, has_dedicated_image_fs, bytes) in cases {
+            assert_eq!(
+                on_short_disk(&disks, signal, has_dedicated_image_fs).bytes,
+                bytes,
+                "{signal:?} {has_dedicated_image_fs}"
+            );
         }
     }
 }

@@ -38,40 +38,68 @@ pub(crate) struct Candidate {
 
 /// Sorts into eviction order: usage above requests first, then lower priority, then the larger excess.
 pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
-    candidates.stable_sort_by_cached_key(|candidate| {
-        let pod = &candidate.pod;
-        let priority = spec(pod).priority.unwrap_or(0);
-        let who = (namespace(pod).to_owned(), name(pod).to_owned());
-        let Some(used) = &candidate.used else {
-            // For process IDs the priority decides first, even before unknown usage.
-            return ((resource == "pids", false), priority, Reverse(i128::MAX), who);
-        };
-        let requests = pod_rules::resources::requests(pod);
-        let above = |used: u64, request: i64| i128::from(used) - i128::from(request);
-        let (over, counts) = match resource {
-            "memory" => (above(used.memory, requests.memory), true),
-            "ephemeral-storage" => (above(used.disk.bytes, requests.ephemeral_storage), true),
-            "inodes" => (above(used.disk.inodes, 0), true),
-            // Process IDs cannot be requested.
-            _ => (above(used.processes, 0), false),
-        };
-        ((true, counts && over <= 0), priority, Reverse(over), who)
-    });
+    candidates.stable_sort_by_cached_key(|candidate| eviction_order(resource, candidate));
+}
+
+/// Compared field by field. The smallest is evicted first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionOrder {
+    tier: Tier,
+    priority: i32,
+    excess: Reverse<i128>,
+    namespace: String,
+    name: String,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Tier {
+    UnknownUsage,
+    ExceedsRequests,
+    WithinRequests,
+}
+
+fn eviction_order(resource: &str, candidate: &Candidate) -> EvictionOrder {
+    let pod = &candidate.pod;
+    let excess = candidate.used.as_ref().map(|used| usage_above_request(resource, pod, used));
+    let tier = match excess {
+        // Process IDs cannot be requested, so the priority decides first, even before unknown usage.
+        _ if resource == "pids" => Tier::ExceedsRequests,
+        None => Tier::UnknownUsage,
+        Some(1..) => Tier::ExceedsRequests,
+        Some(_) => Tier::WithinRequests,
+    };
+    EvictionOrder {
+        tier,
+        priority: spec(pod).priority.unwrap_or(0),
+        excess: Reverse(excess.unwrap_or(i128::MAX)),
+        namespace: namespace(pod).to_owned(),
+        name: name(pod).to_owned(),
+    }
+}
+
+fn usage_above_request(resource: &str, pod: &Pod, used: &PodUsage) -> i128 {
+    let requests = pod_rules::resources::requests(pod);
+    match resource {
+        "memory" => i128::from(used.memory) - i128::from(requests.memory),
+        "ephemeral-storage" => i128::from(used.disk.bytes) - i128::from(requests.ephemeral_storage),
+        "inodes" => i128::from(used.disk.inodes),
+        _ => i128::from(used.processes),
+    }
 }
 
 pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");
-    let binary = !matches!(resource, "inodes" | "pids");
-    let shown = |amount: u64| {
-        let notation = if binary { Notation::BinarySi } else { Notation::DecimalSi };
+    let is_bytes = !matches!(resource, "inodes" | "pids");
+    let format_amount = |amount: u64| {
+        let notation = if is_bytes { Notation::BinarySi } else { Notation::DecimalSi };
         Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), notation).to_string()
     };
-    let threshold = shortage.threshold.amount.of(shortage.observation.whole);
+    let threshold = shortage.threshold.amount.of(shortage.observation.capacity);
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
-        shown(threshold),
-        shown(shortage.observation.available)
+        format_amount(threshold),
+        format_amount(shortage.observation.available)
     ));
     let pod_level = spec(&candidate.pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
     if resource == "memory"
@@ -80,7 +108,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         text.push_str(&format!(
             "Pod {} was using {}, request is {request}, has larger consumption of memory. ",
             name(&candidate.pod),
-            shown(used.memory)
+            format_amount(used.memory)
         ));
     }
     for ContainerUsage { name, memory, disk } in candidate.used.iter().flat_map(|used| &used.containers) {
@@ -96,7 +124,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         if i128::from(used) > i128::from(request.units()) {
             text.push_str(&format!(
                 "Container {name} was using {}, request is {request}, has larger consumption of {resource}. ",
-                shown(used)
+                format_amount(used)
             ));
         }
     }
@@ -164,7 +192,7 @@ mod tests {
             grace: None,
             reclaim: Amount::Units(0),
         };
-        let observation = Observation { available: 99 << 20, whole: 1 << 30 };
+        let observation = Observation { available: 99 << 20, capacity: 1 << 30 };
         let text = message(&MetThreshold { threshold, observation }, &candidate("p", 0, 1024, 3 << 20));
         assert_eq!(
             text,

@@ -10,24 +10,28 @@ use crate::config::eviction::{Condition, Settings, Signal, Threshold};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
     pub available: u64,
-    pub whole: u64,
+    pub capacity: u64,
 }
 
 /// Observations by signal. Thresholds of missing signals are not evaluated.
 pub(crate) type Observations = BTreeMap<Signal, Observation>;
 
-/// A threshold's signal, and whether it is hard or soft.
-type Key = (Signal, bool);
+/// Identifies a threshold. The most urgent one sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    signal: Signal,
+    is_soft: bool,
+}
 
 /// The state kept between evaluations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ThresholdHistory {
     /// Since when each threshold has been met.
-    since: BTreeMap<Key, Timestamp>,
+    met_since: BTreeMap<Key, Timestamp>,
     /// Thresholds that cause evictions until their minimum reclaim is reached.
-    acting: BTreeSet<Key>,
+    reclaiming: BTreeSet<Key>,
     /// When each condition was last true.
-    last: BTreeMap<Condition, Timestamp>,
+    last_true_at: BTreeMap<Condition, Timestamp>,
 }
 
 /// A threshold that requires an eviction now.
@@ -46,34 +50,41 @@ pub(crate) struct Verdict {
 
 pub(crate) fn evaluate(
     settings: &Settings,
-    seen: &Observations,
-    memory: &mut ThresholdHistory,
+    observations: &Observations,
+    history: &mut ThresholdHistory,
     now: Timestamp,
 ) -> Verdict {
-    let mut short = BTreeMap::new();
+    let mut met = BTreeMap::new();
     for threshold in &settings.thresholds {
-        let Some(observation) = seen.get(&threshold.signal) else { continue };
-        let key = (threshold.signal, threshold.grace.is_some());
-        let more = if memory.acting.contains(&key) { threshold.reclaim.of(observation.whole) } else { 0 };
-        if observation.available < threshold.amount.of(observation.whole).saturating_add(more) {
-            short.insert(key, MetThreshold { threshold: *threshold, observation: *observation });
+        let Some(observation) = observations.get(&threshold.signal) else { continue };
+        let key = Key { signal: threshold.signal, is_soft: threshold.grace.is_some() };
+        let minimum_reclaim =
+            if history.reclaiming.contains(&key) { threshold.reclaim.of(observation.capacity) } else { 0 };
+        if observation.available < threshold.amount.of(observation.capacity).saturating_add(minimum_reclaim) {
+            met.insert(key, MetThreshold { threshold: *threshold, observation: *observation });
         }
     }
-    memory.since.retain(|key, _| short.contains_key(key));
-    for (key, shortage) in &short {
-        memory.since.entry(*key).or_insert(now);
-        memory.last.insert(shortage.threshold.signal.condition(), now);
+    history.met_since.retain(|key, _| met.contains_key(key));
+    for (key, shortage) in &met {
+        history.met_since.entry(*key).or_insert(now);
+        history.last_true_at.insert(shortage.threshold.signal.condition(), now);
     }
-    memory.last.retain(|_, last| *last == now || *last + settings.transition > now);
+    // A condition outlasts its threshold by the transition period, so that it does not flap.
+    history
+        .last_true_at
+        .retain(|_, last_true_at| *last_true_at == now || *last_true_at + settings.transition > now);
     let is_due = |key: &Key, shortage: &MetThreshold| {
         shortage
             .threshold
             .grace
-            .is_none_or(|grace| memory.since.get(key).is_some_and(|at| *at + grace <= now))
+            .is_none_or(|grace| history.met_since.get(key).is_some_and(|at| *at + grace <= now))
     };
-    short.retain(|key, shortage| is_due(key, shortage));
-    memory.acting = short.keys().copied().collect_btree();
-    Verdict { conditions: memory.last.keys().copied().collect_btree(), shortage: short.into_values().next() }
+    met.retain(|key, shortage| is_due(key, shortage));
+    history.reclaiming = met.keys().copied().collect_btree();
+    Verdict {
+        conditions: history.last_true_at.keys().copied().collect_btree(),
+        shortage: met.into_values().next(),
+    }
 }
 
 #[cfg(test)]
@@ -108,7 +119,7 @@ mod tests {
         let mut memory = ThresholdHistory::default();
         for (second, seen, conditions, shortage) in steps {
             let observation =
-                |&(signal, available): &(Signal, u64)| (signal, Observation { available, whole: 1000 });
+                |&(signal, available): &(Signal, u64)| (signal, Observation { available, capacity: 1000 });
             let seen = seen.iter().map(observation).collect();
             let now = Timestamp::from_second(*second).expect("a time");
             let verdict = evaluate(settings, &seen, &mut memory, now);

@@ -70,22 +70,22 @@ fn candidates<'a>(
         .filter(|image| is_removable(settings, image) && !is_used(image, used))
         .filter_map(|image| Some((records.get(&image.id)?, image)))
         // A new image may be one whose container is about to be created.
-        .filter(|(record, _)| record.first_seen + settings.least_age <= now)
+        .filter(|(record, _)| record.first_seen + settings.minimum_age <= now)
         .collect();
     idle.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
     let is_too_old = |record: &Record| {
-        !settings.most_age.is_zero()
-            && record.last_used.unwrap_or(record.first_seen) + settings.most_age <= now
+        !settings.maximum_age.is_zero()
+            && record.last_used.unwrap_or(record.first_seen) + settings.maximum_age <= now
     };
     idle.into_iter().map(|(record, image)| (image, is_too_old(record))).collect()
 }
 
 /// How many bytes must be freed, if any.
 fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
-    let whole = disk.total.saturating_sub(disk.reserved);
-    let free_at = |percent: u8| whole / 100 * u64::from(100 - percent.min(100));
+    let capacity = disk.total.saturating_sub(disk.reserved);
+    let free_at = |percent: u8| capacity / 100 * u64::from(100 - percent.min(100));
     // A high threshold of 100 disables the collection.
-    if whole == 0 || settings.high >= 100 || disk.available > free_at(settings.high) {
+    if capacity == 0 || settings.high >= 100 || disk.available > free_at(settings.high) {
         return 0;
     }
     free_at(settings.low).saturating_sub(disk.available)
@@ -278,7 +278,7 @@ mod tests {
             [("never", false), ("older", false), ("old", false)],
             "not what came a moment ago"
         );
-        let aged = ImageSettings { most_age: Duration::from_secs(250), ..settings };
+        let aged = ImageSettings { maximum_age: Duration::from_secs(250), ..settings };
         assert_eq!(listed(&aged), [("never", true), ("older", true), ("old", false)]);
     }
 

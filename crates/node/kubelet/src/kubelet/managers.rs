@@ -43,7 +43,7 @@ pub(crate) struct Kubelet {
     pub(super) events: EventRecorder,
     pub(super) workers: WorkerRegistry,
     pub(super) groups: PodGroups,
-    pub(super) probed: ProbeCounts,
+    pub(super) probe_counts: ProbeCounts,
     pub(super) imported_images: ImportedNames,
     pub(super) evictions: EvictionCounts,
     pub(super) user_namespaced: UserNamespaceCounts,
@@ -68,7 +68,7 @@ impl Kubelet {
         let tokens = Arc::<TokenManager>::default();
         Self {
             groups: config.groups(),
-            probed: ProbeCounts::default(),
+            probe_counts: ProbeCounts::default(),
             imported_images: ImportedNames::default(),
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
@@ -128,7 +128,7 @@ impl Kubelet {
             cpus: self.cpus.clone(),
             devices: self.devices.clone(),
             dra: self.dra.clone(),
-            containers: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
+            runtime_manager: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
             setup: PodSetup {
                 paths: config.paths(),
                 mounts: self.mounts.clone(),
@@ -175,7 +175,7 @@ impl Kubelet {
             runtime: self.runtime.clone(),
             events: self.events.clone(),
             entropy: self.context.entropy.clone(),
-            counts: self.probed.clone(),
+            counts: self.probe_counts.clone(),
             epoch: tokio::time::Instant::now(),
         }
     }

@@ -33,10 +33,10 @@ use crate::node_info::NodeInfo;
 use crate::paths::POD_RESOURCES_DIR;
 use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
-use crate::pod_workers::{self, SyncLoop};
+use crate::pod_workers::{self, NodeConditions, SyncLoop};
 use crate::podspec::{ClusterFacts, NodeResources};
 use crate::server::access::Authorizer;
-use crate::server::{self, ServerError};
+use crate::server::{self, BoundServer, ServerError};
 use crate::stats::Stats;
 use crate::worker_registry::WorkerRegistry;
 use crate::{devices, host_setup, local_path, log_rotation, network, node_shutdown, pod_resources};
@@ -79,14 +79,14 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     host_setup::configure_process(&config);
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
-    let own = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
+    let directories = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
     // The path may also be that of one manifest.
     let manifests = config.static_pod_path.clone().filter(|path| !path.exists());
-    for (directory, mode) in own.into_iter().chain(manifests.map(|path| (path, 0o755))) {
+    for (directory, mode) in directories.into_iter().chain(manifests.map(|path| (path, 0o755))) {
         host::files::make_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
     let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
-        Some((address, tls)) => Some((server::bind(*address, tls, &config.tls).await?, tls.clients.clone())),
+        Some((address, tls)) => Some(server::bind(*address, tls, &config.tls).await?),
         None => None,
     };
     let (socket, containerd) = match &config.runtime_endpoint {
@@ -113,29 +113,30 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
 
-/// The server's listener and TLS acceptor, and the clients that are always authorized.
-type Bound =
-    ((tokio::net::TcpListener, api_client::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
-
 impl Kubelet {
-    async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {
+    async fn run(self, containerd: Option<Containerd>, bound: Option<BoundServer>) -> Result<(), Error> {
         let Self { context, config, runtime, workers, .. } = &self;
         crate::metrics::create_series();
         let addresses = match config.node_ips.as_slice() {
             [] => vec![host::system::primary_address()],
             given => given.to_vec(),
         };
-        let (pod_cidr, range) = watch::channel(config.pod_cidr.clone());
-        let own = node::informer(context, &config.node_name);
+        let (pod_cidr, pod_cidr_updates) = watch::channel(config.pod_cidr.clone());
+        let own_node = node::informer(context, &config.node_name);
         let paths = config.paths();
         if config.pod_cidr.is_none() {
-            network::follow(&own, pod_cidr.clone());
+            network::follow(&own_node, pod_cidr.clone());
         }
-        self.spawn(local_path::run(context.clone(), own.clone(), config.node_name.clone(), paths.clone()));
+        self.spawn(local_path::run(
+            context.clone(),
+            own_node.clone(),
+            config.node_name.clone(),
+            paths.clone(),
+        ));
         let pods = pod_workers::informer(context, &config.node_name);
         let mut imported = match containerd {
-            Some(containerd) => self.start_containerd(containerd, range),
-            None => self.start_external_runtime(range),
+            Some(containerd) => self.start_containerd(containerd, pod_cidr_updates),
+            None => self.start_external_runtime(pod_cidr_updates),
         };
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
@@ -147,9 +148,9 @@ impl Kubelet {
         let stats =
             Arc::new(Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), sources));
         let pressure = self.start_eviction(&stats, &pods, &machine);
-        let ending = self.start_shutdown_manager();
-        self.start_plugins(&own);
-        let (beat, beats) = watch::channel(tokio::time::Instant::now());
+        let shutting_down = self.start_shutdown_manager();
+        self.start_plugins(&own_node);
+        let (status_computed_at, last_status_time) = watch::channel(tokio::time::Instant::now());
         let manager = NodeStatusManager {
             context: context.clone(),
             config: config.clone(),
@@ -159,16 +160,16 @@ impl Kubelet {
             imported: config.runtime_endpoint.is_none().then(|| imported.clone()),
             events: self.events.clone(),
             pressure: pressure.clone(),
-            ending: ending.clone(),
+            shutting_down: shutting_down.clone(),
             devices: self.devices.amounts(),
             volumes: self.csi.changes(),
             pod_cidr,
-            own: own.clone(),
-            beat,
+            own_node: own_node.clone(),
+            status_computed_at,
             written: Freshness::default(),
         };
         self.spawn(manager.run());
-        self.serve(bound, &pods, stats, beats);
+        self.serve(bound, &pods, stats, last_status_time);
         // The sender is dropped only at shutdown.
         if imported.wait_for(|done| *done).await.is_err() {
             return Ok(());
@@ -179,9 +180,10 @@ impl Kubelet {
         self.devices.restore(runtime.as_ref()).await;
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
-        node::enforce(config, &machine, (&self.groups, &cgroups, &hierarchy), &self.events).await;
+        node::enforce(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
-        SyncLoop::new(context, config, deps, pods, own, workers.clone(), (pressure, ending)).run().await;
+        let conditions = NodeConditions { pressure, shutting_down };
+        SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
         Ok(())
     }
 
@@ -209,20 +211,16 @@ impl Kubelet {
     fn start_containerd(
         &self,
         containerd: Containerd,
-        range: watch::Receiver<Option<String>>,
+        pod_cidr: watch::Receiver<Option<String>>,
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
-        let paths = self.config.paths();
-        let pod_mtu = self.config.pod_mtu;
-        let workers = self.workers.clone();
-        let events = self.events.clone();
-        let external_cni = self.config.external_cni;
-        if !external_cni {
-            let runtime = self.runtime.clone();
-            let plugins = self.config.cni_plugins.clone();
-            let addresses = containerd.layout().addresses();
-            let pod_cidr = range.clone();
-            let restorer = HostPortRestorer { runtime, plugins, addresses, pod_cidr };
+        if !self.config.external_cni {
+            let restorer = HostPortRestorer {
+                runtime: self.runtime.clone(),
+                plugins: self.config.cni_plugins.clone(),
+                addresses: containerd.layout().addresses(),
+                pod_cidr: pod_cidr.clone(),
+            };
             let mut imported = imported.clone();
             let tasks = self.context.tasks.clone();
             self.spawn(async move {
@@ -231,14 +229,22 @@ impl Kubelet {
                 }
             });
         }
-        let manager =
-            ContainerdManager { containerd, events, paths, pod_mtu, external_cni, workers, range, ready };
+        let manager = ContainerdManager {
+            containerd,
+            events: self.events.clone(),
+            paths: self.config.paths(),
+            pod_mtu: self.config.pod_mtu,
+            external_cni: self.config.external_cni,
+            workers: self.workers.clone(),
+            pod_cidr,
+            ready,
+        };
         self.spawn(manager.run(self.context.shutdown.clone()));
         imported
     }
 
     /// Serves the runtime of `--container-runtime-endpoint`. Returns whether its images are imported.
-    fn start_external_runtime(&self, range: watch::Receiver<Option<String>>) -> watch::Receiver<bool> {
+    fn start_external_runtime(&self, pod_cidr: watch::Receiver<Option<String>>) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         let manager = ExternalRuntimeManager {
             config: self.config.clone(),
@@ -247,7 +253,7 @@ impl Kubelet {
             events: self.events.clone(),
             workers: self.workers.clone(),
             names: self.imported_images.clone(),
-            range,
+            pod_cidr,
             ready,
         };
         self.spawn(manager.run());
@@ -261,8 +267,8 @@ impl Kubelet {
     }
 
     /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.
-    fn start_plugins(&self, own: &Informer<Node>) {
-        self.spawn(crate::csi::registration::keep_csi_node(self.csi.clone(), own.clone()));
+    fn start_plugins(&self, own_node: &Informer<Node>) {
+        self.spawn(crate::csi::registration::keep_csi_node(self.csi.clone(), own_node.clone()));
         self.csi.resume_unstaging();
         self.dra.start();
         self.devices.serve();
@@ -352,39 +358,43 @@ impl Kubelet {
 
     /// Starts graceful node shutdown if it is configured. Returns whether the machine is shutting down.
     fn start_shutdown_manager(&self) -> watch::Receiver<bool> {
-        let (ending, ends) = watch::channel(false);
+        let (shutting_down, receiver) = watch::channel(false);
         if !self.config.shutdown.is_empty() {
             let manager = node_shutdown::ShutdownManager {
                 settings: self.config.shutdown.clone(),
                 events: self.events.clone(),
                 workers: self.workers.clone(),
-                ending,
+                shutting_down,
             };
             self.spawn(manager.run());
         }
-        ends
+        receiver
     }
 
     fn serve(
         &self,
-        bound: Option<Bound>,
+        bound: Option<BoundServer>,
         pods: &Informer<Pod>,
         stats: Arc<Stats>,
-        beats: watch::Receiver<tokio::time::Instant>,
+        last_status_time: watch::Receiver<tokio::time::Instant>,
     ) {
-        let Some(((listener, acceptor), clients)) = bound else { return };
+        let Some(BoundServer { listener, acceptor, trusted_clients }) = bound else { return };
         let state = server::ServerState {
             context: self.context.clone(),
             pods: pods.clone(),
             workers: self.workers.clone(),
-            access: Arc::new(Authorizer::new(self.context.client.clone(), &self.config.node_name, clients)),
+            access: Arc::new(Authorizer::new(
+                self.context.client.clone(),
+                &self.config.node_name,
+                trusted_clients,
+            )),
             runtime: self.runtime.clone(),
             endpoints: self.config.endpoints,
             streams: server::streams::limiter(),
             stream_idle_timeout: self.config.timing.stream_idle,
             stats,
-            beats,
-            probed: self.probed.clone(),
+            last_status_time,
+            probe_counts: self.probe_counts.clone(),
             evictions: self.evictions.clone(),
             user_namespaced: self.user_namespaced.clone(),
             version: self.config.version.clone(),
@@ -400,7 +410,9 @@ impl Kubelet {
             if health.wait_for(|health| *health == RuntimeHealth::Up).await.is_ok() {
                 match futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver()) {
                     Ok((version, driver)) => {
-                        driver.into_iter().for_each(|driver| self.groups.follow_runtime(driver));
+                        if let Some(driver) = driver {
+                            self.groups.follow_runtime(driver);
+                        }
                         self.groups.name_containers_as(&version.runtime_name);
                         return version.runtime_name;
                     }

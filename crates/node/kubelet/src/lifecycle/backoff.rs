@@ -8,33 +8,36 @@ use jiff::{SignedDuration, Timestamp};
 pub const CRASH_BACKOFF_INITIAL: Duration = Duration::from_secs(10);
 pub const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-/// A delay and when it was last raised.
+/// The default allows an immediate restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Backoff(Option<(Duration, Timestamp)>);
+pub struct Backoff {
+    delay: Duration,
+    /// `None` before the first restart.
+    raised_at: Option<Timestamp>,
+}
 
 impl Backoff {
     /// The earliest restart of a container that exited at `finished`.
     pub fn until(&self, finished: Timestamp) -> Option<Timestamp> {
-        let (delay, raised) = self.0?;
-        (!expired(finished, raised)).then(|| finished + delay)
+        if expired(finished, self.raised_at?) { None } else { Some(finished + self.delay) }
     }
 
     pub fn delay(&self) -> Duration {
-        self.0.map_or(Duration::ZERO, |(delay, _)| delay)
+        self.delay
     }
 
     /// The backoff after a restart at `now` of a container that exited at `finished`.
     pub fn next(&self, finished: Timestamp, now: Timestamp) -> Self {
-        let delay = match self.0 {
-            Some((delay, raised)) if !expired(finished, raised) => (delay * 2).min(CRASH_BACKOFF_MAX),
+        let delay = match self.raised_at {
+            Some(raised_at) if !expired(finished, raised_at) => (self.delay * 2).min(CRASH_BACKOFF_MAX),
             _ => CRASH_BACKOFF_INITIAL,
         };
-        Self(Some((delay, now)))
+        Self { delay, raised_at: Some(now) }
     }
 
     /// The same backoff with a delay of at most `max`.
     pub fn capped(self, max: Option<Duration>) -> Self {
-        Self(self.0.map(|(delay, raised)| (delay.min(max.unwrap_or(CRASH_BACKOFF_MAX)), raised)))
+        Self { delay: self.delay.min(max.unwrap_or(CRASH_BACKOFF_MAX)), ..self }
     }
 }
 

@@ -25,9 +25,9 @@ const SANDBOX_CHANGED: &str = "Pod sandbox changed, it will be killed and re-cre
 
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
-    let removing = inputs.gone || is_deleted(inputs.pod);
-    if removing || is_over(inputs) {
-        end(inputs, removing, &mut decision);
+    let is_being_removed = inputs.gone || is_deleted(inputs.pod);
+    if is_being_removed || is_over(inputs) {
+        end(inputs, is_being_removed, &mut decision);
         return decision;
     }
     if let Some(deadline) = deadline(inputs) {
@@ -50,24 +50,29 @@ pub fn is_over(inputs: &Inputs<'_>) -> bool {
 /// As upstream, containers start in the order of the spec, each after the postStart hook of the one before, and after those
 /// that are replaced have stopped. Service meshes rely on that. A start that fails lets the next one go ahead.
 fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
-    let is_busy = inputs.memory.in_flight.keys().any(|op| matches!(op, Op::Start(_) | Op::Kill(_)))
+    let is_busy = inputs.worker_state.in_flight.keys().any(|op| matches!(op, Op::Start(_) | Op::Kill(_)))
         || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
     let mut may_start = !is_busy;
-    decision
-        .actions
-        .retain(|action| !matches!(action, Action::Start { .. }) || std::mem::take(&mut may_start));
+    decision.actions.retain(|action| match action {
+        Action::Start { .. } => std::mem::replace(&mut may_start, false),
+        _ => true,
+    });
 }
 
-fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
-    for op in inputs.memory.in_flight.keys() {
-        if matches!(op, Op::Admit | Op::Start(_) | Op::Volumes) {
+/// Proposes the next step of a pod's termination: stop its containers, then its sandboxes, and release its volumes. A pod that is
+/// being removed is then deleted from the API, and last from the runtime.
+fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
+    for op in inputs.worker_state.in_flight.keys() {
+        if matches!(op, Op::AllocateDevices | Op::Start(_) | Op::Volumes) {
             decision.actions.push(Action::Cancel(op.clone()));
         }
     }
-    let limit = inputs.memory.ending_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
-    kill_all(inputs, limit, StopCause::PodEnds, decision);
-    let busy = |op: &Op| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
-    if !living(inputs.runtime).is_empty() || inputs.memory.in_flight.keys().any(busy) {
+    let kill_deadline =
+        inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
+    kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
+    let is_blocking =
+        |op: &Op| matches!(op, Op::AllocateDevices | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
+    if !living(inputs.runtime).is_empty() || inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
     let ids = unstopped(inputs);
@@ -75,16 +80,16 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
     // Does not wait for the teardown, which a CSI driver can hold up.
-    if !removing && must_free_disk(inputs) && !inputs.runtime.containers.is_empty() {
+    if !is_being_removed && must_free_disk(inputs) && !inputs.runtime.containers.is_empty() {
         propose(inputs, collect_all(inputs.runtime), decision);
     }
-    if !inputs.memory.torn_down {
+    if !inputs.worker_state.torn_down {
         return propose(inputs, Action::Teardown, decision);
     }
-    if !removing {
+    if !is_being_removed {
         return;
     }
-    if !inputs.memory.deleted && !inputs.gone {
+    if !inputs.worker_state.deleted && !inputs.gone {
         return propose(inputs, Action::Delete, decision);
     }
     if inputs.runtime.containers.is_empty() && inputs.runtime.sandboxes.is_empty() {
@@ -98,11 +103,11 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
 /// no writable layer is followed by that of the next pod.
 fn must_free_disk(inputs: &Inputs<'_>) -> bool {
     let reason = inputs.pod.status.as_ref().and_then(|status| status.reason.as_deref());
-    inputs.memory.reclaims_disk || reason == Some(EVICTED)
+    inputs.worker_state.reclaims_disk || reason == Some(EVICTED)
 }
 
 fn collect_all(runtime: &RuntimePod) -> Action {
-    Action::Collect {
+    Action::RemoveDead {
         containers: runtime.containers.iter().map(|container| container.id.clone()).collect(),
         sandboxes: runtime.sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect(),
     }
@@ -110,49 +115,53 @@ fn collect_all(runtime: &RuntimePod) -> Action {
 
 /// Sandboxes that are ready, or whose network is not torn down yet.
 fn unstopped(inputs: &Inputs<'_>) -> Vec<String> {
-    let held = |sandbox: &&Sandbox| sandbox.ready || !inputs.memory.stopped.contains(&sandbox.id);
-    inputs.runtime.sandboxes.iter().filter(held).map(|sandbox| sandbox.id.clone()).collect()
+    let needs_stop =
+        |sandbox: &&Sandbox| sandbox.ready || !inputs.worker_state.stopped_sandboxes.contains(&sandbox.id);
+    inputs.runtime.sandboxes.iter().filter(needs_stop).map(|sandbox| sandbox.id.clone()).collect()
 }
 
 #[derive(Clone, Copy)]
 enum StopCause {
-    PodEnds,
+    PodTerminating,
     SandboxDied,
 }
 
 /// Regular containers stop together; then sidecars, one at a time in reverse order. No sidecar waits for its turn beyond
-/// `limit`, so that each does not add its minimum grace period to the pod's.
-fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, cause: StopCause, decision: &mut Decision) {
-    let living = living(inputs.runtime);
+/// `kill_deadline`, so that each does not add its minimum grace period to the pod's.
+fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, decision: &mut Decision) {
+    let running = living(inputs.runtime);
     let sidecars: Vec<_> =
         init_containers(inputs.pod).iter().filter(|container| is_sidecar(container)).collect();
     let is_sidecar_name = |name: &str| sidecars.iter().any(|sidecar| sidecar.name == name);
-    let is_overdue = limit <= inputs.now;
-    let mut now: Vec<_> =
-        living.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
+    let is_overdue = kill_deadline <= inputs.now;
+    let mut stopping: Vec<_> =
+        running.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
     // As upstream, a sidecar does not wait for a debugging shell that ignores its signal, nor for an init container.
     let has_regular =
-        spec(inputs.pod).containers.iter().any(|container| living.contains(container.name.as_str()));
+        spec(inputs.pod).containers.iter().any(|container| running.contains(container.name.as_str()));
     if !is_overdue && !has_regular {
-        let last = sidecars.iter().rev().find(|sidecar| living.contains(sidecar.name.as_str()));
-        now.extend(last.map(|sidecar| sidecar.name.as_str()));
+        let last = sidecars.iter().rev().find(|sidecar| running.contains(sidecar.name.as_str()));
+        stopping.extend(last.map(|sidecar| sidecar.name.as_str()));
     }
-    if now.len() < living.len() {
-        decision.wake_at(limit);
+    if stopping.len() < running.len() {
+        decision.wake_at(kill_deadline);
     }
-    for name in &now {
+    for name in &stopping {
         for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
-            let (message, replace) = match cause {
-                StopCause::PodEnds => (format!("Stopping container {name}"), false),
-                StopCause::SandboxDied => {
-                    (SANDBOX_CHANGED.to_owned(), resumes_in_new_sandbox(inputs.pod, name))
+            let reason = match cause {
+                StopCause::PodTerminating => {
+                    KillReason { message: format!("Stopping container {name}"), replace: false }
                 }
+                StopCause::SandboxDied => KillReason {
+                    message: SANDBOX_CHANGED.to_owned(),
+                    replace: resumes_in_new_sandbox(inputs.pod, name),
+                },
             };
-            kill(inputs, container, limit, message, replace, decision);
+            kill(inputs, container, kill_deadline, reason, decision);
         }
     }
-    for sidecar in sidecars.iter().filter(|sidecar| !now.contains(&sidecar.name.as_str())) {
-        run_pre_stop_hook_early(inputs, sidecar, limit, decision);
+    for sidecar in sidecars.iter().filter(|sidecar| !stopping.contains(&sidecar.name.as_str())) {
+        run_pre_stop_hook_early(inputs, sidecar, kill_deadline, decision);
     }
 }
 
@@ -168,40 +177,47 @@ fn resumes_in_new_sandbox(pod: &Pod, name: &str) -> bool {
 fn run_pre_stop_hook_early(
     inputs: &Inputs<'_>,
     sidecar: &ContainerSpec,
-    limit: Timestamp,
+    kill_deadline: Timestamp,
     decision: &mut Decision,
 ) {
     let has_hook = sidecar.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some());
-    let running = inputs.runtime.newest(&sidecar.name).filter(|found| found.state == State::Running);
-    let Some(found) = running.filter(|_| has_hook) else { return };
-    if inputs.memory.container(&sidecar.name).pre_stopped.as_ref() == Some(&found.id) {
+    let running = inputs.runtime.newest(&sidecar.name).filter(|instance| instance.state == State::Running);
+    let Some(instance) = running.filter(|_| has_hook) else { return };
+    if inputs.worker_state.container(&sidecar.name).pre_stopped_id.as_ref() == Some(&instance.id) {
         return;
     }
-    let grace = Duration::try_from(limit.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
-    propose(inputs, Action::PreStop { name: sidecar.name.clone(), id: found.id.clone(), grace }, decision);
+    let grace = Duration::try_from(kill_deadline.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
+    propose(inputs, Action::PreStop { name: sidecar.name.clone(), id: instance.id.clone(), grace }, decision);
 }
 
-/// Stops a container by `limit`. One that is already stopping is affected only by an earlier limit.
+struct KillReason {
+    /// For the `Killing` event.
+    message: String,
+    /// The container runs again regardless of its exit code.
+    replace: bool,
+}
+
+/// Stops a container by `kill_deadline`. One that is already stopping is affected only by an earlier limit.
 fn kill(
     inputs: &Inputs<'_>,
     container: &Container,
-    limit: Timestamp,
-    message: String,
-    replace: bool,
+    kill_deadline: Timestamp,
+    reason: KillReason,
     decision: &mut Decision,
 ) {
     let op = Op::Kill(container.name.clone());
-    let limit = limit.max(inputs.now + MIN_GRACE);
-    if let Some(earlier) = inputs.memory.in_flight.get(&op)
-        && earlier.is_none_or(|earlier| earlier <= limit)
+    let kill_deadline = kill_deadline.max(inputs.now + MIN_GRACE);
+    if let Some(earlier) = inputs.worker_state.in_flight.get(&op)
+        && earlier.is_none_or(|earlier| earlier <= kill_deadline)
     {
         return;
     }
-    let left = Duration::try_from(limit.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
+    let grace_left = Duration::try_from(kill_deadline.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
     let name = container.name.clone();
     let id = container.id.clone();
-    let action = Action::Kill { name, id, grace: left, message, replace };
-    match inputs.memory.retry_at.get(&op) {
+    let action =
+        Action::Kill { name, id, grace: grace_left, message: reason.message, replace: reason.replace };
+    match inputs.worker_state.retry_at.get(&op) {
         Some(time) if *time > inputs.now => decision.wake_at(*time),
         _ => decision.actions.push(action),
     }
@@ -210,24 +226,25 @@ fn kill(
 /// Adds an action unless it is under way or has just failed.
 pub(super) fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decision) {
     let Some(op) = action.op() else { return decision.actions.push(action) };
-    if inputs.memory.in_flight.contains_key(&op) {
+    if inputs.worker_state.in_flight.contains_key(&op) {
         return;
     }
-    match inputs.memory.retry_at.get(&op) {
+    match inputs.worker_state.retry_at.get(&op) {
         Some(time) if *time > inputs.now => decision.wake_at(*time),
         _ => decision.actions.push(action),
     }
 }
 
+/// The counterpart of upstream's `computePodActions`, for a pod that should be running.
 fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
-    if inputs.memory.awaits_devices {
-        return propose(inputs, Action::Admit, decision);
+    if inputs.worker_state.awaits_devices {
+        return propose(inputs, Action::AllocateDevices, decision);
     }
-    if !inputs.memory.volumes_ready {
+    if !inputs.worker_state.volumes_ready {
         propose(inputs, Action::PrepareVolumes, decision);
     }
     let is_reachable = |sandbox: &Sandbox| {
-        !sandbox.ips.is_empty() && inputs.memory.unreachable_sandbox.as_ref() != Some(&sandbox.id)
+        !sandbox.ips.is_empty() && inputs.worker_state.unreachable_sandbox.as_ref() != Some(&sandbox.id)
     };
     let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || is_reachable(sandbox);
     // Earlier versions ran pods with `hostUsers: false` as the host's users.
@@ -247,15 +264,15 @@ fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
 
 /// Without a usable sandbox nothing can run: stop what is left, then create a new one.
 fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
-    if inputs.memory.in_flight.contains_key(&Op::Sandbox) {
+    if inputs.worker_state.in_flight.contains_key(&Op::Sandbox) {
         return;
     }
     if !living(inputs.runtime).is_empty() {
-        let limit = inputs.now + grace_period(inputs.pod);
-        return kill_all(inputs, limit, StopCause::SandboxDied, decision);
+        let kill_deadline = inputs.now + grace_period(inputs.pod);
+        return kill_all(inputs, kill_deadline, StopCause::SandboxDied, decision);
     }
-    let busy = |op: &Op| matches!(op, Op::Start(_) | Op::Kill(_));
-    if inputs.memory.in_flight.keys().any(busy) {
+    let is_blocking = |op: &Op| matches!(op, Op::Start(_) | Op::Kill(_));
+    if inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
     let ids = unstopped(inputs);
@@ -263,7 +280,7 @@ fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
     // A pod that waits for its volumes holds no IP address and no host port.
-    if inputs.memory.volumes_ready && needs_sandbox(inputs) {
+    if inputs.worker_state.volumes_ready && needs_sandbox(inputs) {
         let attempt = inputs.runtime.sandboxes.first().map_or(0, |newest| newest.attempt + 1);
         propose(inputs, Action::CreateSandbox { attempt }, decision);
     }
@@ -280,7 +297,7 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     // A pod that may not restart has one sandbox in its life.
     match inputs.runtime.newest(&container.name) {
         Some(newest) if newest.state == State::Exited => {
-            restarts(inputs.pod, container, newest.exit_code) || inputs.memory.is_replaced(newest)
+            restarts(inputs.pod, container, newest.exit_code) || inputs.worker_state.is_replaced(newest)
         }
         // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
         None => Restart::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
@@ -290,22 +307,25 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
 
 /// Containers of earlier sandboxes may not run beside the present one.
 fn stop_strays(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
-    let limit = inputs.now + grace_period(inputs.pod);
+    let kill_deadline = inputs.now + grace_period(inputs.pod);
     let stray = |container: &&Container| container.sandbox != active.id && container.state == State::Running;
     for container in inputs.runtime.containers.iter().filter(stray) {
-        kill(inputs, container, limit, SANDBOX_CHANGED.to_owned(), false, decision);
+        let reason = KillReason { message: SANDBOX_CHANGED.to_owned(), replace: false };
+        kill(inputs, container, kill_deadline, reason, decision);
     }
 }
 
 /// Ephemeral containers are started once, however far the others are, and never again.
 fn add_ephemeral(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
     let status = inputs.pod.status.as_ref();
-    let known = status.and_then(|status| status.ephemeral_container_statuses.as_deref()).unwrap_or_default();
-    for added in ephemeral_containers(inputs.pod) {
+    let statuses =
+        status.and_then(|status| status.ephemeral_container_statuses.as_deref()).unwrap_or_default();
+    for ephemeral in ephemeral_containers(inputs.pod) {
         // The runtime may have forgotten one that the API remembers.
-        let had = known.iter().any(|status| status.name == added.name && status.container_id.is_some());
-        if !had || inputs.runtime.newest(&added.name).is_some() {
-            keep(inputs, active, &as_container(added), |_, _, _| false, decision);
+        let has_run =
+            statuses.iter().any(|status| status.name == ephemeral.name && status.container_id.is_some());
+        if !has_run || inputs.runtime.newest(&ephemeral.name).is_some() {
+            keep(inputs, active, &as_container(ephemeral), |_, _, _| false, decision);
         }
     }
 }
@@ -315,17 +335,17 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
     let regular_began = spec(inputs.pod)
         .containers
         .iter()
-        .any(|container| inputs.runtime.named(&container.name).any(|found| found.sandbox == active.id));
+        .any(|container| inputs.runtime.named(&container.name).any(|instance| instance.sandbox == active.id));
     let in_sandbox = |container: &ContainerSpec| {
-        inputs.runtime.newest(&container.name).filter(|found| found.sandbox == active.id)
+        inputs.runtime.newest(&container.name).filter(|instance| instance.sandbox == active.id)
     };
     // Those before it have completed, even if the runtime no longer has them.
     let furthest = init_containers(inputs.pod).iter().rposition(|container| in_sandbox(container).is_some());
     for (position, container) in init_containers(inputs.pod).iter().enumerate() {
-        let here = in_sandbox(container);
+        let current = in_sandbox(container);
         if is_sidecar(container) {
             keep(inputs, active, container, init_restarts, decision);
-            if !regular_began && !here.is_some_and(|found| has_started(inputs, container, found)) {
+            if !regular_began && !current.is_some_and(|instance| has_started(inputs, container, instance)) {
                 return false;
             }
             continue;
@@ -333,8 +353,8 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
         if regular_began || Some(position) < furthest {
             continue;
         }
-        match here {
-            Some(found) if found.state == State::Exited && found.exit_code == 0 => {}
+        match current {
+            Some(instance) if instance.state == State::Exited && instance.exit_code == 0 => {}
             _ => {
                 keep(inputs, active, container, init_restarts, decision);
                 return false;
@@ -344,13 +364,15 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
     true
 }
 
-fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) -> bool {
-    if found.state != State::Running || inputs.memory.is_starting(&container.name) {
+fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container) -> bool {
+    if instance.state != State::Running || inputs.worker_state.is_starting(&container.name) {
         return false;
     }
-    container.startup_probe.is_none() || inputs.memory.probed(found).is_some_and(|probed| probed.started)
+    container.startup_probe.is_none()
+        || inputs.worker_state.probed(instance).is_some_and(|results| results.started)
 }
 
+/// Whether a container that exited with this code runs again.
 type Restarts = fn(&Pod, &ContainerSpec, i32) -> bool;
 
 /// Starts a container that should be running, and stops one that has failed its probes.
@@ -363,40 +385,44 @@ fn keep(
 ) {
     let name = &container.name;
     let busy = [Op::Start(name.clone()), Op::Kill(name.clone())];
-    if busy.iter().any(|op| inputs.memory.in_flight.contains_key(op)) {
+    if busy.iter().any(|op| inputs.worker_state.in_flight.contains_key(op)) {
         return;
     }
     let newest = inputs.runtime.newest(name);
-    let ended_here = newest.filter(|found| found.state == State::Exited);
+    let exited = newest.filter(|instance| instance.state == State::Exited);
     match newest {
-        Some(found) if found.state == State::Running => {
+        Some(instance) if instance.state == State::Running => {
             // `stop_strays` handles a container of an old sandbox; its successor waits until it has exited.
-            if found.sandbox == active.id {
-                heed(inputs, container, found, decision);
+            if instance.sandbox == active.id {
+                heed(inputs, container, instance, decision);
             }
             return;
         }
-        Some(found) if found.state == State::Exited => {
+        Some(instance) if instance.state == State::Exited => {
             // An init container starts over with the sandbox, whatever became of it before.
-            let fresh_start = found.sandbox != active.id && init_containers(inputs.pod).contains(container);
-            let again = restarts(inputs.pod, container, found.exit_code) || inputs.memory.is_replaced(found);
-            if !fresh_start && !again {
+            let fresh_start =
+                instance.sandbox != active.id && init_containers(inputs.pod).contains(container);
+            let should_restart = restarts(inputs.pod, container, instance.exit_code)
+                || inputs.worker_state.is_replaced(instance);
+            if !fresh_start && !should_restart {
                 return;
             }
         }
         // It has run, and is reported as terminated.
-        Some(found) if found.started_at.is_some() && !restarts(inputs.pod, container, UNKNOWN_EXIT_CODE) => {
+        Some(instance)
+            if instance.started_at.is_some() && !restarts(inputs.pod, container, UNKNOWN_EXIT_CODE) =>
+        {
             return;
         }
-        Some(found) => {
+        Some(instance) => {
             // Created but never started: the kubelet or the runtime exited in between.
-            let containers = vec![found.id.clone()];
-            return propose(inputs, Action::Collect { containers, sandboxes: Vec::new() }, decision);
+            let containers = vec![instance.id.clone()];
+            return propose(inputs, Action::RemoveDead { containers, sandboxes: Vec::new() }, decision);
         }
         None if has_finished_for_good(inputs.pod, container, restarts) => return,
         None => {}
     }
-    start(inputs, active, container, ended_here, decision);
+    start(inputs, active, container, exited, decision);
 }
 
 /// Whether a container that the runtime does not have has run, and may not run again. An init container that succeeded
@@ -407,34 +433,35 @@ fn has_finished_for_good(pod: &Pod, container: &ContainerSpec, restarts: Restart
     !starts_over && !restarts(pod, container, ended.exit_code)
 }
 
+/// Starts a container once its backoff is over and the pod's volumes are set up.
 fn start(
     inputs: &Inputs<'_>,
     active: &Sandbox,
     container: &ContainerSpec,
-    ended: Option<&Container>,
+    exited: Option<&Container>,
     decision: &mut Decision,
 ) {
-    let memory = inputs.memory.container(&container.name);
-    let finished = ended.and_then(|found| found.finished_at);
-    let crash = crash_backoff(inputs, container, ended);
-    let crash_until = finished.and_then(|finished| crash.until(finished));
-    let until = crash_until.into_iter().chain(memory.retry_at).max();
+    let record = inputs.worker_state.container(&container.name);
+    let finished = exited.and_then(|instance| instance.finished_at);
+    let restart_backoff = crash_backoff(inputs, container, exited);
+    let crash_until = finished.and_then(|finished| restart_backoff.until(finished));
+    let until = crash_until.into_iter().chain(record.retry_at).max();
     if let Some(until) = until.filter(|until| *until > inputs.now) {
         return decision.wake_at(until);
     }
-    if !inputs.memory.volumes_ready {
+    if !inputs.worker_state.volumes_ready {
         return;
     }
-    let restart_count = match ended {
-        Some(found) => found.restart_count + 1,
+    let restart_count = match exited {
+        Some(instance) => instance.restart_count + 1,
         None => next_restart_count(inputs.pod, &container.name),
     };
     decision.actions.push(Action::Start {
         name: container.name.clone(),
         restart_count,
         sandbox: active.id.clone(),
-        crash: finished
-            .map_or(crash, |finished| crash.next(finished, inputs.now))
+        restart_backoff: finished
+            .map_or(restart_backoff, |finished| restart_backoff.next(finished, inputs.now))
             .capped(inputs.node.max_restart_delay),
     });
 }
@@ -446,45 +473,53 @@ pub(super) fn crash_backoff(
     ended: Option<&Container>,
 ) -> Backoff {
     let has_changed = ended.is_some_and(|ended| {
-        is_outdated(container, ended) || change(inputs.memory, container, ended).is_some()
+        is_outdated(container, ended) || change(inputs.worker_state, container, ended).is_some()
     });
-    if has_changed { Backoff::default() } else { inputs.memory.container(&container.name).crash }
+    if has_changed {
+        Backoff::default()
+    } else {
+        inputs.worker_state.container(&container.name).restart_backoff
+    }
 }
 
-fn is_outdated(container: &ContainerSpec, found: &Container) -> bool {
-    !found.hash.is_empty() && found.hash != container_hash(container)
+fn is_outdated(container: &ContainerSpec, instance: &Container) -> bool {
+    !instance.hash.is_empty() && instance.hash != container_hash(container)
 }
 
 /// Stops a container that must be replaced, or that has failed its probes.
-fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decision: &mut Decision) {
+fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container, decision: &mut Decision) {
     let name = &container.name;
-    let limit = inputs.now + grace_period(inputs.pod);
+    let kill_deadline = inputs.now + grace_period(inputs.pod);
     // As upstream, an init container runs to its end, and only a later instance gets the new image.
     let runs_to_completion = !is_sidecar(container) && init_containers(inputs.pod).contains(container);
-    if is_outdated(container, found) && !runs_to_completion {
+    if is_outdated(container, instance) && !runs_to_completion {
         let message = format!("Container {name} definition changed, will be restarted");
-        return kill(inputs, found, limit, message, true, decision);
+        return kill(inputs, instance, kill_deadline, KillReason { message, replace: true }, decision);
     }
-    if change(inputs.memory, container, found) == Some(Change::Replace) {
+    if change(inputs.worker_state, container, instance) == Some(Change::Restart) {
         let message = format!("Container {name} resize requires restart");
-        return kill(inputs, found, limit, message, true, decision);
+        return kill(inputs, instance, kill_deadline, KillReason { message, replace: true }, decision);
     }
-    let Some(failed) = inputs.memory.probed(found).and_then(|probed| probed.failed) else { return };
-    let (word, probe) = match failed {
+    let Some(failed) = inputs.worker_state.probed(instance).and_then(|results| results.failed) else {
+        return;
+    };
+    let (probe_type, probe) = match failed {
         Probe::Liveness => ("liveness", &container.liveness_probe),
         Probe::Startup => ("startup", &container.startup_probe),
         Probe::Readiness => return,
     };
-    let own = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
-    let limit = own.map_or(limit, |own| inputs.now + clamped_seconds(own));
+    let probe_grace = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
+    let kill_deadline =
+        probe_grace.map_or(kill_deadline, |probe_grace| inputs.now + clamped_seconds(probe_grace));
     let replace = replaces_failed(inputs.pod, container);
-    let then = if replace { ", will be restarted" } else { "" };
-    kill(inputs, found, limit, format!("Container {name} failed {word} probe{then}"), replace, decision);
+    let suffix = if replace { ", will be restarted" } else { "" };
+    let message = format!("Container {name} failed {probe_type} probe{suffix}");
+    kill(inputs, instance, kill_deadline, KillReason { message, replace }, decision);
 }
 
 /// Keeps, for each name, the newest container and the one before it; of dead sandboxes, the newest.
 fn collect(inputs: &Inputs<'_>, decision: &mut Decision) {
-    if decision.actions.iter().any(|action| matches!(action, Action::Collect { .. })) {
+    if decision.actions.iter().any(|action| matches!(action, Action::RemoveDead { .. })) {
         return;
     }
     let runtime: &RuntimePod = inputs.runtime;
@@ -493,13 +528,13 @@ fn collect(inputs: &Inputs<'_>, decision: &mut Decision) {
             && runtime.named(&container.name).position(|other| other.id == container.id) > Some(1)
     };
     let containers: Vec<_> =
-        runtime.containers.iter().filter(superseded).map(|found| found.id.clone()).collect();
+        runtime.containers.iter().filter(superseded).map(|container| container.id.clone()).collect();
     let empty = |sandbox: &&Sandbox| {
         !sandbox.ready && !runtime.containers.iter().any(|container| container.sandbox == sandbox.id)
     };
     let sandboxes: Vec<_> =
-        runtime.sandboxes.iter().skip(1).filter(empty).map(|found| found.id.clone()).collect();
+        runtime.sandboxes.iter().skip(1).filter(empty).map(|sandbox| sandbox.id.clone()).collect();
     if !containers.is_empty() || !sandboxes.is_empty() {
-        propose(inputs, Action::Collect { containers, sandboxes }, decision);
+        propose(inputs, Action::RemoveDead { containers, sandboxes }, decision);
     }
 }

@@ -53,6 +53,7 @@ pub enum State {
     Unknown,
 }
 
+/// One instance of a container in the runtime. Each restart creates another.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
     pub id: String,
@@ -152,18 +153,25 @@ pub enum Probe {
     Startup,
 }
 
+/// The resources that one instance of a container was resized to.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ResizedInstance {
+    pub id: String,
+    pub resources: ResourceRequirements,
+}
+
+/// What a worker knows about a container that the runtime does not.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ContainerRecord {
     pub waiting: Option<Waiting>,
     pub retry_at: Option<Timestamp>,
-    pub crash: Backoff,
-    pub probed: Option<ProbeResults>,
-    /// A container ID, and the resources that it was resized to.
-    pub has: Option<(String, ResourceRequirements)>,
+    pub restart_backoff: Backoff,
+    pub probe_results: Option<ProbeResults>,
+    pub resized: Option<ResizedInstance>,
     /// The ID of a container that was stopped to be replaced, regardless of its exit code.
-    pub replaced: Option<String>,
+    pub replaced_id: Option<String>,
     /// The ID of a sidecar whose preStop hook has been started ahead of its stop.
-    pub pre_stopped: Option<String>,
+    pub pre_stopped_id: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -171,20 +179,20 @@ pub struct ResizeState {
     /// It was not granted: `Deferred` or `Infeasible`, and why.
     pub pending: Option<Waiting>,
     /// It was granted and is being applied.
-    pub begun: bool,
+    pub in_progress: bool,
     pub error: Option<String>,
 }
 
 /// An asynchronous operation on a pod. At most one of each runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    Admit,
+    AllocateDevices,
     Volumes,
     Sandbox,
     Start(String),
     Kill(String),
     Resize,
-    Collect,
+    RemoveDead,
     Teardown,
     Delete,
 }
@@ -192,19 +200,20 @@ pub enum Op {
 impl std::fmt::Display for Op {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Admit => f.write_str("allocate devices"),
+            Self::AllocateDevices => f.write_str("allocate devices"),
             Self::Volumes => f.write_str("set up volumes"),
             Self::Sandbox => f.write_str("create or stop the sandbox"),
             Self::Start(name) => write!(f, "start container {name}"),
             Self::Kill(name) => write!(f, "stop container {name}"),
             Self::Resize => f.write_str("resize containers"),
-            Self::Collect => f.write_str("remove dead containers and sandboxes"),
+            Self::RemoveDead => f.write_str("remove dead containers and sandboxes"),
             Self::Teardown => f.write_str("release volumes and the cgroup"),
             Self::Delete => f.write_str("delete the pod"),
         }
     }
 }
 
+/// What a worker remembers between decisions. It is lost when the kubelet restarts.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerState {
     /// By container name.
@@ -213,7 +222,7 @@ pub struct WorkerState {
     pub in_flight: BTreeMap<Op, Option<Timestamp>>,
     pub retry_at: BTreeMap<Op, Timestamp>,
     /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
-    pub stopped: BTreeSet<String>,
+    pub stopped_sandboxes: BTreeSet<String>,
     /// A sandbox whose IP address is from an earlier pod CIDR of the node.
     pub unreachable_sandbox: Option<String>,
     pub awaits_devices: bool,
@@ -221,7 +230,7 @@ pub struct WorkerState {
     /// The limits of the pod's cgroup.
     pub limits: Option<Limits>,
     pub resizing: ResizeState,
-    pub ending_since: Option<Timestamp>,
+    pub terminating_since: Option<Timestamp>,
     /// Volumes and the cgroup were released.
     pub torn_down: bool,
     /// The pod has finished, and the node needs the disk space of its containers.
@@ -237,8 +246,8 @@ impl WorkerState {
     }
 
     pub fn is_replaced(&self, container: &Container) -> bool {
-        let memory = self.containers.get(&container.name);
-        memory.and_then(|memory| memory.replaced.as_deref()) == Some(container.id.as_str())
+        let record = self.containers.get(&container.name);
+        record.and_then(|record| record.replaced_id.as_deref()) == Some(container.id.as_str())
     }
 
     /// Whether the container's start, which includes its postStart hook, is still in progress.
@@ -248,8 +257,8 @@ impl WorkerState {
 
     /// The probe results of this container instance.
     pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
-        let probed = self.containers.get(&container.name)?.probed.as_ref()?;
-        (probed.id == container.id).then_some(probed)
+        let results = self.containers.get(&container.name)?.probe_results.as_ref()?;
+        (results.id == container.id).then_some(results)
     }
 }
 
@@ -260,7 +269,7 @@ pub struct Inputs<'a> {
     /// The API object vanished without a grace period.
     pub gone: bool,
     pub runtime: &'a RuntimePod,
-    pub memory: &'a WorkerState,
+    pub worker_state: &'a WorkerState,
     pub node: &'a NodeFacts,
     pub now: Timestamp,
 }
@@ -269,7 +278,7 @@ impl Inputs<'_> {
     /// Whether a container runs, or the runtime may be starting one.
     pub fn may_have_running_containers(&self) -> bool {
         self.runtime.has_running_containers()
-            || self.memory.in_flight.keys().any(|op| matches!(op, Op::Start(_)))
+            || self.worker_state.in_flight.keys().any(|op| matches!(op, Op::Start(_)))
     }
 }
 
@@ -290,7 +299,7 @@ pub struct NodeFacts {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    Admit,
+    AllocateDevices,
     PrepareVolumes,
     CreateSandbox {
         /// The number of earlier sandboxes.
@@ -305,7 +314,7 @@ pub enum Action {
         restart_count: u32,
         sandbox: String,
         /// Its new restart backoff.
-        crash: Backoff,
+        restart_backoff: Backoff,
     },
     Kill {
         name: String,
@@ -332,7 +341,7 @@ pub enum Action {
     },
     Cancel(Op),
     /// Remove dead containers and sandboxes.
-    Collect {
+    RemoveDead {
         containers: Vec<String>,
         sandboxes: Vec<String>,
     },
@@ -346,13 +355,13 @@ impl Action {
     /// The operation that it runs as; `None` if it completes immediately.
     pub fn op(&self) -> Option<Op> {
         Some(match self {
-            Self::Admit => Op::Admit,
+            Self::AllocateDevices => Op::AllocateDevices,
             Self::PrepareVolumes => Op::Volumes,
             Self::CreateSandbox { .. } | Self::StopSandboxes { .. } => Op::Sandbox,
             Self::Start { name, .. } => Op::Start(name.clone()),
             Self::Kill { name, .. } | Self::PreStop { name, .. } => Op::Kill(name.clone()),
             Self::Resize { .. } => Op::Resize,
-            Self::Collect { .. } => Op::Collect,
+            Self::RemoveDead { .. } => Op::RemoveDead,
             Self::Teardown => Op::Teardown,
             Self::Delete => Op::Delete,
             Self::Cancel(_) | Self::Finish => return None,
@@ -376,6 +385,6 @@ impl Decision {
 }
 
 fn living(runtime: &RuntimePod) -> BTreeSet<&str> {
-    let living = runtime.containers.iter().filter(|container| container.state == State::Running);
-    living.map(|container| container.name.as_str()).collect_btree()
+    let running = runtime.containers.iter().filter(|container| container.state == State::Running);
+    running.map(|container| container.name.as_str()).collect_btree()
 }

@@ -16,29 +16,29 @@ use crate::podspec::{pod_limits, quantity};
 /// Granted resources by container name. Pod-level resources have the empty name.
 pub type Grants = BTreeMap<String, ResourceRequirements>;
 
-const WHOLE: &str = "";
+const POD_LEVEL: &str = "";
 
 /// The resources in the pod's spec.
 pub fn requested(pod: &Pod) -> Grants {
     let all = init_containers(pod).iter().chain(&spec(pod).containers);
-    let of =
+    let to_entry =
         |container: &ContainerSpec| (container.name.clone(), container.resources.clone().unwrap_or_default());
-    let whole = spec(pod).resources.clone().map(|resources| (WHOLE.to_owned(), resources));
-    all.map(of).chain(whole).collect_btree()
+    let pod_level = spec(pod).resources.clone().map(|resources| (POD_LEVEL.to_owned(), resources));
+    all.map(to_entry).chain(pod_level).collect_btree()
 }
 
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
 /// status.
-pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> Grants {
+pub fn granted_before(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerState) -> Grants {
     let mut grants = requested(pod);
     for (name, resources) in &mut grants {
-        if let Some(has) = runtime.newest(name).and_then(|found| has(memory, found)) {
-            resources.clone_from(has);
+        if let Some(actual) = runtime.newest(name).and_then(|instance| has(worker_state, instance)) {
+            resources.clone_from(actual);
         }
     }
-    let known = pod.status.as_ref().and_then(|status| status.resources.clone());
-    if let Some((whole, known)) = grants.get_mut(WHOLE).zip(known) {
-        *whole = known;
+    let reported = pod.status.as_ref().and_then(|status| status.resources.clone());
+    if let Some((pod_level, reported)) = grants.get_mut(POD_LEVEL).zip(reported) {
+        *pod_level = reported;
     }
     grants
 }
@@ -52,96 +52,109 @@ pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
             container.resources = Some(resources.clone());
         }
     }
-    if let Some(resources) = grants.get(WHOLE) {
+    if let Some(resources) = grants.get(POD_LEVEL) {
         spec.resources = Some(resources.clone());
     }
     pod
 }
 
 pub fn is_same(one: &Grants, other: &Grants) -> bool {
-    one.len() == other.len()
-        && one
-            .iter()
-            .zip(other)
-            .all(|((name, one), (same, other))| name == same && compute(one) == compute(other))
+    let mut pairs = one.values().zip(other.values());
+    one.keys().eq(other.keys()) && pairs.all(|(one, other)| changed_resources(one, other).is_empty())
 }
 
 /// The container's actual resources, if known.
-pub(super) fn has<'a>(memory: &'a WorkerState, found: &'a Container) -> Option<&'a ResourceRequirements> {
-    let since = memory.containers.get(&found.name).and_then(|memory| memory.has.as_ref());
-    let since = since.filter(|(id, _)| *id == found.id).map(|(_, resources)| resources);
-    since.or(found.resources.as_ref())
+pub(super) fn has<'a>(
+    worker_state: &'a WorkerState,
+    instance: &'a Container,
+) -> Option<&'a ResourceRequirements> {
+    let record = worker_state.containers.get(&instance.name);
+    match record.and_then(|record| record.resized.as_ref()) {
+        Some(resized) if resized.id == instance.id => Some(&resized.resources),
+        _ => instance.resources.as_ref(),
+    }
 }
 
-type Amounts = [Option<Quantity>; 2];
+const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// CPU and memory, the only resizable resources. A missing request is the limit: earlier releases ran static pods
-/// without that default.
-fn compute(resources: &ResourceRequirements) -> [Amounts; 2] {
-    ["cpu", "memory"].map(|name| {
-        let limit = quantity(resources.limits.as_ref(), name);
-        [quantity(resources.requests.as_ref(), name).or(limit), limit]
-    })
+#[derive(PartialEq)]
+struct RequestAndLimit {
+    request: Option<Quantity>,
+    limit: Option<Quantity>,
+}
+
+/// A missing request is the limit: earlier releases ran static pods without that default.
+fn request_and_limit(resources: &ResourceRequirements, name: &str) -> RequestAndLimit {
+    let limit = quantity(resources.limits.as_ref(), name);
+    RequestAndLimit { request: quantity(resources.requests.as_ref(), name).or(limit), limit }
+}
+
+/// The names of the resizable resources that differ.
+fn changed_resources(one: &ResourceRequirements, other: &ResourceRequirements) -> Vec<&'static str> {
+    let differs = |name: &&str| request_and_limit(one, name) != request_and_limit(other, name);
+    RESIZABLE_RESOURCES.into_iter().filter(differs).collect()
 }
 
 /// How a resize is applied to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// In place.
-    Update,
-    /// By a restart, as its `resizePolicy` requires.
-    Replace,
+    InPlace,
+    /// As its `resizePolicy` requires.
+    Restart,
 }
 
-pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Container) -> Option<Change> {
-    let now = compute(has(memory, found)?);
-    let then = compute(container.resources.as_ref().unwrap_or(&ResourceRequirements::default()));
-    let changed = ["cpu", "memory"].into_iter().zip(now.into_iter().zip(then));
-    let changed: Vec<_> = changed.filter(|(_, (now, then))| now != then).map(|(name, _)| name).collect();
+pub(super) fn change(
+    worker_state: &WorkerState,
+    container: &ContainerSpec,
+    instance: &Container,
+) -> Option<Change> {
+    let actual = has(worker_state, instance)?;
+    let unset = ResourceRequirements::default();
+    let changed = changed_resources(actual, container.resources.as_ref().unwrap_or(&unset));
     let policies = container.resize_policy.as_deref().unwrap_or_default();
-    let replaces = |name: &&str| {
+    let requires_restart = |name: &&str| {
         policies
             .iter()
             .any(|policy| policy.resource_name == **name && policy.restart_policy == "RestartContainer")
     };
     match changed.as_slice() {
         [] => None,
-        changed if changed.iter().any(replaces) => Some(Change::Replace),
-        _ => Some(Change::Update),
+        changed if changed.iter().any(requires_restart) => Some(Change::Restart),
+        _ => Some(Change::InPlace),
     }
 }
 
 fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Change)> {
     let runtime = inputs.runtime;
-    let memory = inputs.memory;
+    let worker_state = inputs.worker_state;
     let sidecars = init_containers(inputs.pod).iter().filter(|container| is_sidecar(container));
     sidecars.chain(&spec(inputs.pod).containers).filter_map(move |container| {
-        let found = runtime.newest(&container.name).filter(|found| found.state == State::Running)?;
-        change(memory, container, found).map(|change| (found, change))
+        let instance = runtime.newest(&container.name).filter(|instance| instance.state == State::Running)?;
+        change(worker_state, container, instance).map(|change| (instance, change))
     })
 }
 
 /// Whether any container does not have its granted resources yet.
 pub fn is_under_way(inputs: &Inputs<'_>) -> bool {
-    inputs.memory.in_flight.contains_key(&Op::Resize)
-        || inputs.memory.limits.is_some_and(|limits| limits != pod_limits(inputs.pod))
+    inputs.worker_state.in_flight.contains_key(&Op::Resize)
+        || inputs.worker_state.limits.is_some_and(|limits| limits != pod_limits(inputs.pod))
         || changes(inputs).next().is_some()
 }
 
 /// Proposes the actions of a resize. Restarts come first, because they may free resources.
 pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
     let mut ids = Vec::new();
-    for (found, change) in changes(inputs) {
+    for (instance, change) in changes(inputs) {
         match change {
-            Change::Update => ids.push(found.id.clone()),
-            Change::Replace => return,
+            Change::InPlace => ids.push(instance.id.clone()),
+            Change::Restart => return,
         }
     }
-    let Some(before) = inputs.memory.limits else { return };
+    let Some(before) = inputs.worker_state.limits else { return };
     if before != pod_limits(inputs.pod) && spec(inputs.pod).resources.is_some() {
         // Containers without limits of their own have the pod's.
-        let running = inputs.runtime.containers.iter().filter(|found| found.state == State::Running);
-        ids = running.map(|found| found.id.clone()).collect();
+        let running = inputs.runtime.containers.iter().filter(|instance| instance.state == State::Running);
+        ids = running.map(|instance| instance.id.clone()).collect();
     }
     if !ids.is_empty() || before != pod_limits(inputs.pod) {
         super::decide::propose(inputs, Action::Resize { ids, before }, decision);
@@ -179,13 +192,13 @@ struct Entry<'a> {
 }
 
 /// The message of a resize event: what happened, and the pod's requested resources.
-pub fn event<'a>(pod: &'a Pod, what: &str, error: &'a str) -> String {
+pub fn event<'a>(pod: &'a Pod, stage: &str, error: &'a str) -> String {
     let entries = |containers: &'a [ContainerSpec]| -> Vec<Entry<'a>> {
-        let of = |found: &'a ContainerSpec| Entry {
-            name: &found.name,
-            resources: found.resources.clone().unwrap_or_default(),
+        let to_entry = |container: &'a ContainerSpec| Entry {
+            name: &container.name,
+            resources: container.resources.clone().unwrap_or_default(),
         };
-        containers.iter().map(of).collect()
+        containers.iter().map(to_entry).collect()
     };
     let summary = Summary {
         init_containers: entries(init_containers(pod)),
@@ -194,7 +207,7 @@ pub fn event<'a>(pod: &'a Pod, what: &str, error: &'a str) -> String {
         error,
     };
     match serde_json::to_string(&summary) {
-        Ok(summary) => format!("Pod resize {what}: {summary}"),
-        Err(_) => format!("Pod resize {what}"),
+        Ok(summary) => format!("Pod resize {stage}: {summary}"),
+        Err(_) => format!("Pod resize {stage}"),
     }
 }

@@ -13,7 +13,7 @@ use small_code::StableSort;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
-use super::lost::{last_termination, reported_status, unknown_termination};
+use super::lost::{UNKNOWN_EXIT_CODE, last_termination, reported_status, unknown_termination};
 use super::resize::has;
 use super::restart::{init_restarts, restarts};
 use super::{Container, Inputs, ResizeState, State};
@@ -31,15 +31,12 @@ pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
 
 fn start_time(inputs: &Inputs<'_>) -> Timestamp {
     let known = inputs.pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
-    known.or(inputs.memory.started_at).unwrap_or(inputs.now)
+    known.or(inputs.worker_state.started_at).unwrap_or(inputs.now)
 }
 
 pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let old = inputs.pod.status.clone().unwrap_or_default();
-    if is_terminal(inputs.pod)
-        && !inputs.runtime.has_running_containers()
-        && inputs.runtime.containers.is_empty()
-    {
+    if is_terminal(inputs.pod) && inputs.runtime.containers.is_empty() {
         // The status written at termination is the best that is known.
         return PodStatus { observed_generation: inputs.pod.metadata.generation, ..old };
     }
@@ -67,7 +64,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let ips = pod_ips(inputs, &old);
     let Statuses { init, mut regular, ephemeral } = statuses;
     regular.stable_sort_by(|one, other| one.name.cmp(&other.name));
-    let whole = spec(inputs.pod).resources.as_ref();
+    let pod_level = spec(inputs.pod).resources.as_ref();
     PodStatus {
         conditions: Some(conditions),
         container_statuses: Some(regular),
@@ -81,8 +78,8 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         qos_class: old.qos_class.clone().or_else(|| Some(crate::podspec::qos_class(inputs.pod).to_owned())),
         start_time: Some(Time(whole_second(start_time(inputs)))),
         observed_generation: inputs.pod.metadata.generation,
-        resources: whole.cloned(),
-        allocated_resources: whole.and_then(|whole| whole.requests.clone()),
+        resources: pod_level.cloned(),
+        allocated_resources: pod_level.and_then(|pod_level| pod_level.requests.clone()),
         reason: failure.as_ref().map(|(reason, _)| reason.clone()),
         message: failure.map(|(_, message)| message).filter(|message| !message.is_empty()),
         ..old
@@ -108,13 +105,14 @@ pub(crate) fn delay_terminal_phase(reported: &Pod, status: &mut PodStatus) {
 
 /// Whether the pod is deleted and none of its containers will run again.
 fn is_torn_down(inputs: &Inputs<'_>) -> bool {
-    is_deleted(inputs.pod) && inputs.memory.torn_down
+    is_deleted(inputs.pod) && inputs.worker_state.torn_down
 }
 
 fn terminal_word(phase: &str) -> &'static str {
     if phase == "Succeeded" { "Succeeded" } else { "Failed" }
 }
 
+/// The API stores whole seconds. A finer time would always differ from the stored one.
 fn whole_second(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
@@ -125,19 +123,21 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     if is_host_network(inputs.pod) {
         return inputs.node.addresses.clone();
     }
-    let now = inputs
+    let current = inputs
         .runtime
         .active()
         .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
         .unwrap_or_default();
-    let ending = inputs.memory.ending_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
+    let terminating =
+        inputs.worker_state.terminating_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
     let newest = inputs.runtime.sandboxes.first();
-    let are_held =
-        newest.is_some_and(|sandbox| !sandbox.ready && !inputs.memory.stopped.contains(&sandbox.id));
-    if now.is_empty() && (ending || are_held) {
+    let are_held = newest.is_some_and(|sandbox| {
+        !sandbox.ready && !inputs.worker_state.stopped_sandboxes.contains(&sandbox.id)
+    });
+    if current.is_empty() && (terminating || are_held) {
         return old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect();
     }
-    now
+    current
 }
 
 struct Statuses {
@@ -171,25 +171,27 @@ impl Kind {
 }
 
 fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
-    let of = |containers: &[ContainerSpec], kind: Kind| {
+    let statuses_of = |containers: &[ContainerSpec], kind: Kind| {
         containers.iter().map(|container| container_status(inputs, container, kind)).collect()
     };
-    let added = ephemeral_containers(inputs.pod).iter();
-    let added = added.map(|added| container_status(inputs, &as_container(added), Kind::Ephemeral));
+    let ephemeral = ephemeral_containers(inputs.pod).iter();
+    let ephemeral =
+        ephemeral.map(|ephemeral| container_status(inputs, &as_container(ephemeral), Kind::Ephemeral));
     Statuses {
-        init: of(init_containers(inputs.pod), Kind::Init),
-        regular: of(&spec(inputs.pod).containers, Kind::Regular),
-        ephemeral: added.collect(),
+        init: statuses_of(init_containers(inputs.pod), Kind::Init),
+        regular: statuses_of(&spec(inputs.pod).containers, Kind::Regular),
+        ephemeral: ephemeral.collect(),
     }
 }
 
 fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
     // A restart counts once the new container has started.
-    let is_restart = |found: &&Container| found.state == State::Created && found.restart_count > 0;
-    let has_exited = inputs.runtime.named(&container.name).any(|found| found.state == State::Exited);
-    let mut found = inputs.runtime.named(&container.name).skip_while(|found| has_exited && is_restart(found));
-    let newest = found.next();
-    let previous = found.find(|earlier| earlier.state == State::Exited);
+    let is_restart = |instance: &&Container| instance.state == State::Created && instance.restart_count > 0;
+    let has_exited = inputs.runtime.named(&container.name).any(|instance| instance.state == State::Exited);
+    let mut instances =
+        inputs.runtime.named(&container.name).skip_while(|instance| has_exited && is_restart(instance));
+    let newest = instances.next();
+    let previous = instances.find(|earlier| earlier.state == State::Exited);
     let Some(newest) = newest else { return absent(inputs, container, kind) };
     let mut state = runtime_state(inputs, newest);
     let mut last_state = previous.map(|earlier| runtime_state(inputs, earlier)).unwrap_or_default();
@@ -198,18 +200,18 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
     {
         last_state = std::mem::replace(&mut state, waiting);
     }
-    let running = newest.state == State::Running && !inputs.memory.is_starting(&container.name);
-    let probed = inputs.memory.probed(newest);
-    let lasts = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
+    let running = newest.state == State::Running && !inputs.worker_state.is_starting(&container.name);
+    let results = inputs.worker_state.probed(newest);
+    let is_long_running = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
     let started =
-        running && (container.startup_probe.is_none() || probed.is_some_and(|probed| probed.started));
-    let ready = if lasts {
-        started && (container.readiness_probe.is_none() || probed.is_some_and(|probed| probed.ready))
+        running && (container.startup_probe.is_none() || results.is_some_and(|results| results.started));
+    let ready = if is_long_running {
+        started && (container.readiness_probe.is_none() || results.is_some_and(|results| results.ready))
     } else {
         kind == Kind::Init && newest.state == State::Exited && newest.exit_code == 0
     };
-    let lasting = kind != Kind::Ephemeral;
-    let granted = container.resources.as_ref().filter(|_| lasting);
+    let is_resizable = kind != Kind::Ephemeral;
+    let granted = container.resources.as_ref().filter(|_| is_resizable);
     ContainerStatus {
         name: container.name.clone(),
         image: newest.image.clone(),
@@ -221,7 +223,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         state: Some(state),
         last_state: Some(last_state),
         // Reporting resources tells the API server that this node supports in-place resize.
-        resources: lasting.then(|| resources(inputs, container, newest)),
+        resources: is_resizable.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
         volume_mounts: volume_mounts(container, &newest.recursive_read_only),
         stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
@@ -237,7 +239,7 @@ fn volume_mounts(container: &ContainerSpec, recursive_paths: &[String]) -> Optio
         let read_only = mount.read_only.filter(|read_only| *read_only);
         let path = mount.mount_path.trim_matches('/');
         let recursive = mount.recursive_read_only.as_deref() == Some("Enabled")
-            || recursive_paths.iter().any(|found| found.trim_matches('/') == path);
+            || recursive_paths.iter().any(|other| other.trim_matches('/') == path);
         VolumeMountStatus {
             name: mount.name.clone(),
             mount_path: mount.mount_path.clone(),
@@ -249,15 +251,15 @@ fn volume_mounts(container: &ContainerSpec, recursive_paths: &[String]) -> Optio
     Some(statuses.collect())
 }
 
-fn user(found: &cri::messages::LinuxContainerUser) -> ContainerUser {
-    let supplemental_groups = Some(found.supplemental_groups.clone()).filter(|groups| !groups.is_empty());
-    ContainerUser { linux: Some(LinuxContainerUser { uid: found.uid, gid: found.gid, supplemental_groups }) }
+fn user(user: &cri::messages::LinuxContainerUser) -> ContainerUser {
+    let supplemental_groups = Some(user.supplemental_groups.clone()).filter(|groups| !groups.is_empty());
+    ContainerUser { linux: Some(LinuxContainerUser { uid: user.uid, gid: user.gid, supplemental_groups }) }
 }
 
 /// The actual resources of a running container, or those that it would start with.
-fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) -> ResourceRequirements {
-    let has = has(inputs.memory, found).filter(|_| found.state == State::Running);
-    has.or(container.resources.as_ref()).cloned().unwrap_or_default()
+fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container) -> ResourceRequirements {
+    let actual = has(inputs.worker_state, instance).filter(|_| instance.state == State::Running);
+    actual.or(container.resources.as_ref()).cloned().unwrap_or_default()
 }
 
 /// The runtime has nothing under this name.
@@ -265,20 +267,20 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
     let old = reported_status(inputs.pod, &container.name);
     let lost = last_termination(inputs.pod, &container.name);
     let has_begun = old.is_some_and(|old| old.container_id.is_some());
-    let ended = is_terminal(inputs.pod)
+    let is_finished = is_terminal(inputs.pod)
         || is_torn_down(inputs)
         || (kind == Kind::Ephemeral && has_begun)
         || lost.as_ref().is_some_and(|lost| !kind.restarts(inputs.pod, container, lost.exit_code));
     if let Some(old) =
-        old.filter(|old| ended && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
+        old.filter(|old| is_finished && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
     {
         return old.clone();
     }
-    let state = if ended && (lost.is_some() || !never_began(inputs, container)) {
+    let state = if is_finished && (lost.is_some() || !never_began(inputs, container)) {
         unknown_state()
     } else {
-        let memory = inputs.memory.container(&container.name);
-        match memory.waiting {
+        let record = inputs.worker_state.container(&container.name);
+        match record.waiting {
             Some(waiting) => waiting_state(&waiting.reason, &waiting.message),
             None => creating_state(inputs.pod),
         }
@@ -304,14 +306,14 @@ fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     let init = init_containers(inputs.pod);
     let Some(last_init) = init.last() else { return false };
     let has_run = |container: &ContainerSpec| {
-        inputs.runtime.named(&container.name).any(|found| found.state != State::Created)
+        inputs.runtime.named(&container.name).any(|instance| instance.state != State::Created)
             || last_termination(inputs.pod, &container.name).is_some()
     };
     if let Some(position) = init.iter().position(|other| other.name == container.name) {
         return position > 0 && !init[position..].iter().any(has_run);
     }
     let exit_code = match inputs.runtime.newest(&last_init.name) {
-        Some(found) => (found.state == State::Exited).then_some(found.exit_code),
+        Some(instance) => (instance.state == State::Exited).then_some(instance.exit_code),
         None => last_termination(inputs.pod, &last_init.name).map(|ended| ended.exit_code),
     };
     // As upstream, a sidecar that has been stopped is no evidence that the pod had initialized.
@@ -329,30 +331,30 @@ fn waiting(
     if is_deleted(inputs.pod)
         || is_terminal(inputs.pod)
         || inputs.gone
-        || inputs.memory.ending_since.is_some()
+        || inputs.worker_state.terminating_since.is_some()
     {
         return None;
     }
-    let is_replaced = kind != Kind::Ephemeral && inputs.memory.is_replaced(newest);
+    let is_replaced = kind != Kind::Ephemeral && inputs.worker_state.is_replaced(newest);
     let restarts_by_policy = kind.restarts(inputs.pod, container, newest.exit_code);
     if !restarts_by_policy && !is_replaced {
         return None;
     }
-    let memory = inputs.memory.container(&container.name);
-    let crash = crash_backoff(inputs, container, Some(newest));
-    let until = newest.finished_at.and_then(|finished| crash.until(finished));
+    let record = inputs.worker_state.container(&container.name);
+    let restart_backoff = crash_backoff(inputs, container, Some(newest));
+    let until = newest.finished_at.and_then(|finished| restart_backoff.until(finished));
     // While it is being started, it is still reported as backing off.
-    let starting = inputs.memory.is_starting(&container.name);
+    let starting = inputs.worker_state.is_starting(&container.name);
     if until.is_some_and(|until| until > inputs.now || starting) {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",
-            go_duration(crash.delay()),
+            go_duration(restart_backoff.delay()),
             container.name,
             full_name(inputs.pod)
         );
         return Some(waiting_state("CrashLoopBackOff", &message));
     }
-    let failure = memory.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message));
+    let failure = record.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message));
     // Once the API has a container as terminated for good, it refuses every status in which that runs again.
     failure.or_else(|| (!restarts_by_policy).then(|| creating_state(inputs.pod)))
 }
@@ -372,30 +374,30 @@ fn waiting_state(reason: &str, message: &str) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..ContainerState::default() }
 }
 
-fn runtime_state(inputs: &Inputs<'_>, found: &Container) -> ContainerState {
+fn runtime_state(inputs: &Inputs<'_>, instance: &Container) -> ContainerState {
     let time = |time: Option<Timestamp>| time.map(|time| Time(whole_second(time)));
-    match found.state {
+    match instance.state {
         State::Running => {
-            let running = ContainerStateRunning { started_at: time(found.started_at) };
+            let running = ContainerStateRunning { started_at: time(instance.started_at) };
             ContainerState { running: Some(running), ..ContainerState::default() }
         }
-        State::Created if inputs.memory.torn_down => unknown_state(),
+        State::Created if inputs.worker_state.torn_down => unknown_state(),
         State::Created => creating_state(inputs.pod),
         State::Exited | State::Unknown => {
-            let lost = found.state == State::Unknown;
-            let fallback = if found.exit_code == 0 && !lost { "Completed" } else { "Error" };
-            let reason = if found.reason.is_empty() { fallback } else { &found.reason };
+            let lost = instance.state == State::Unknown;
+            let fallback = if instance.exit_code == 0 && !lost { "Completed" } else { "Error" };
+            let reason = if instance.reason.is_empty() { fallback } else { &instance.reason };
             let containers =
                 crate::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
-            let message =
-                &found.message[..found.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
+            let message = &instance.message
+                [..instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
             let terminated = ContainerStateTerminated {
-                container_id: Some(prefixed(inputs, &found.id)),
-                exit_code: if lost { 137 } else { found.exit_code },
+                container_id: Some(prefixed(inputs, &instance.id)),
+                exit_code: if lost { UNKNOWN_EXIT_CODE } else { instance.exit_code },
                 reason: Some(reason.to_owned()),
                 message: (!message.is_empty()).then(|| message.to_owned()),
-                started_at: time(found.started_at),
-                finished_at: time(found.finished_at),
+                started_at: time(instance.started_at),
+                finished_at: time(instance.finished_at),
                 signal: None,
             };
             ContainerState { terminated: Some(terminated), ..ContainerState::default() }
@@ -427,6 +429,7 @@ pub(super) fn phase_of(inputs: &Inputs<'_>) -> &'static str {
     phase(inputs, &container_statuses(inputs))
 }
 
+/// The phase that follows from the containers alone, as in upstream's `getPhase`.
 fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
     let pod = inputs.pod;
     if let Some(verdict) = init_phase(pod, statuses) {
@@ -438,18 +441,16 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
     let mut waiting = 0;
     let mut restartable = false;
     for (container, status) in spec(pod).containers.iter().zip(&statuses.regular) {
-        let state = status.state.clone().unwrap_or_default();
-        if state.running.is_some() {
+        if is_running(status) {
             running += 1;
-        } else if let Some(terminated) =
-            state.terminated.or(status.last_state.clone().unwrap_or_default().terminated)
-        {
+        } else if let Some(terminated) = latest_termination(status) {
             stopped += 1;
             succeeded += usize::from(terminated.exit_code == 0);
             // Its successor may have been created already.
-            let ended = inputs.runtime.named(&container.name).find(|found| found.state != State::Created);
+            let ended =
+                inputs.runtime.named(&container.name).find(|instance| instance.state != State::Created);
             restartable |= restarts(pod, container, terminated.exit_code)
-                || ended.is_some_and(|ended| inputs.memory.is_replaced(ended));
+                || ended.is_some_and(|ended| inputs.worker_state.is_replaced(ended));
         } else {
             waiting += 1;
         }
@@ -458,20 +459,27 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
         .iter()
         .zip(&statuses.init)
         .any(|(container, status)| is_sidecar(container) && is_running(status));
-    let ending = is_deleted(pod) || inputs.gone;
-    match (waiting, running, stopped) {
-        (1.., _, _) => "Pending",
-        (0, 1.., _) => "Running",
-        (0, 0, 1..) if ending && !sidecars_run => finished(stopped == succeeded),
-        (0, 0, 1..) if ending || restartable => "Running",
-        // The exit codes of sidecars do not affect the phase.
-        (0, 0, 1..) => finished(stopped == succeeded),
-        _ => "Pending",
+    let terminating = is_deleted(pod) || inputs.gone;
+    if waiting > 0 || running + stopped == 0 {
+        return "Pending";
     }
+    // Nothing restarts in a pod that is being deleted, so only its sidecars can keep it running.
+    let continues = if terminating { sidecars_run } else { restartable };
+    if running > 0 || continues {
+        return "Running";
+    }
+    // The exit codes of sidecars do not affect the phase.
+    finished(stopped == succeeded)
 }
 
-fn finished(well: bool) -> &'static str {
-    if well { "Succeeded" } else { "Failed" }
+fn finished(all_succeeded: bool) -> &'static str {
+    if all_succeeded { "Succeeded" } else { "Failed" }
+}
+
+/// A container that waits for its restart has its exit in `lastState`.
+fn latest_termination(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+    let mut states = status.state.iter().chain(&status.last_state);
+    states.find_map(|state| state.terminated.as_ref())
 }
 
 fn is_running(status: &ContainerStatus) -> bool {
@@ -480,22 +488,20 @@ fn is_running(status: &ContainerStatus) -> bool {
 
 /// Pending until the init containers complete; Failed if one fails and is not restarted.
 fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
-    let began = statuses.has_regular_begun();
+    let has_regular_begun = statuses.has_regular_begun();
     for (container, status) in init_containers(pod).iter().zip(&statuses.init) {
         if is_sidecar(container) {
-            if !began && status.started != Some(true) {
+            if !has_regular_begun && status.started != Some(true) {
                 return Some("Pending");
             }
             continue;
         }
-        let state = status.state.clone().unwrap_or_default();
-        let ended = state.terminated.or(status.last_state.clone().unwrap_or_default().terminated);
-        match ended {
+        match latest_termination(status) {
             Some(ended) if ended.exit_code == 0 => {}
             Some(ended) if !init_restarts(pod, container, ended.exit_code) && !is_running(status) => {
                 return Some("Failed");
             }
-            _ if began => {}
+            _ if has_regular_begun => {}
             _ => return Some("Pending"),
         }
     }
@@ -515,18 +521,18 @@ const KUBELET_CONDITIONS: [&str; 7] = [
 
 struct Verdict<'a> {
     kind: &'static str,
-    holds: bool,
+    is_true: bool,
     reason: &'a str,
     message: String,
 }
 
 impl<'a> Verdict<'a> {
     fn yes(kind: &'static str) -> Self {
-        Self { kind, holds: true, reason: "", message: String::new() }
+        Self { kind, is_true: true, reason: "", message: String::new() }
     }
 
     fn no(kind: &'static str, reason: &'a str, message: String) -> Self {
-        Self { kind, holds: false, reason, message }
+        Self { kind, is_true: false, reason, message }
     }
 }
 
@@ -544,7 +550,7 @@ fn conditions(
         containers,
         Verdict::yes("PodScheduled"),
     ];
-    let verdicts = verdicts.into_iter().chain(resizing(&inputs.memory.resizing));
+    let verdicts = verdicts.into_iter().chain(resizing(&inputs.worker_state.resizing));
     let mut all: Vec<_> = verdicts.map(|verdict| condition(inputs, verdict, old)).collect();
     all.extend(
         old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str())).cloned(),
@@ -553,7 +559,7 @@ fn conditions(
 }
 
 fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) -> PodCondition {
-    let status = if verdict.holds { "True" } else { "False" };
+    let status = if verdict.is_true { "True" } else { "False" };
     let before = old.iter().find(|condition| condition.type_ == verdict.kind);
     let unchanged = before.filter(|before| before.status == status);
     let since = unchanged.and_then(|before| before.last_transition_time.clone());
@@ -570,12 +576,12 @@ fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) ->
 
 /// `PodResizePending` and `PodResizeInProgress`, which are present only while true.
 fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
-    let matches_status =
-        |kind, reason, message: &str| Verdict { kind, holds: true, reason, message: message.to_owned() };
+    let true_condition =
+        |kind, reason, message: &str| Verdict { kind, is_true: true, reason, message: message.to_owned() };
     let pending = resizing.pending.as_ref();
     let pending =
         pending.map(|pending| matches_status("PodResizePending", &pending.reason, &pending.message));
-    let progress = resizing.begun.then(|| match &resizing.error {
+    let progress = resizing.in_progress.then(|| match &resizing.error {
         Some(error) => matches_status("PodResizeInProgress", "Error", error),
         None => matches_status("PodResizeInProgress", "", ""),
     });
@@ -584,24 +590,24 @@ fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
 
 fn sandbox_condition(inputs: &Inputs<'_>) -> Verdict<'static> {
     let active = inputs.runtime.active();
-    let holds = active.is_some_and(|sandbox| is_host_network(inputs.pod) || !sandbox.ips.is_empty());
-    Verdict { kind: "PodReadyToStartContainers", holds, reason: "", message: String::new() }
+    let is_true = active.is_some_and(|sandbox| is_host_network(inputs.pod) || !sandbox.ips.is_empty());
+    Verdict { kind: "PodReadyToStartContainers", is_true, reason: "", message: String::new() }
 }
 
 fn initialized(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict<'static> {
     let kind = "Initialized";
     if phase == "Succeeded" {
-        return Verdict { kind, holds: true, reason: "PodCompleted", message: String::new() };
+        return Verdict { kind, is_true: true, reason: "PodCompleted", message: String::new() };
     }
-    let began = statuses.has_regular_begun();
+    let has_regular_begun = statuses.has_regular_begun();
     let incomplete: Vec<_> = init_containers(inputs.pod)
         .iter()
         .zip(&statuses.init)
         .filter(|(container, status)| {
             if is_sidecar(container) {
-                !began && status.started != Some(true)
+                !has_regular_begun && status.started != Some(true)
             } else {
-                !began && !status.ready
+                !has_regular_begun && !status.ready
             }
         })
         .map(|(container, _)| container.name.as_str())
@@ -638,11 +644,11 @@ fn containers_ready(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Ve
 }
 
 fn ready<'a>(inputs: &Inputs<'_>, containers: &Verdict<'a>, old: &[PodCondition]) -> Verdict<'a> {
-    if !containers.holds {
+    if !containers.is_true {
         return Verdict::no("Ready", containers.reason, containers.message.clone());
     }
     let gates = spec(inputs.pod).readiness_gates.iter().flatten();
-    let closed: Vec<_> = gates
+    let unmet_gates: Vec<_> = gates
         .filter_map(|gate| {
             let condition = old.iter().find(|condition| condition.type_ == gate.condition_type);
             match condition {
@@ -650,16 +656,16 @@ fn ready<'a>(inputs: &Inputs<'_>, containers: &Verdict<'a>, old: &[PodCondition]
                     "corresponding condition of pod readiness gate {:?} does not exist.",
                     gate.condition_type
                 )),
-                Some(found) if found.status != "True" => Some(format!(
+                Some(condition) if condition.status != "True" => Some(format!(
                     "the status of pod readiness gate {:?} is not \"True\", but {}",
-                    gate.condition_type, found.status
+                    gate.condition_type, condition.status
                 )),
                 Some(_) => None,
             }
         })
         .collect();
-    if closed.is_empty() {
+    if unmet_gates.is_empty() {
         return Verdict::yes("Ready");
     }
-    Verdict::no("Ready", "ReadinessGatesNotReady", closed.join(", "))
+    Verdict::no("Ready", "ReadinessGatesNotReady", unmet_gates.join(", "))
 }

@@ -74,7 +74,7 @@ fn runtime(text: &str) -> RuntimePod {
 
 fn op(detail: &[&str]) -> Op {
     match detail {
-        ["admit", ..] => Op::Admit,
+        ["admit", ..] => Op::AllocateDevices,
         ["volumes", ..] => Op::Volumes,
         ["sandbox", ..] => Op::Sandbox,
         ["start", name, ..] => Op::Start((*name).to_owned()),
@@ -89,43 +89,44 @@ fn op(detail: &[&str]) -> Op {
 /// ago=`, `stopped ID`, `flight OP [until=]`, `again OP in=`, `crash NAME after=SECONDS`, `waiting NAME REASON [in=]`,
 /// `probed NAME [started] [ready] [failed]`, `replaced NAME`, `narrow` (the pod's cgroup limits are zero).
 fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
-    let mut memory =
+    let mut worker_state =
         WorkerState { volumes_ready: true, started_at: Some(at(-100)), ..WorkerState::default() };
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
         let detail: Vec<_> = line.split(' ').collect();
         let rest = &detail[1..];
         match detail[0] {
-            "unprepared" => memory.volumes_ready = false,
-            "bare" => memory.awaits_devices = true,
-            "torn" => memory.torn_down = true,
-            "reclaims" => memory.reclaims_disk = true,
-            "deleted" => memory.deleted = true,
-            "narrow" => memory.limits = Some(Limits::default()),
+            "unprepared" => worker_state.volumes_ready = false,
+            "bare" => worker_state.awaits_devices = true,
+            "torn" => worker_state.torn_down = true,
+            "reclaims" => worker_state.reclaims_disk = true,
+            "deleted" => worker_state.deleted = true,
+            "narrow" => worker_state.limits = Some(Limits::default()),
             "replaced" => {
                 let id = seen.named(rest[0]).last().expect("it is there").id.clone();
-                memory.containers.entry(rest[0].to_owned()).or_default().replaced = Some(id);
+                worker_state.containers.entry(rest[0].to_owned()).or_default().replaced_id = Some(id);
             }
-            "ending" => memory.ending_since = number(rest, "ago").map(|ago| at(-ago)),
+            "ending" => worker_state.terminating_since = number(rest, "ago").map(|ago| at(-ago)),
             "stopped" => {
-                memory.stopped.insert(rest[0].to_owned());
+                worker_state.stopped_sandboxes.insert(rest[0].to_owned());
             }
             "flight" => {
-                memory.in_flight.insert(op(rest), number(rest, "until").map(at));
+                worker_state.in_flight.insert(op(rest), number(rest, "until").map(at));
             }
             "again" => {
-                memory.retry_at.insert(op(rest), at(number(rest, "in").expect("when")));
+                worker_state.retry_at.insert(op(rest), at(number(rest, "in").expect("when")));
             }
             "crash" => {
                 // As if it had been restarted that often just before its current instance.
-                let mut crash = Backoff::default();
+                let mut restart_backoff = Backoff::default();
                 let times = number(rest, "times").expect("how often");
                 for _ in 0..times {
-                    crash = crash.next(at(-70), at(-65));
+                    restart_backoff = restart_backoff.next(at(-70), at(-65));
                 }
-                memory.containers.entry(rest[0].to_owned()).or_default().crash = crash;
+                worker_state.containers.entry(rest[0].to_owned()).or_default().restart_backoff =
+                    restart_backoff;
             }
             "waiting" => {
-                let found = memory.containers.entry(rest[0].to_owned()).or_default();
+                let found = worker_state.containers.entry(rest[0].to_owned()).or_default();
                 found.waiting = Some(Waiting { reason: rest[1].to_owned(), message: "words".to_owned() });
                 found.retry_at = number(rest, "in").map(at);
             }
@@ -133,13 +134,13 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
                 let id = seen.newest(rest[0]).expect("it is there").id.clone();
                 let has = |what: &str| rest.contains(&what);
                 let failed = has("failed").then_some(Probe::Liveness);
-                let probed = ProbeResults { id, started: has("started"), ready: has("ready"), failed };
-                memory.containers.entry(rest[0].to_owned()).or_default().probed = Some(probed);
+                let results = ProbeResults { id, started: has("started"), ready: has("ready"), failed };
+                worker_state.containers.entry(rest[0].to_owned()).or_default().probe_results = Some(results);
             }
             other => panic!("no memory of {other}"),
         }
     }
-    memory
+    worker_state
 }
 
 /// A pod with `main` alone unless the spec says otherwise. `meta`: `deleted grace=`, `phase= [initialized]`, `gone`,
@@ -186,18 +187,18 @@ fn reported_container(text: &str) -> Value {
 
 fn action(action: &Action) -> String {
     match action {
-        Action::Admit => "admit".to_owned(),
+        Action::AllocateDevices => "admit".to_owned(),
         Action::PrepareVolumes => "volumes".to_owned(),
         Action::CreateSandbox { attempt } => format!("sandbox {attempt}"),
         Action::StopSandboxes { ids } => format!("stop {}", ids.join(",")),
-        Action::Start { name, restart_count, crash, .. } => {
-            format!("start {name} {restart_count} then {}s", crash.delay().as_secs())
+        Action::Start { name, restart_count, restart_backoff, .. } => {
+            format!("start {name} {restart_count} then {}s", restart_backoff.delay().as_secs())
         }
         Action::Kill { id, grace, .. } => format!("kill {id} {}s", grace.as_secs()),
         Action::PreStop { id, grace, .. } => format!("hook {id} {}s", grace.as_secs()),
         Action::Resize { ids, .. } => format!("resize {}", ids.join(",")),
         Action::Cancel(op) => format!("cancel {op:?}"),
-        Action::Collect { containers, sandboxes } => {
+        Action::RemoveDead { containers, sandboxes } => {
             let all: Vec<_> = containers.iter().chain(sandboxes).map(String::as_str).collect();
             format!("collect {}", all.join(","))
         }
@@ -239,7 +240,7 @@ struct Case {
     spec: Value,
     meta: &'static str,
     runtime: &'static str,
-    memory: &'static str,
+    worker_state: &'static str,
     actions: &'static str,
     status: &'static str,
 }
@@ -253,11 +254,12 @@ fn check(cases: Vec<Case>) {
     let mut wrong = Vec::new();
     for case in cases {
         let seen = runtime(case.runtime);
-        let mut memory = memory(case.memory, &seen);
+        let mut worker_state = memory(case.worker_state, &seen);
         let pod = pod(&case.spec, case.meta);
-        memory.limits.get_or_insert_with(|| crate::podspec::pod_limits(&pod));
+        worker_state.limits.get_or_insert_with(|| crate::podspec::pod_limits(&pod));
         let gone = case.meta.contains("gone");
-        let inputs = Inputs { pod: &pod, gone, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let inputs =
+            Inputs { pod: &pod, gone, runtime: &seen, worker_state: &worker_state, node: &node, now: at(0) };
         let decision = decide(&inputs);
         let mut found: Vec<_> = decision.actions.iter().map(action).collect();
         if let Some(wake) = decision.wake {
@@ -278,8 +280,8 @@ fn check(cases: Vec<Case>) {
 }
 
 macro_rules! cases {
-    ($($name:literal: $spec:tt $meta:literal, $runtime:literal, $memory:literal => $actions:literal, $status:literal;)*) => {
-        vec![$(Case { name: $name, spec: json!($spec), meta: $meta, runtime: $runtime, memory: $memory,
+    ($($name:literal: $spec:tt $meta:literal, $runtime:literal, $worker_state:literal => $actions:literal, $status:literal;)*) => {
+        vec![$(Case { name: $name, spec: json!($spec), meta: $meta, runtime: $runtime, worker_state: $worker_state,
             actions: $actions, status: $status }),*]
     };
 }
@@ -372,12 +374,12 @@ fn running_containers_are_resized_to_their_allocation() {
         |cpu: &str| json!([{"name": "main", "image": "image", "resources": {"requests": {"cpu": cpu}}}]);
     let mut by_restart = requesting("2");
     by_restart[0]["resizePolicy"] = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
-    let case = |name, containers: &Value, runtime, memory, actions, status| Case {
+    let case = |name, containers: &Value, runtime, worker_state, actions, status| Case {
         name,
         spec: json!({"containers": containers, "restartPolicy": "OnFailure"}),
         meta: "",
         runtime,
-        memory,
+        worker_state,
         actions,
         status,
     };
@@ -461,8 +463,15 @@ fn restart_counts_survive_a_runtime_that_forgot() {
         "containerID": "fake://x"}]});
     pod.status = serde_json::from_value(known).expect("a status");
     let seen = runtime("sandbox s0 ready ip=1");
-    let memory = memory("", &seen);
-    let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+    let worker_state = memory("", &seen);
+    let inputs = Inputs {
+        pod: &pod,
+        gone: false,
+        runtime: &seen,
+        worker_state: &worker_state,
+        node: &node,
+        now: at(0),
+    };
     let actions: Vec<_> = decide(&inputs).actions.iter().map(action).collect();
     assert_eq!(actions, ["start main 5 then 0s"]);
 }
@@ -481,8 +490,15 @@ fn a_status_keeps_foreign_and_unchanged_fields() {
     ], "startTime": "1970-01-01T00:00:03Z"});
     pod.status = serde_json::from_value(old).expect("a status");
     let seen = runtime("sandbox s0 ready ip=10.0.0.9; main running");
-    let memory = memory("", &seen);
-    let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+    let worker_state = memory("", &seen);
+    let inputs = Inputs {
+        pod: &pod,
+        gone: false,
+        runtime: &seen,
+        worker_state: &worker_state,
+        node: &node,
+        now: at(0),
+    };
     let status = serde_json::to_value(pod_status(&inputs)).expect("a value");
     let condition = |kind: &str| {
         let all = status["conditions"].as_array().expect("a list");
@@ -501,18 +517,18 @@ fn a_status_keeps_foreign_and_unchanged_fields() {
 
 #[test]
 fn backoff_doubles_and_resets() {
-    let mut crash = Backoff::default();
+    let mut restart_backoff = Backoff::default();
     let mut now = at(0);
     let mut delays = Vec::new();
     for _ in 0..7 {
-        now = crash.until(now).unwrap_or(now);
-        crash = crash.next(now, now);
-        delays.push(crash.delay().as_secs());
+        now = restart_backoff.until(now).unwrap_or(now);
+        restart_backoff = restart_backoff.next(now, now);
+        delays.push(restart_backoff.delay().as_secs());
     }
     assert_eq!(delays, [10, 20, 40, 80, 160, 300, 300]);
     let well = now + Duration::from_secs(601);
-    assert_eq!(crash.until(well), None, "it ran for ten minutes");
-    assert_eq!(crash.next(well, well).delay(), backoff::CRASH_BACKOFF_INITIAL);
+    assert_eq!(restart_backoff.until(well), None, "it ran for ten minutes");
+    assert_eq!(restart_backoff.next(well, well).delay(), backoff::CRASH_BACKOFF_INITIAL);
 }
 
 #[test]
@@ -521,9 +537,15 @@ fn a_running_pod_is_restarted_only_if_it_lacks_its_user_namespace() {
         let pod = pod(&json!({"hostUsers": host_users}), "");
         let node = NodeFacts::default();
         let seen = runtime(&format!("sandbox s0 ready ip=1 {sandbox}; main running"));
-        let memory = memory("", &seen);
-        let inputs =
-            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let worker_state = memory("", &seen);
+        let inputs = Inputs {
+            pod: &pod,
+            gone: false,
+            runtime: &seen,
+            worker_state: &worker_state,
+            node: &node,
+            now: at(0),
+        };
         let kills = decide(&inputs).actions.iter().any(|action| matches!(action, Action::Kill { .. }));
         assert_eq!(kills, killed, "hostUsers: {host_users}, {sandbox}");
     }
@@ -624,9 +646,15 @@ fn a_pod_keeps_the_ip_of_a_dead_sandbox_until_that_is_stopped() {
     let seen = runtime("sandbox s0 dead; main running");
     let node = NodeFacts::default();
     for (state, expected) in [("", Some("10.0.0.9")), ("stopped s0", None)] {
-        let memory = memory(state, &seen);
-        let inputs =
-            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let worker_state = memory(state, &seen);
+        let inputs = Inputs {
+            pod: &pod,
+            gone: false,
+            runtime: &seen,
+            worker_state: &worker_state,
+            node: &node,
+            now: at(0),
+        };
         assert_eq!(pod_status(&inputs).pod_ip.as_deref(), expected, "{state}");
     }
 }
@@ -644,10 +672,16 @@ fn a_container_that_its_sandboxs_death_interrupts_is_replaced_unless_it_never_re
     for (policy, is_replaced) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(&json!({"restartPolicy": policy}), "");
         let seen = runtime("sandbox s0 dead; main running");
-        let memory = memory("", &seen);
+        let worker_state = memory("", &seen);
         let node = NodeFacts::default();
-        let inputs =
-            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let inputs = Inputs {
+            pod: &pod,
+            gone: false,
+            runtime: &seen,
+            worker_state: &worker_state,
+            node: &node,
+            now: at(0),
+        };
         let actions = decide(&inputs).actions;
         assert!(
             matches!(actions[..], [Action::Kill { replace, .. }] if replace == is_replaced),
@@ -661,9 +695,16 @@ fn a_running_init_container_has_started_and_a_waiting_container_lists_its_mounts
     let main = json!({"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     let pod = pod(&json!({"initContainers": [{"name": "a"}], "containers": [main]}), "");
     let seen = runtime("sandbox s0 ready ip=1; a running");
-    let memory = memory("", &seen);
+    let worker_state = memory("", &seen);
     let node = NodeFacts::default();
-    let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+    let inputs = Inputs {
+        pod: &pod,
+        gone: false,
+        runtime: &seen,
+        worker_state: &worker_state,
+        node: &node,
+        now: at(0),
+    };
     let status = serde_json::to_value(pod_status(&inputs)).expect("a value");
     assert_eq!(status["initContainerStatuses"][0]["started"], true);
     assert_eq!(status["containerStatuses"][0]["volumeMounts"], main["volumeMounts"]);

@@ -13,10 +13,12 @@ use crate::podspec::PodGroups;
 pub(crate) async fn enforce(
     config: &Config,
     machine: &Machine,
-    (names, groups, hierarchy): (&PodGroups, &Groups, &Hierarchy),
+    names: &PodGroups,
+    groups: &Groups,
+    hierarchy: &Hierarchy,
     events: &EventRecorder,
 ) {
-    let failed = |group: &str, error: std::io::Error| {
+    let report_failure = |group: &str, error: std::io::Error| {
         let note = format!("Failed to update Node Allocatable Limits {group:?}: {error}");
         tracing::warn!("{note}");
         events.node_event(EventType::Warning, "FailedNodeAllocatableEnforcement", note);
@@ -25,7 +27,7 @@ pub(crate) async fn enforce(
         // As upstream, the name of a slice may be given without its suffix.
         let group = if group.contains(".slice") { group.clone() } else { names.driver().place(group) };
         if let Err(error) = hierarchy.limit(&group, &reservation_limits(reserved)) {
-            failed(&group, error);
+            report_failure(&group, error);
         }
     }
     let group = names.all();
@@ -51,7 +53,7 @@ pub(crate) async fn enforce(
             "NodeAllocatableEnforced",
             "Updated Node Allocatable limit across pods",
         ),
-        Err(error) => failed(&group, error),
+        Err(error) => report_failure(&group, error),
     }
 }
 

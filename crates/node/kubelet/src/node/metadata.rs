@@ -9,19 +9,19 @@ use super::cloud::{self, PROVIDED_IP_ANNOTATION};
 use crate::config::Config;
 
 /// The patch of the Node's metadata, if one is needed.
-pub(super) fn patch(config: &Config, machine: &Machine, shown: &ObjectMeta) -> Option<Value> {
+pub(super) fn patch(config: &Config, machine: &Machine, stored: &ObjectMeta) -> Option<Value> {
     let mut patch = json!({});
     // Pods select on these, so they are restored if they are removed, and set on a Node that someone else created.
     for (key, value) in [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", machine.architecture.as_str())]
     {
-        let label = shown.labels.as_ref().and_then(|labels| labels.get(key));
+        let label = stored.labels.as_ref().and_then(|labels| labels.get(key));
         if !value.is_empty() && label.is_none_or(|label| label != value) {
             patch["labels"][key] = json!(value);
         }
     }
     // The cloud controller manager reports only these addresses, so they must follow `--node-ip`.
     let provided = cloud::annotations(config).and_then(|mut all| all.remove(PROVIDED_IP_ANNOTATION));
-    if config.external_cloud && annotation(shown, PROVIDED_IP_ANNOTATION) != provided.as_deref() {
+    if config.external_cloud && annotation(stored, PROVIDED_IP_ANNOTATION) != provided.as_deref() {
         patch["annotations"][PROVIDED_IP_ANNOTATION] = json!(provided);
     }
     (patch != json!({})).then_some(patch)
@@ -33,14 +33,14 @@ mod tests {
 
     #[test]
     fn the_provided_addresses_follow_the_flag() {
-        let shown = json!({"labels": {"kubernetes.io/os": "linux"}, "annotations": {PROVIDED_IP_ANNOTATION: "192.0.2.1"}});
-        let shown: ObjectMeta = serde_json::from_value(shown).expect("metadata");
+        let stored = json!({"labels": {"kubernetes.io/os": "linux"}, "annotations": {PROVIDED_IP_ANNOTATION: "192.0.2.1"}});
+        let stored: ObjectMeta = serde_json::from_value(stored).expect("metadata");
         let patch_for = |addresses: &[&str]| {
             let node_ips = addresses.iter().map(|address| address.parse().expect("an address")).collect();
             patch(
                 &Config { external_cloud: true, node_ips, ..Config::new("n", "/d") },
                 &Machine::default(),
-                &shown,
+                &stored,
             )
         };
         let annotated = |value: Value| Some(json!({"annotations": {PROVIDED_IP_ANNOTATION: value}}));

@@ -56,7 +56,7 @@ pub(crate) struct Facts {
     pub swap_bytes: u64,
     pub pressure: Conditions,
     /// The machine is shutting down.
-    pub ending: bool,
+    pub shutting_down: bool,
     /// The runtime's version and status, or why they are unavailable.
     pub runtime: anyhow::Result<(VersionResponse, StatusResponse)>,
     /// What else keeps pods from working, such as a missing program.
@@ -78,16 +78,16 @@ pub(crate) struct NodeStatusManager {
     pub imported: Option<watch::Receiver<bool>>,
     pub events: EventRecorder,
     pub pressure: watch::Receiver<Conditions>,
-    pub ending: watch::Receiver<bool>,
+    pub shutting_down: watch::Receiver<bool>,
     pub devices: watch::Receiver<Amounts>,
     /// The CSI drivers without attachments. Also notified when the volumes in use change.
     pub volumes: watch::Receiver<BTreeSet<String>>,
     /// The node's pod CIDR, once it has one.
     pub pod_cidr: watch::Sender<Option<String>>,
     /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
-    pub own: Informer<Node>,
+    pub own_node: Informer<Node>,
     /// The time of the last status computation, for `/healthz`.
-    pub beat: watch::Sender<tokio::time::Instant>,
+    pub status_computed_at: watch::Sender<tokio::time::Instant>,
     /// Our own writes, so that an older cached copy is ignored.
     pub written: Freshness<()>,
 }
@@ -106,7 +106,7 @@ impl NodeStatusManager {
     pub async fn run(mut self) {
         let mut images = Vec::new();
         let timing = self.config.timing;
-        let mut range = self.pod_cidr.subscribe();
+        let mut pod_cidr = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         let node_uid = watch::Sender::new(node.metadata.uid.clone());
@@ -114,29 +114,29 @@ impl NodeStatusManager {
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut was_unschedulable = false;
-        let mut shown = self.shown();
-        let mut reported: Option<tokio::time::Instant> = None;
+        let mut status_changes = self.shown();
+        let mut reported_at: Option<tokio::time::Instant> = None;
         let mut backoff = FAST_UPDATE_BACKOFF;
         loop {
             let facts = self.facts(&mut images).await;
-            if self.written.ready(&(), self.own.revision())
-                && let Some(view) = self.own.get(&ObjectKey::new("", &self.config.node_name))
+            if self.written.ready(&(), self.own_node.revision())
+                && let Some(cached) = self.own_node.get(&ObjectKey::new("", &self.config.node_name))
             {
-                known = (*view).clone();
+                known = (*cached).clone();
             }
             node_uid.send_replace(known.metadata.uid.clone().filter(|_| !self.is_deleted(&known)));
             self.record_cordon(&known, &mut was_unschedulable);
-            let wanted = self.status(&known, &facts);
+            let desired = self.status(&known, &facts);
             let metadata = metadata::patch(&self.config, &facts.machine, &known.metadata);
             let due = self.is_deleted(&known)
-                || reported.is_none_or(|at| at.elapsed() >= timing.node_status_report);
-            if due || metadata.is_some() || status::differs(known.status.as_ref(), &wanted) {
-                match self.write(&known, &wanted, metadata).await {
+                || reported_at.is_none_or(|at| at.elapsed() >= timing.node_status_report);
+            if due || metadata.is_some() || status::differs(known.status.as_ref(), &desired) {
+                match self.write(&known, &desired, metadata).await {
                     Ok(node) => {
                         self.record_transitions(&known, &node);
                         self.written.note((), node.metadata.resource_version.as_deref());
                         known = node;
-                        reported = Some(tokio::time::Instant::now());
+                        reported_at = Some(tokio::time::Instant::now());
                     }
                     Err(kube::Error::Api(status)) if status.code == 404 => {
                         node_uid.send_replace(None);
@@ -146,18 +146,21 @@ impl NodeStatusManager {
                     Err(error) => tracing::warn!(%error, "failed to update the node status"),
                 }
             }
-            let settled = status::is_ready(&wanted) || facts.runtime.is_err();
-            let pause =
-                if settled && reported.is_some() { timing.node_status_update } else { backoff.next_delay() };
+            let settled = status::is_ready(&desired) || facts.runtime.is_err();
+            let interval = if settled && reported_at.is_some() {
+                timing.node_status_update
+            } else {
+                backoff.next_delay()
+            };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
                     return;
                 },
                 // The senders are our own.
-                _ = range.changed() => {}
-                _ = shown.changed() => {}
+                _ = pod_cidr.changed() => {}
+                _ = status_changes.changed() => {}
                 // Without graceful node shutdown there is no sender.
-                Ok(()) = self.ending.changed() => {}
+                Ok(()) = self.shutting_down.changed() => {}
                 changed = self.devices.changed() => if changed.is_err() {
                     return;
                 },
@@ -167,7 +170,7 @@ impl NodeStatusManager {
                 changed = self.pressure.changed() => if changed.is_err() {
                     return;
                 },
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(interval) => {}
             }
         }
     }
@@ -181,8 +184,8 @@ impl NodeStatusManager {
 
     /// Whether the informer has seen the deletion of this Node.
     fn is_deleted(&self, known: &Node) -> bool {
-        self.own.revision() > revision_of(known)
-            && self.own.get(&ObjectKey::new("", &self.config.node_name)).is_none()
+        self.own_node.revision() > revision_of(known)
+            && self.own_node.get(&ObjectKey::new("", &self.config.node_name)).is_none()
     }
 
     /// As upstream, a deleted Node is registered again only when the kubelet restarts: it would come back uncordoned and without
@@ -190,14 +193,14 @@ impl NodeStatusManager {
     async fn wait_for_new_node(&self, deleted: &Node, images: &mut Vec<Image>) -> Node {
         let name = &self.config.node_name;
         let problem = self.events.problem_reporter(&self.context, problem::NODE_DELETED);
-        let mut shown = self.shown();
+        let mut status_changes = self.shown();
         let mut is_reported = false;
         loop {
-            self.beat.send_replace(tokio::time::Instant::now());
-            if self.own.revision() >= revision_of(deleted) + RESTORE_REVISION_JUMP {
+            self.status_computed_at.send_replace(tokio::time::Instant::now());
+            if self.own_node.revision() >= revision_of(deleted) + RESTORE_REVISION_JUMP {
                 return self.register(images).await;
             }
-            match self.own.get(&ObjectKey::new("", name)) {
+            match self.own_node.get(&ObjectKey::new("", name)) {
                 Some(node) if node.metadata.uid != deleted.metadata.uid => return (*node).clone(),
                 None if !is_reported => {
                     let note =
@@ -209,7 +212,7 @@ impl NodeStatusManager {
                 _ => {}
             }
             tokio::select! {
-                Ok(()) = shown.changed() => {}
+                Ok(()) = status_changes.changed() => {}
                 () = tokio::time::sleep(self.config.timing.node_status_update) => {}
             }
         }
@@ -217,13 +220,13 @@ impl NodeStatusManager {
 
     /// Notifies whenever the Node's status changes in the API.
     fn shown(&self) -> watch::Receiver<()> {
-        let (sender, shown) = watch::channel(());
-        self.own.on_change(move |change: Change<'_, Node>| {
+        let (sender, status_changes) = watch::channel(());
+        self.own_node.on_change(move |change: Change<'_, Node>| {
             if change.old.map(|node| &node.status) != change.new.map(|node| &node.status) {
                 sender.send_replace(());
             }
         });
-        shown
+        status_changes
     }
 
     /// A restarted kubelet must not report a Ready node as NotReady before it has reached the runtime: the node's pods would
@@ -244,7 +247,7 @@ impl NodeStatusManager {
     }
 
     async fn facts(&self, images: &mut Vec<Image>) -> Facts {
-        self.beat.send_replace(tokio::time::Instant::now());
+        self.status_computed_at.send_replace(tokio::time::Instant::now());
         let runtime = self.query_runtime(images).await;
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
         let machine = crate::cpu_set::machine().unwrap_or_else(|error| {
@@ -257,7 +260,7 @@ impl NodeStatusManager {
         });
         let pressure = self.pressure.borrow().clone();
         let devices = self.devices.borrow().clone();
-        let ending = *self.ending.borrow();
+        let shutting_down = *self.shutting_down.borrow();
         let without_attachments = self.volumes.borrow().clone();
         let volumes = csi::in_use(&self.config.paths(), &without_attachments);
         let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
@@ -272,7 +275,7 @@ impl NodeStatusManager {
             disk,
             swap_bytes,
             pressure,
-            ending,
+            shutting_down,
             devices,
             runtime,
             unmet,
@@ -349,9 +352,9 @@ impl NodeStatusManager {
             other => return other,
         }
         let known = api.get(&self.config.node_name).await?;
-        let has = known.metadata.labels.clone().unwrap_or_default();
+        let stored_labels = known.metadata.labels.clone().unwrap_or_default();
         let attaches = pod_rules::volumes::annotation(&known.metadata, CONTROLLER_ATTACHES) == Some("true");
-        if attaches && labels.iter().all(|(key, value)| has.get(key) == Some(value)) {
+        if attaches && labels.iter().all(|(key, value)| stored_labels.get(key) == Some(value)) {
             return Ok(known);
         }
         let patch = json!({"metadata": {"labels": labels, "annotations": {CONTROLLER_ATTACHES: "true"}}});
@@ -361,12 +364,12 @@ impl NodeStatusManager {
     async fn write(
         &self,
         known: &Node,
-        wanted: &NodeStatus,
+        desired: &NodeStatus,
         metadata: Option<serde_json::Value>,
     ) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
-        let mut patch = status::patch(wanted);
-        for name in known.status.iter().flat_map(|shown| status::withdrawn(shown, wanted)) {
+        let mut patch = status::patch(desired);
+        for name in known.status.iter().flat_map(|stored| status::withdrawn(stored, desired)) {
             patch["status"]["allocatable"][name] = serde_json::Value::Null;
             patch["status"]["capacity"][name] = serde_json::Value::Null;
         }

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use api_machinery::value_ext::ValueExt;
 use cri::messages::{Image, StatusResponse};
 use host::access::{find_program, is_executable};
 use host::cgroup::Hierarchy;
@@ -53,7 +54,7 @@ fn info(status: &StatusResponse, key: &str) -> Value {
 /// The shim and the OCI runtime of the default handler, if it is of the runc type.
 fn runtime_programs(config: &Value, containerd: &Path) -> Vec<PathBuf> {
     let config = &config["containerd"];
-    let handler = &config["runtimes"][config["defaultRuntimeName"].as_str().unwrap_or_default()];
+    let handler = &config["runtimes"][config.str_field("defaultRuntimeName")];
     if handler["runtimeType"] != "io.containerd.runc.v2" {
         return Vec::new();
     }
@@ -69,11 +70,9 @@ fn runtime_programs(config: &Value, containerd: &Path) -> Vec<PathBuf> {
 
 /// The plugins of the loaded CNI networks that are in none of the plugin directories.
 fn missing_plugins(cni: &Value, exists: impl Fn(&Path) -> bool) -> Option<String> {
-    fn list(value: &Value) -> impl Iterator<Item = &Value> {
-        value.as_array().into_iter().flatten()
-    }
-    let directories: Vec<&str> = list(&cni["PluginDirs"]).filter_map(Value::as_str).collect();
-    let plugins = list(&cni["Networks"]).flat_map(|network| list(&network["Config"]["Plugins"]));
+    let directories: Vec<&str> = cni.array_field("PluginDirs").iter().filter_map(Value::as_str).collect();
+    let plugins =
+        cni.array_field("Networks").iter().flat_map(|network| network["Config"].array_field("Plugins"));
     let names = plugins.flat_map(|plugin| [&plugin["Network"]["type"], &plugin["Network"]["ipam"]["type"]]);
     let is_missing = |name: &&str| {
         !name.is_empty() && !directories.iter().any(|directory| exists(&Path::new(directory).join(name)))

@@ -29,8 +29,8 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let reserved = &config.reserved;
     let pressure = &config.pressure;
-    let kept = |signal, whole, reserved: u64| {
-        whole - pressure.kept_back(signal, whole).saturating_add(reserved).min(whole)
+    let allocatable = |signal, capacity, reserved: u64| {
+        capacity - pressure.kept_back(signal, capacity).saturating_add(reserved).min(capacity)
     };
     let huge_pages = machine.huge_pages.values().sum();
     NodeResources {
@@ -38,24 +38,28 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
         cpu_millis: signed((machine.cpus as u64 * 1000).saturating_sub(reserved.cpu_millis)),
         cpu_quota_disabled: !config.cpu_cfs_quota,
         memory: signed(
-            kept(Signal::MemoryAvailable, machine.memory, reserved.memory).saturating_sub(huge_pages),
+            allocatable(Signal::MemoryAvailable, machine.memory, reserved.memory).saturating_sub(huge_pages),
         ),
         memory_capacity: signed(machine.memory),
-        ephemeral_storage: signed(kept(Signal::NodeFsAvailable, disk_total, reserved.ephemeral_storage)),
+        ephemeral_storage: signed(allocatable(
+            Signal::NodeFsAvailable,
+            disk_total,
+            reserved.ephemeral_storage,
+        )),
         ..NodeResources::default()
     }
 }
 
 pub(super) fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
-    let usual = [
+    let well_known = [
         ("kubernetes.io/hostname", config.node_name.as_str()),
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", &machine.architecture),
         ("beta.kubernetes.io/os", "linux"),
         ("beta.kubernetes.io/arch", &machine.architecture),
     ];
-    labels.extend(usual.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    labels.extend(well_known.map(|(key, value)| (key.to_owned(), value.to_owned())));
     labels
 }
 
@@ -126,10 +130,10 @@ fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>
 
 /// `volumesInUse`. Entries of other volume plugins are preserved.
 fn volumes(facts: &Facts, old: &NodeStatus) -> Option<Vec<String>> {
-    let Some(ours) = &facts.volumes else { return old.volumes_in_use.clone() };
+    let Some(csi_volumes) = &facts.volumes else { return old.volumes_in_use.clone() };
     let old = old.volumes_in_use.as_ref();
     let others = old.into_iter().flatten().filter(|volume| !volume.starts_with("kubernetes.io/csi/"));
-    let all: Vec<String> = others.chain(ours).cloned().collect();
+    let all: Vec<String> = others.chain(csi_volumes).cloned().collect();
     (old.is_some() || !all.is_empty()).then_some(all)
 }
 
@@ -181,6 +185,7 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
 
 fn images(facts: &Facts, max: usize) -> Vec<ContainerImage> {
     let mut images: Vec<_> = facts.images.iter().collect();
+    // The largest first, as upstream. The ID breaks ties, so that an unchanged list causes no write.
     images.stable_sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
     images.truncate(max);
     let listed = images.into_iter().map(|image| ContainerImage {
@@ -194,55 +199,55 @@ fn images(facts: &Facts, max: usize) -> Vec<ContainerImage> {
 
 struct Verdict {
     kind: &'static str,
-    holds: bool,
+    is_true: bool,
     reason: &'static str,
     message: String,
 }
 
 fn conditions(facts: &Facts, old: &NodeStatus, now: Timestamp) -> Vec<NodeCondition> {
-    let pressure = |condition: Condition, yes: (&'static str, &str), no: (&'static str, &str)| {
-        let short = facts.pressure.contains(&condition);
-        let (reason, message) = if short { yes } else { no };
-        Verdict { kind: condition.name(), holds: short, reason, message: message.to_owned() }
-    };
     let verdicts = [
-        pressure(
-            Condition::MemoryPressure,
-            ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
-            ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
-        ),
-        pressure(
-            Condition::DiskPressure,
-            ("KubeletHasDiskPressure", "kubelet has disk pressure"),
-            ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-        ),
-        pressure(
-            Condition::PidPressure,
-            ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
-            ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
-        ),
+        pressure_verdict(facts, Condition::MemoryPressure),
+        pressure_verdict(facts, Condition::DiskPressure),
+        pressure_verdict(facts, Condition::PidPressure),
         ready(facts),
     ];
     let old = old.conditions.as_deref().unwrap_or_default();
     verdicts.into_iter().map(|verdict| condition(verdict, old, now)).collect()
 }
 
+fn pressure_verdict(facts: &Facts, condition: Condition) -> Verdict {
+    use Condition::{DiskPressure, MemoryPressure, PidPressure};
+    let is_true = facts.pressure.contains(&condition);
+    let (reason, message) = match condition {
+        MemoryPressure if is_true => {
+            ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available")
+        }
+        MemoryPressure => ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+        DiskPressure if is_true => ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+        DiskPressure => ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+        PidPressure if is_true => ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+        PidPressure => ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+    };
+    Verdict { kind: condition.name(), is_true, reason, message: message.to_owned() }
+}
+
 fn ready(facts: &Facts) -> Verdict {
-    let no = |message: String| Verdict { kind: "Ready", holds: false, reason: "KubeletNotReady", message };
-    if facts.ending {
-        return no("node is shutting down".to_owned());
+    let not_ready =
+        |message: String| Verdict { kind: "Ready", is_true: false, reason: "KubeletNotReady", message };
+    if facts.shutting_down {
+        return not_ready("node is shutting down".to_owned());
     }
     if !facts.unmet.is_empty() {
-        let down = facts.runtime.as_ref().err().map(|detail| format!("container runtime is down: {detail}"));
-        return no(facts.unmet.iter().cloned().chain(down).collect::<Vec<_>>().join("; "));
+        let down = facts.runtime.as_ref().err().map(|error| format!("container runtime is down: {error}"));
+        return not_ready(facts.unmet.iter().cloned().chain(down).collect::<Vec<_>>().join("; "));
     }
     match &facts.runtime {
-        Err(detail) => no(format!("container runtime is down: {detail}")),
+        Err(error) => not_ready(format!("container runtime is down: {error}")),
         Ok((_, status)) => match trouble(&status.status.clone().unwrap_or_default()) {
-            Some(message) => no(message),
+            Some(message) => not_ready(message),
             None => Verdict {
                 kind: "Ready",
-                holds: true,
+                is_true: true,
                 reason: "KubeletReady",
                 message: "kubelet is posting ready status".to_owned(),
             },
@@ -268,7 +273,7 @@ fn trouble(status: &RuntimeStatus) -> Option<String> {
 
 fn condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) -> NodeCondition {
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let status = if verdict.holds { "True" } else { "False" };
+    let status = if verdict.is_true { "True" } else { "False" };
     let before = old.iter().find(|condition| condition.type_ == verdict.kind && condition.status == status);
     NodeCondition {
         type_: verdict.kind.to_owned(),
@@ -289,80 +294,95 @@ pub(super) fn is_ready(status: &NodeStatus) -> bool {
 
 /// The event reasons for the conditions that changed between two statuses.
 pub(super) fn transitions(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
-    let holds = |status: &NodeStatus, kind: &str| {
+    let is_true = |status: &NodeStatus, kind: &str| {
         let mut conditions = status.conditions.iter().flatten();
         conditions.any(|condition| condition.type_ == kind && condition.status == "True")
     };
-    let turned = after
+    let changed = after
         .conditions
         .iter()
         .flatten()
-        .filter(|condition| holds(before, &condition.type_) != holds(after, &condition.type_));
-    let reasons = turned.filter_map(|condition| condition.reason.as_deref()?.strip_prefix("Kubelet"));
+        .filter(|condition| is_true(before, &condition.type_) != is_true(after, &condition.type_));
+    let reasons = changed.filter_map(|condition| condition.reason.as_deref()?.strip_prefix("Kubelet"));
     reasons.map(|reason| format!("Node{reason}")).collect()
 }
 
 /// Whether the stored status differs from the wanted one, ignoring heartbeat times.
-pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
-    let Some(shown) = shown else { return true };
-    let settled =
+pub(super) fn differs(stored: Option<&NodeStatus>, desired: &NodeStatus) -> bool {
+    let Some(stored) = stored else { return true };
+    conditions_differ(stored, desired)
+        || amounts_differ(stored.capacity.as_ref(), desired.capacity.as_ref())
+        || amounts_differ(stored.allocatable.as_ref(), desired.allocatable.as_ref())
+        || !withdrawn(stored, desired).is_empty()
+        || other_fields_differ(stored, desired)
+}
+
+fn conditions_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
+    let without_heartbeat =
         |condition: &NodeCondition| NodeCondition { last_heartbeat_time: None, ..condition.clone() };
-    let conditions_differ = wanted.conditions.iter().flatten().any(|wanted| {
-        let mut all = shown.conditions.iter().flatten();
-        all.find(|condition| condition.type_ == wanted.type_).map(settled) != Some(settled(wanted))
-    });
-    let rest = |status: &NodeStatus| {
-        // Other writers may add resources that the kubelet does not know.
-        let amounts = |list: &Option<Amounts>, ours: &Option<Amounts>| {
-            let ours = ours.iter().flat_map(BTreeMap::keys);
-            // The API server stores quantities in their canonical form: `1000` as `1k`.
-            ours.map(|name| crate::podspec::quantity(list.as_ref(), name).map(|amount| amount.millis()))
-                .collect::<Vec<_>>()
-        };
-        let runtime = status.node_info.clone();
-        // The API server stores no empty list and no size of zero, and fills in a port of zero.
+    desired.conditions.iter().flatten().any(|desired| {
+        let stored = stored.conditions.iter().flatten().find(|condition| condition.type_ == desired.type_);
+        stored.map(without_heartbeat) != Some(without_heartbeat(desired))
+    })
+}
+
+/// Compares only the desired resources: other writers may add some that the kubelet does not know.
+fn amounts_differ(stored: Option<&Amounts>, desired: Option<&Amounts>) -> bool {
+    // The API server stores quantities in their canonical form: `1000` as `1k`.
+    let millis = |list, name| crate::podspec::quantity(list, name).map(|amount| amount.millis());
+    let mut names = desired.into_iter().flat_map(BTreeMap::keys).map(String::as_str);
+    names.any(|name| millis(stored, name) != millis(desired, name))
+}
+
+/// The API server stores no empty list and no size of zero, and fills in a port of zero.
+fn other_fields_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
+    let images = |status: &NodeStatus| -> Vec<_> {
         let images = status.images.iter().flatten();
-        let images =
-            images.map(|image| (image.names.clone().unwrap_or_default(), image.size_bytes.unwrap_or(0)));
-        let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
-        // The default handler's empty name may be stored as no name.
-        let handlers = status.runtime_handlers.clone().into_iter().flatten();
-        // Without wanted addresses, the cloud provider sets them.
-        let addresses = wanted.addresses.as_ref().and(status.addresses.clone()).unwrap_or_default();
-        (
-            amounts(&status.capacity, &wanted.capacity),
-            amounts(&status.allocatable, &wanted.allocatable),
-            runtime,
-            images.collect::<Vec<_>>(),
-            addresses,
-            endpoint.map_or(0, |endpoint| endpoint.port),
-            status.volumes_in_use.clone().unwrap_or_default(),
-            handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect::<Vec<_>>(),
-            status.features.clone(),
-        )
+        images.map(|image| (image.names.clone().unwrap_or_default(), image.size_bytes.unwrap_or(0))).collect()
     };
-    conditions_differ || rest(shown) != rest(wanted) || !withdrawn(shown, wanted).is_empty()
+    let port = |status: &NodeStatus| {
+        let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
+        endpoint.map_or(0, |endpoint| endpoint.port)
+    };
+    // The default handler's empty name may be stored as no name.
+    let handlers = |status: &NodeStatus| -> Vec<_> {
+        let handlers = status.runtime_handlers.clone().into_iter().flatten();
+        handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect()
+    };
+    let volumes = |status: &NodeStatus| status.volumes_in_use.clone().unwrap_or_default();
+    // Without desired addresses, the cloud provider sets them.
+    let stored_addresses = stored.addresses.as_deref().unwrap_or_default();
+    let addresses_differ =
+        desired.addresses.as_deref().is_some_and(|addresses| addresses != stored_addresses);
+
+    addresses_differ
+        || stored.node_info != desired.node_info
+        || stored.features != desired.features
+        || images(stored) != images(desired)
+        || port(stored) != port(desired)
+        || handlers(stored) != handlers(desired)
+        || volumes(stored) != volumes(desired)
 }
 
 /// Extended resources that are still allocatable although a client removed them from the capacity, and sizes of huge pages
 /// that the kernel no longer has.
-pub(super) fn withdrawn<'a>(shown: &'a NodeStatus, wanted: &NodeStatus) -> Vec<&'a str> {
-    let is_wanted = |name: &str| wanted.allocatable.as_ref().is_some_and(|list| list.contains_key(name));
-    let names = shown.allocatable.iter().flat_map(BTreeMap::keys).map(String::as_str);
+pub(super) fn withdrawn<'a>(stored: &'a NodeStatus, desired: &NodeStatus) -> Vec<&'a str> {
+    let is_wanted = |name: &str| desired.allocatable.as_ref().is_some_and(|list| list.contains_key(name));
+    let names = stored.allocatable.iter().flat_map(BTreeMap::keys).map(String::as_str);
     names.filter(|name| (is_extended(name) || name.starts_with("hugepages-")) && !is_wanted(name)).collect()
 }
 
 /// The strategic merge patch that brings the status about, other writers' conditions aside.
-pub(super) fn patch(wanted: &NodeStatus) -> Value {
-    let mut status = api_client::api::to_json_value(wanted).unwrap_or_default();
+pub(super) fn patch(desired: &NodeStatus) -> Value {
+    let mut status = api_client::api::to_json_value(desired).unwrap_or_default();
     // Addresses are merged by their kind, of which there may be two: replace the list.
     if let Some(addresses) = status.get_mut("addresses").and_then(Value::as_array_mut) {
         addresses.push(json!({"$patch": "replace"}));
     }
     // Null removes what an earlier runtime supported.
-    status["runtimeHandlers"] = json!(wanted.runtime_handlers);
-    status["features"] = json!(wanted.features);
-    status["nodeInfo"]["swap"] = json!(wanted.node_info.as_ref().and_then(|info| info.swap.as_ref()));
+    status["runtimeHandlers"] = json!(desired.runtime_handlers);
+    status["features"] = json!(desired.features);
+    status["nodeInfo"]["swap"] = json!(desired.node_info.as_ref().and_then(|info| info.swap.as_ref()));
     json!({"status": status})
 }
 
@@ -395,7 +415,7 @@ mod tests {
             swap_bytes: 0,
             disk,
             pressure: Conditions::new(),
-            ending: false,
+            shutting_down: false,
             unmet: Vec::new(),
             devices: crate::devices::Amounts::new(),
             runtime: Ok((version, StatusResponse { status: Some(status), ..StatusResponse::default() })),
@@ -414,14 +434,14 @@ mod tests {
 
     #[test]
     fn the_stored_form_of_a_status_is_no_change() {
-        let mut wanted = status(&facts(), &NodeStatus::default(), 1);
-        wanted.daemon_endpoints = None;
-        wanted.images = Some(vec![ContainerImage { names: Some(Vec::new()), size_bytes: Some(0) }]);
-        let mut shown = wanted.clone();
-        shown.daemon_endpoints =
+        let mut desired = status(&facts(), &NodeStatus::default(), 1);
+        desired.daemon_endpoints = None;
+        desired.images = Some(vec![ContainerImage { names: Some(Vec::new()), size_bytes: Some(0) }]);
+        let mut stored = desired.clone();
+        stored.daemon_endpoints =
             Some(NodeDaemonEndpoints { kubelet_endpoint: Some(DaemonEndpoint { port: 0 }) });
-        shown.images = Some(vec![ContainerImage::default()]);
-        assert!(!differs(Some(&shown), &wanted));
+        stored.images = Some(vec![ContainerImage::default()]);
+        assert!(!differs(Some(&stored), &desired));
     }
 
     fn condition(status: &NodeStatus, kind: &str) -> (String, String, String, i64) {
@@ -438,15 +458,15 @@ mod tests {
 
     #[test]
     fn extended_resources_are_allocatable_while_they_are_in_the_capacity() {
-        let mut shown = status(&facts(), &NodeStatus::default(), 0);
-        shown.capacity.get_or_insert_default().insert("x.io/dongle".to_owned(), Quantity("4".to_owned()));
-        let wanted = status(&facts(), &shown, 0);
-        assert_eq!(wanted.allocatable.as_ref().expect("a list")["x.io/dongle"].0, "4");
-        assert!(differs(Some(&shown), &wanted));
-        let shown = &wanted;
-        let wanted = status(&facts(), &wanted, 0);
-        assert!(differs(Some(shown), &wanted));
-        assert_eq!(withdrawn(shown, &wanted), ["x.io/dongle"]);
+        let mut stored = status(&facts(), &NodeStatus::default(), 0);
+        stored.capacity.get_or_insert_default().insert("x.io/dongle".to_owned(), Quantity("4".to_owned()));
+        let desired = status(&facts(), &stored, 0);
+        assert_eq!(desired.allocatable.as_ref().expect("a list")["x.io/dongle"].0, "4");
+        assert!(differs(Some(&stored), &desired));
+        let stored = &desired;
+        let desired = status(&facts(), &desired, 0);
+        assert!(differs(Some(stored), &desired));
+        assert_eq!(withdrawn(stored, &desired), ["x.io/dongle"]);
     }
 
     #[test]
@@ -464,8 +484,10 @@ mod tests {
     fn each_problem_is_reported_in_its_condition() {
         type Break = fn(&mut Facts);
         let cases: [(&str, &str, &str, Break); 6] = [
-            ("Ready", "False", "node is shutting down", |facts| facts.ending = true),
-            ("Ready", "False", "container runtime is down: gone", |facts| facts.runtime = Err("gone".into())),
+            ("Ready", "False", "node is shutting down", |facts| facts.shutting_down = true),
+            ("Ready", "False", "container runtime is down: gone", |facts| {
+                facts.runtime = Err(anyhow::anyhow!("gone"))
+            }),
             (
                 "Ready",
                 "False",
@@ -510,7 +532,7 @@ mod tests {
         let good = status(&facts(), &NodeStatus::default(), 1);
         let mut broken = facts();
         broken.pressure = [Condition::DiskPressure].into();
-        broken.runtime = Err("gone".into());
+        broken.runtime = Err(anyhow::anyhow!("gone"));
         let bad = status(&broken, &good, 2);
         assert_eq!(transitions(&NodeStatus::default(), &good), ["NodeReady"]);
         assert_eq!(transitions(&good, &bad), ["NodeHasDiskPressure", "NodeNotReady"]);
@@ -549,25 +571,25 @@ mod tests {
         let amounts =
             [&with.capacity, &with.allocatable].map(|list| list.as_ref().expect("amounts")[&name].0.clone());
         assert_eq!(amounts, ["3", "2"]);
-        let mut shown = with.clone();
+        let mut stored = with.clone();
         let dongles = ("example.com/dongle".to_owned(), Quantity("4".to_owned()));
-        shown.capacity.as_mut().expect("amounts").extend([dongles]);
-        assert!(!differs(Some(&shown), &with), "an administrator's word stays");
+        stored.capacity.as_mut().expect("amounts").extend([dongles]);
+        assert!(!differs(Some(&stored), &with), "an administrator's word stays");
         facts.devices.insert(name, Amount::default());
-        assert!(differs(Some(&shown), &status(&facts, &NodeStatus::default(), 1)));
+        assert!(differs(Some(&stored), &status(&facts, &NodeStatus::default(), 1)));
     }
 
     #[test]
     fn canonical_quantities_are_no_change_and_lost_huge_pages_are() {
-        let wanted = status(&facts(), &NodeStatus::default(), 1);
-        let mut shown = wanted.clone();
-        shown.capacity.get_or_insert_default().insert("memory".to_owned(), Quantity("4Gi".to_owned()));
-        assert!(!differs(Some(&shown), &wanted));
-        shown
+        let desired = status(&facts(), &NodeStatus::default(), 1);
+        let mut stored = desired.clone();
+        stored.capacity.get_or_insert_default().insert("memory".to_owned(), Quantity("4Gi".to_owned()));
+        assert!(!differs(Some(&stored), &desired));
+        stored
             .allocatable
             .get_or_insert_default()
             .insert("hugepages-1Gi".to_owned(), Quantity("2Gi".to_owned()));
-        assert_eq!(withdrawn(&shown, &wanted), ["hugepages-1Gi"]);
+        assert_eq!(withdrawn(&stored, &desired), ["hugepages-1Gi"]);
     }
 
     #[test]

@@ -200,34 +200,33 @@ impl KubeletConfiguration {
     }
 
     /// Checks the fields that depend on each other, and unsets those that upstream reads as unset.
-    pub(super) fn validated(self) -> Result<KubeletConfiguration> {
-        let mut found = self;
+    pub(super) fn validated(mut self) -> Result<KubeletConfiguration> {
         for path in [
-            &mut found.static_pod_path,
-            &mut found.pod_logs_dir,
-            &mut found.tls_cert_file,
-            &mut found.tls_private_key_file,
-            &mut found.authentication.x509.client_ca_file,
+            &mut self.static_pod_path,
+            &mut self.pod_logs_dir,
+            &mut self.tls_cert_file,
+            &mut self.tls_private_key_file,
+            &mut self.authentication.x509.client_ca_file,
         ] {
             path.take_if(|path| path.as_os_str().is_empty());
         }
-        for text in [&mut found.cgroup_root, &mut found.pod_cidr, &mut found.provider_id] {
+        for text in [&mut self.cgroup_root, &mut self.pod_cidr, &mut self.provider_id] {
             text.take_if(|text| text.is_empty());
         }
-        if found.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
+        if self.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
             bail!("podLogsDir: must be an absolute path");
         }
         // Upstream cannot tell these zero values from unset fields, and applies its defaults.
-        found.port.take_if(|port| *port == 0);
-        found.max_pods.take_if(|count| *count == 0);
-        found.container_runtime_endpoint.take_if(|endpoint| endpoint.is_empty());
-        if found.container_log_max_files.is_some_and(|most| most < 2) {
+        self.port.take_if(|port| *port == 0);
+        self.max_pods.take_if(|count| *count == 0);
+        self.container_runtime_endpoint.take_if(|endpoint| endpoint.is_empty());
+        if self.container_log_max_files.is_some_and(|count| count < 2) {
             bail!("containerLogMaxFiles: must be greater than 1");
         }
-        found.container_log_max_size()?;
-        found.parallel_pulls()?;
-        found.shutdown()?;
-        Ok(found)
+        self.container_log_max_size()?;
+        self.parallel_pulls()?;
+        self.shutdown()?;
+        Ok(self)
     }
 
     /// The maximum number of parallel image pulls. Upstream serialises pulls by default, which lets one slow registry
@@ -239,7 +238,7 @@ impl KubeletConfiguration {
                 bail!("maxParallelImagePulls: cannot be larger than 1 unless serializeImagePulls is false")
             }
             (Some(true), _) => Ok(Some(1)),
-            (_, most) => Ok(most),
+            (_, maximum) => Ok(maximum),
         }
     }
 
@@ -247,12 +246,12 @@ impl KubeletConfiguration {
     pub fn shutdown(&self) -> Result<Settings> {
         let time = |field: &str, given: &Option<String>| {
             let time = given.as_deref().map(parse_setting).transpose();
-            time.map(Option::unwrap_or_default).map_err(|words| anyhow!("{field}: {words}"))
+            time.map(Option::unwrap_or_default).map_err(|message| anyhow!("{field}: {message}"))
         };
         let periods = self.shutdown_grace_period_by_pod_priority.iter();
         let by_priority = periods.map(|period| Period {
             priority: period.priority,
-            time: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
+            grace: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
         });
         let configured = Fields {
             grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
@@ -295,7 +294,7 @@ impl KubeletConfiguration {
     /// `containerLogMaxSize` in bytes.
     pub fn container_log_max_size(&self) -> Result<Option<u64>> {
         let given = self.container_log_max_size.as_deref().map(size).transpose();
-        given.map_err(|words| anyhow!("containerLogMaxSize: {words}"))
+        given.map_err(|message| anyhow!("containerLogMaxSize: {message}"))
     }
 }
 
@@ -314,7 +313,7 @@ mod tests {
                      shutdownGracePeriod: 0s\nshutdownGracePeriodCriticalPods: 0s";
         let found = KubeletConfiguration::parse(&format!("{head}{usual}")).expect("as kubeadm writes it");
         assert!(found.shutdown().expect("sound").is_empty(), "shutdown is not delayed by default");
-        for (text, words) in [
+        for (text, message) in [
             ("memoryManagerPolicy: Static", "memoryManagerPolicy"),
             ("runOnce: true", "runOnce: not supported"),
             ("featureGates: {MemoryQoS: true}", "featureGates.MemoryQoS"),
@@ -338,7 +337,7 @@ mod tests {
             ("maxPods: many", "maxPods"),
         ] {
             let error = KubeletConfiguration::parse(&format!("{head}{text}")).expect_err(text);
-            assert!(format!("{error:#}").contains(words), "{text}: {error:#}");
+            assert!(format!("{error:#}").contains(message), "{text}: {error:#}");
         }
         assert!(KubeletConfiguration::parse("kind: Pod").is_err());
     }

@@ -50,7 +50,8 @@ impl CredentialFlags {
                 .with_context(|| format!("{FLAG}: {}", file.display()))?;
             providers.extend(configured.providers);
         }
-        Provider::all(&providers, directory).map_err(|words| anyhow!("{FLAG}: {}: {words}", config.display()))
+        Provider::all(&providers, directory)
+            .map_err(|message| anyhow!("{FLAG}: {}: {message}", config.display()))
     }
 }
 
@@ -101,15 +102,15 @@ mod tests {
         assert_eq!(flags(directory.path().join("1.yml")).providers().expect("one").len(), 1);
         let both = format!("{:?}", flags(directory.path().to_owned()).providers().expect("both"));
         assert!(both.find("/two") < both.find("/one"), "{both}");
-        for (text, words) in [
+        for (text, message) in [
             (config("one", "  colour: red\n"), "colour"),
             (config("three", ""), "providers[2].name: plugin binary executable"),
             (config("one", ""), "providers[2].name: Duplicate value: \"one\""),
             (config("one", "").replace("/v1\nkind", "/v2\nkind"), "kubelet.config.k8s.io/v2"),
         ] {
             write("3.json", &text, 0o600);
-            let error = format!("{:#}", flags(directory.path().to_owned()).providers().expect_err(words));
-            assert!(error.contains(words) && error.contains(FLAG), "{error}");
+            let error = format!("{:#}", flags(directory.path().to_owned()).providers().expect_err(message));
+            assert!(error.contains(message) && error.contains(FLAG), "{error}");
         }
     }
 }

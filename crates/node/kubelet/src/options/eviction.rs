@@ -98,16 +98,16 @@ impl EvictionFlags {
         if let Some(transition) = self.eviction_pressure_transition_period.or(transition) {
             settings.transition = transition;
         }
-        let most = self.eviction_max_pod_grace_period.or(file.eviction_max_pod_grace_period);
-        settings.max_pod_grace = Duration::from_secs(u64::from(most.unwrap_or(0)));
+        let max_grace_seconds = self.eviction_max_pod_grace_period.or(file.eviction_max_pod_grace_period);
+        settings.max_pod_grace = Duration::from_secs(u64::from(max_grace_seconds.unwrap_or(0)));
         Ok(settings)
     }
 
     fn images(&self, file: &KubeletConfiguration) -> Result<ImageSettings> {
-        let usual = ImageSettings::default();
+        let defaults = ImageSettings::default();
         let high =
-            self.image_gc_high_threshold.or(file.image_gc_high_threshold_percent).unwrap_or(usual.high);
-        let low = self.image_gc_low_threshold.or(file.image_gc_low_threshold_percent).unwrap_or(usual.low);
+            self.image_gc_high_threshold.or(file.image_gc_high_threshold_percent).unwrap_or(defaults.high);
+        let low = self.image_gc_low_threshold.or(file.image_gc_low_threshold_percent).unwrap_or(defaults.low);
         for (field, percent) in [("imageGCHighThresholdPercent", high), ("imageGCLowThresholdPercent", low)] {
             if percent > 100 {
                 bail!("{field}: {percent} must be between 0 and 100, inclusive");
@@ -117,14 +117,17 @@ impl EvictionFlags {
             bail!("imageGCLowThresholdPercent: {low} must be less than imageGCHighThresholdPercent {high}");
         }
         let age = |field, text: &Option<String>| text.as_deref().map(|text| time(field, text)).transpose();
-        let least = age("imageMinimumGCAge", &file.image_minimum_gc_age)?.filter(|age| !age.is_zero());
-        let most = age("imageMaximumGCAge", &file.image_maximum_gc_age)?.unwrap_or(usual.most_age);
-        let least_age = self.minimum_image_ttl_duration.or(least).unwrap_or(usual.least_age);
-        if !most.is_zero() && most <= least_age {
+        let file_minimum_age =
+            age("imageMinimumGCAge", &file.image_minimum_gc_age)?.filter(|age| !age.is_zero());
+        let maximum_age =
+            age("imageMaximumGCAge", &file.image_maximum_gc_age)?.unwrap_or(defaults.maximum_age);
+        let minimum_age =
+            self.minimum_image_ttl_duration.or(file_minimum_age).unwrap_or(defaults.minimum_age);
+        if !maximum_age.is_zero() && maximum_age <= minimum_age {
             bail!("imageMaximumGCAge: must be greater than imageMinimumGCAge");
         }
         let sandbox = self.pod_infra_container_image.clone();
-        Ok(ImageSettings { high, low, least_age, most_age: most, sandbox })
+        Ok(ImageSettings { high, low, minimum_age, maximum_age, sandbox })
     }
 }
 
@@ -133,7 +136,7 @@ pub(super) fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) 
 }
 
 fn time(field: &str, text: &str) -> Result<Duration> {
-    parse_setting(text).map_err(|words| anyhow::anyhow!("{field}: {words}"))
+    parse_setting(text).map_err(|message| anyhow::anyhow!("{field}: {message}"))
 }
 
 /// `signal<amount`
@@ -146,9 +149,10 @@ pub(super) fn equal(text: &str) -> Result<(String, String)> {
     pair(text, '=')
 }
 
-fn pair(text: &str, between: char) -> Result<(String, String)> {
-    let (name, value) =
-        text.split_once(between).ok_or_else(|| anyhow!("{text:?} is not of the form name{between}value"))?;
+fn pair(text: &str, separator: char) -> Result<(String, String)> {
+    let (name, value) = text
+        .split_once(separator)
+        .ok_or_else(|| anyhow!("{text:?} is not of the form name{separator}value"))?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
@@ -186,7 +190,10 @@ mod tests {
         assert_eq!(kept(&found), 1 << 30);
         assert_eq!((found.pressure.transition.as_secs(), found.pressure.max_pod_grace.as_secs()), (30, 7));
         assert_eq!((found.reserved.cpu_millis, found.reserved.memory), (250, 1 << 30));
-        assert_eq!((found.images.high, found.images.low, found.images.most_age.as_secs()), (90, 80, 86400));
+        assert_eq!(
+            (found.images.high, found.images.low, found.images.maximum_age.as_secs()),
+            (90, 80, 86400)
+        );
         let line =
             "--eviction-hard memory.available<2Gi --system-reserved cpu=1 --image-gc-high-threshold 95";
         let found = config(line, file).expect("sound");
@@ -197,7 +204,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_refused_by_name() {
-        for (line, file, words) in [
+        for (line, file, message) in [
             ("--eviction-hard memory.free<1Gi", "", "evictionHard: unsupported eviction signal memory.free"),
             ("", "evictionHard: {memory.available: lots}", "evictionHard: memory.available"),
             ("", "evictionSoft: {memory.available: 1Gi}", "evictionSoftGracePeriod: grace period must be"),
@@ -210,8 +217,8 @@ mod tests {
             ("", "systemReserved: {memory: -1Gi}", "systemReserved: resource quantity"),
             ("--eviction-hard memory.available", "", "--eviction-hard"),
         ] {
-            let error = format!("{:#}", config(line, file).expect_err(words));
-            assert!(error.contains(words), "{line} {file}: {error}");
+            let error = format!("{:#}", config(line, file).expect_err(message));
+            assert!(error.contains(message), "{line} {file}: {error}");
         }
     }
 }

@@ -224,8 +224,8 @@ mod tests {
         flags: KubeletFlags,
     }
 
-    fn flags(words: &str) -> Result<KubeletFlags, clap::Error> {
-        Only::try_parse_from(format!("kubelet --kubeconfig /k {words}").split_whitespace())
+    fn flags(message: &str) -> Result<KubeletFlags, clap::Error> {
+        Only::try_parse_from(format!("kubelet --kubeconfig /k {message}").split_whitespace())
             .map(|only| only.flags)
     }
 

@@ -109,7 +109,7 @@ fn label(text: &str) -> Result<(String, String)> {
 
 /// `key=value:Effect` or `key:Effect`
 fn taint(text: &str) -> Result<Taint> {
-    let bad = || format!("{text:?} is not of the form key=value:NoSchedule");
+    let bad = || anyhow!("{text:?} is not of the form key=value:NoSchedule");
     let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
     let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));
     if key.is_empty() || !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {

@@ -44,7 +44,7 @@ use crate::status_manager::{PodStatusWriter, StatusManager, WriteResult};
 use crate::volumes::Projector;
 use crate::worker_registry::{Eviction, PodUpdate, Signal, Signals, WorkerHandle};
 
-pub(crate) use self::sync_loop::{SyncLoop, informer};
+pub(crate) use self::sync_loop::{NodeConditions, SyncLoop, informer};
 
 /// The delay before a failed observation of the runtime is retried, unless an event comes first.
 const OBSERVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ pub(crate) struct WorkerDeps {
     pub dra: Arc<DraManager>,
     pub images: Arc<ImageManager>,
     pub setup: PodSetup,
-    pub containers: RuntimeManager,
+    pub runtime_manager: RuntimeManager,
     pub probes: Arc<ProbeManager>,
     pub status: StatusManager,
 }
@@ -74,108 +74,107 @@ struct PodWorker {
     /// The newest pod from the informer or from the responses to our own writes.
     pod: Arc<Pod>,
     /// `pod` with its granted resources.
-    granted: Arc<Pod>,
+    granted_pod: Arc<Pod>,
     /// The granted resources; `None` until the runtime was observed.
     grants: Option<Grants>,
     /// The last pod from the informer, for detecting updates.
-    viewed: Arc<Pod>,
+    informer_pod: Arc<Pod>,
     gone: bool,
-    memory: WorkerState,
+    worker_state: WorkerState,
     runtime: Option<Arc<RuntimePod>>,
     /// The runtime may have changed since it was observed.
-    stale: bool,
+    is_runtime_stale: bool,
     observe_at: Option<Timestamp>,
-    refresh_at: Option<Timestamp>,
-    view: watch::Receiver<PodUpdate>,
+    refresh_volumes_at: Option<Timestamp>,
+    updates: watch::Receiver<PodUpdate>,
     signals: Arc<Signals>,
     observed: watch::Sender<Arc<RuntimePod>>,
     torn_down: watch::Sender<bool>,
-    ops: Operations,
+    operations: Operations,
     timings: PodTimings,
-    probing: PodProbers,
-    report: PodStatusWriter,
+    probers: PodProbers,
+    status_writer: PodStatusWriter,
     /// The status from before a finished pod's containers were removed, until the API has it.
     final_status: Option<PodStatus>,
     /// The pod uses a volume that it did not use when its volumes were last set up.
     has_new_volumes: bool,
     /// Containers whose BackOff event was recorded.
-    announced: BTreeSet<String>,
+    reported_backoffs: BTreeSet<String>,
     eviction: watch::Receiver<Option<Eviction>>,
     /// The pod's rejection, if any.
-    refused: Option<Eviction>,
+    rejection: Option<Eviction>,
     /// Notified when device health may have changed; only for pods that request devices.
     device_updates: Option<watch::Receiver<()>>,
 }
 
 impl PodWorker {
-    fn new(deps: Arc<WorkerDeps>, view: PodUpdate) -> (Self, WorkerHandle) {
+    fn new(deps: Arc<WorkerDeps>, update: PodUpdate) -> (Self, WorkerHandle) {
         let signals = Arc::<Signals>::default();
-        let (view_sender, view_receiver) = watch::channel(view.clone());
+        let (update_sender, update_receiver) = watch::channel(update.clone());
         let (observed, observed_receiver) = watch::channel(Arc::default());
-        let (evict, eviction) = watch::channel(None);
+        let (eviction_sender, eviction) = watch::channel(None);
         let (torn_down_sender, torn_down) = watch::channel(false);
         let started_at = Some(deps.clock.now());
-        let awaits_devices = !view.gone && devices::are_wanted(&view.pod);
-        let mut memory =
-            WorkerState { started_at, deleted: view.gone, awaits_devices, ..WorkerState::default() };
-        resize::remember(&mut memory, view.pod.status.as_ref());
-        let probing = PodProbers::new(deps.probes.clone(), signals.clone());
-        deps.objects.follow(uid(&view.pod), &view.pod);
+        let awaits_devices = !update.gone && devices::are_wanted(&update.pod);
+        let mut worker_state =
+            WorkerState { started_at, deleted: update.gone, awaits_devices, ..WorkerState::default() };
+        resize::remember(&mut worker_state, update.pod.status.as_ref());
+        let probers = PodProbers::new(deps.probes.clone(), signals.clone());
+        deps.objects.follow(uid(&update.pod), &update.pod);
         let device_updates = awaits_devices.then(|| deps.devices.updates());
         let worker = Self {
             deps,
-            pod: view.pod.clone(),
-            granted: view.pod.clone(),
+            pod: update.pod.clone(),
+            granted_pod: update.pod.clone(),
             grants: None,
-            viewed: view.pod,
-            gone: view.gone,
-            memory,
+            informer_pod: update.pod,
+            gone: update.gone,
+            worker_state,
             runtime: None,
-            stale: true,
+            is_runtime_stale: true,
             observe_at: None,
-            refresh_at: None,
-            view: view_receiver,
+            refresh_volumes_at: None,
+            updates: update_receiver,
             signals: signals.clone(),
             observed,
             torn_down: torn_down_sender,
-            ops: Operations::default(),
+            operations: Operations::default(),
             timings: PodTimings::new(),
-            probing,
-            report: PodStatusWriter::default(),
+            probers,
+            status_writer: PodStatusWriter::default(),
             final_status: None,
             has_new_volumes: false,
-            announced: BTreeSet::new(),
+            reported_backoffs: BTreeSet::new(),
             eviction,
-            refused: None,
+            rejection: None,
             device_updates,
         };
-        (
-            worker,
-            WorkerHandle {
-                view: view_sender,
-                signals,
-                observed: observed_receiver,
-                eviction: evict,
-                torn_down,
-            },
-        )
+        let handle = WorkerHandle {
+            updates: update_sender,
+            signals,
+            observed: observed_receiver,
+            eviction: eviction_sender,
+            torn_down,
+        };
+        (worker, handle)
     }
 
     /// Runs until the pod is cleaned up. Dropping the future touches no container.
     async fn run(mut self) {
         loop {
             self.drain_updates();
-            if self.stale {
+            if self.is_runtime_stale {
                 self.observe_runtime().await;
             }
             let mut wake = None;
-            if !self.stale {
+            // A decision on an outdated view of the runtime could start a container twice.
+            if !self.is_runtime_stale {
                 match self.step() {
                     Step::Finished => break,
                     Step::Wait(time) => wake = time,
                 }
             }
-            let wake = wake.into_iter().chain(self.observe_at).chain(self.report.retry_at()).min();
+            let wake = wake.into_iter().chain(self.observe_at).chain(self.status_writer.retry_at()).min();
             if !self.wait(wake).await {
                 return;
             }
@@ -189,12 +188,12 @@ impl PodWorker {
 
     async fn observe_runtime(&mut self) {
         match observe(self.deps.runtime.as_ref(), uid(&self.pod)).await {
-            Ok(seen) => {
-                let seen = Arc::new(seen);
-                self.memory.unreachable_sandbox = self.unreachable_sandbox(&seen);
-                self.observed.send_replace(seen.clone());
-                self.runtime = Some(seen);
-                self.stale = false;
+            Ok(runtime_pod) => {
+                let runtime_pod = Arc::new(runtime_pod);
+                self.worker_state.unreachable_sandbox = self.unreachable_sandbox(&runtime_pod);
+                self.observed.send_replace(runtime_pod.clone());
+                self.runtime = Some(runtime_pod);
+                self.is_runtime_stale = false;
                 self.observe_at = None;
             }
             Err(error) => {
@@ -215,41 +214,44 @@ impl PodWorker {
     fn step(&mut self) -> Step {
         let Some(runtime) = self.runtime.clone() else { return Step::Wait(None) };
         let now = self.now();
-        let evicted = self.refused.clone().or_else(|| self.eviction.borrow().clone());
-        let removing = self.gone || self.pod.metadata.deletion_timestamp.is_some();
-        let ending = removing || evicted.is_some() || is_over(&self.inputs(&self.granted, &runtime, now));
-        if ending && self.memory.ending_since.is_none() {
-            self.memory.ending_since = Some(now);
+        let eviction_in_force = self.rejection.clone().or_else(|| self.eviction.borrow().clone());
+        let is_being_removed = self.gone || self.pod.metadata.deletion_timestamp.is_some();
+        let terminating = is_being_removed
+            || eviction_in_force.is_some()
+            || is_over(&self.inputs(&self.granted_pod, &runtime, now));
+        if terminating && self.worker_state.terminating_since.is_none() {
+            self.worker_state.terminating_since = Some(now);
         }
-        self.grant(&runtime, ending);
-        let pod = match &evicted {
-            Some(eviction) => Arc::new(eviction.applied(&self.granted, now)),
-            None => self.granted.clone(),
+        self.grant(&runtime, terminating);
+        let pod = match &eviction_in_force {
+            Some(eviction) => Arc::new(eviction.applied(&self.granted_pod, now)),
+            None => self.granted_pod.clone(),
         };
         let deps = self.deps.clone();
         let pod_ips = deps.node.pod_ips(&pod, &runtime);
-        self.probing.adjust(&mut self.memory, &pod, &runtime, &pod_ips, ending, now);
-        if self.memory.resizing.begun && !is_under_way(&self.inputs(&pod, &runtime, now)) {
+        self.probers.adjust(&mut self.worker_state, &pod, &runtime, &pod_ips, terminating, now);
+        if self.worker_state.resizing.in_progress && !is_under_way(&self.inputs(&pod, &runtime, now)) {
             self.resized();
         }
         let decision = decide(&self.inputs(&pod, &runtime, now));
         let status = self.status(&pod, &runtime, &decision, now);
         self.report_crash_loops(&status);
         self.timings.phase(&self.pod, status.phase.as_deref(), now);
-        if !self.gone && !self.memory.deleted {
-            self.report.want(&deps.status, &self.pod, status, now);
+        if !self.gone && !self.worker_state.deleted {
+            self.status_writer.want(&deps.status, &self.pod, status, now);
         }
-        if is_terminal(&self.pod) && self.report.pending(&self.pod).is_none() {
+        if is_terminal(&self.pod) && self.status_writer.pending(&self.pod).is_none() {
             self.final_status = None;
         }
         for action in decision.actions {
-            if !self.begin(action, &runtime, now) {
-                self.timings.operations(false, ending);
+            if action == Action::Finish {
+                self.timings.operations(false, terminating);
                 return Step::Finished;
             }
+            self.begin(action, &runtime, now);
         }
-        let refresh = if ending { None } else { self.refresh(&runtime, now) };
-        self.timings.operations(!self.memory.in_flight.is_empty(), ending);
+        let refresh = if terminating { None } else { self.refresh(&runtime, now) };
+        self.timings.operations(!self.worker_state.in_flight.is_empty(), terminating);
         Step::Wait(decision.wake.into_iter().chain(refresh).min())
     }
 
@@ -259,7 +261,7 @@ impl PodWorker {
         let mut status = self.final_status.clone().unwrap_or_else(|| pod_status(&inputs));
         let may_run = inputs.may_have_running_containers();
         let removes_containers =
-            decision.actions.iter().any(|action| matches!(action, Action::Collect { .. }));
+            decision.actions.iter().any(|action| matches!(action, Action::RemoveDead { .. }));
         if removes_containers && is_terminal(pod) {
             // Disk space is freed even while the API server is down, and the exit codes go with the containers.
             self.final_status = Some(status.clone());
@@ -276,50 +278,65 @@ impl PodWorker {
     }
 
     fn inputs<'a>(&'a self, pod: &'a Pod, runtime: &'a RuntimePod, now: Timestamp) -> Inputs<'a> {
-        Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &self.deps.node.facts, now }
+        Inputs {
+            pod,
+            gone: self.gone,
+            runtime,
+            worker_state: &self.worker_state,
+            node: &self.deps.node.facts,
+            now,
+        }
     }
 
     /// Records one BackOff event per container instance in CrashLoopBackOff.
     fn report_crash_loops(&mut self, status: &PodStatus) {
         let init = status.init_container_statuses.iter().flatten();
-        let mut held = BTreeSet::new();
-        for found in init.chain(status.container_statuses.iter().flatten()) {
-            let waiting = found.state.as_ref().and_then(|state| state.waiting.as_ref());
+        let mut backing_off = BTreeSet::new();
+        for container in init.chain(status.container_statuses.iter().flatten()) {
+            let waiting = container.state.as_ref().and_then(|state| state.waiting.as_ref());
             let reason = waiting.and_then(|waiting| waiting.reason.as_deref());
-            let Some(id) = found.container_id.as_ref().filter(|_| reason == Some("CrashLoopBackOff")) else {
+            let Some(id) = container.container_id.as_ref().filter(|_| reason == Some("CrashLoopBackOff"))
+            else {
                 continue;
             };
-            held.insert(id.clone());
-            if !self.announced.contains(id) {
+            backing_off.insert(id.clone());
+            if !self.reported_backoffs.contains(id) {
                 let pod = full_name(&self.pod);
-                let note = format!("Back-off restarting failed container {} in pod {pod}", found.name);
-                self.deps.events.container_event(&self.pod, &found.name, EventType::Warning, "BackOff", note);
+                let note = format!("Back-off restarting failed container {} in pod {pod}", container.name);
+                self.deps.events.container_event(
+                    &self.pod,
+                    &container.name,
+                    EventType::Warning,
+                    "BackOff",
+                    note,
+                );
             }
         }
-        self.announced = held;
+        self.reported_backoffs = backing_off;
     }
 
     /// Returns false when the kubelet shuts down.
     async fn wait(&mut self, wake: Option<Timestamp>) -> bool {
         let now = self.now();
-        let left = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
-        let alarm = async {
-            match left {
+        let remaining =
+            wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
+        let timer = async {
+            match remaining {
                 // Timers may be a little early by the wall clock; deciding a moment too soon would spin.
-                Some(left) => tokio::time::sleep(left + Duration::from_millis(1)).await,
+                Some(remaining) => tokio::time::sleep(remaining + Duration::from_millis(1)).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            changed = self.view.changed() => if changed.is_err() {
+            changed = self.updates.changed() => if changed.is_err() {
                 return false;
             },
             () = self.signals.raised() => {}
-            done = self.ops.next() => self.complete(done),
-            response = self.report.completed() => self.reported(response),
+            done = self.operations.next() => self.complete(done),
+            response = self.status_writer.completed() => self.reported(response),
             () = raised(&mut self.device_updates) => {}
-            () = alarm => if self.observe_at.is_some_and(|time| time <= self.now()) {
-                self.stale = true;
+            () = timer => if self.observe_at.is_some_and(|time| time <= self.now()) {
+                self.is_runtime_stale = true;
             },
         }
         true
@@ -327,31 +344,31 @@ impl PodWorker {
 
     /// Applies the updates and signals since the last decision.
     fn drain_updates(&mut self) {
-        let view = self.view.borrow_and_update().clone();
-        if !Arc::ptr_eq(&view.pod, &self.viewed) {
-            self.viewed = view.pod.clone();
-            self.update_pod(view.pod);
+        let update = self.updates.borrow_and_update().clone();
+        if !Arc::ptr_eq(&update.pod, &self.informer_pod) {
+            self.informer_pod = update.pod.clone();
+            self.update_pod(update.pod);
         }
-        if view.gone && !self.gone {
+        if update.gone && !self.gone {
             self.gone = true;
-            self.memory.deleted = true;
+            self.worker_state.deleted = true;
         }
         for signal in self.signals.take() {
             match signal {
-                Signal::Runtime => self.stale = true,
+                Signal::Runtime => self.is_runtime_stale = true,
                 Signal::RuntimeRecovered => {
-                    self.stale = true;
+                    self.is_runtime_stale = true;
                     self.reset_backoff();
                 }
                 Signal::ObjectChanged => {
-                    self.refresh_at = Some(self.now());
+                    self.refresh_volumes_at = Some(self.now());
                     self.reset_backoff();
                 }
-                Signal::ReclaimDisk => self.memory.reclaims_disk = is_terminal(&self.pod),
+                Signal::ReclaimDisk => self.worker_state.reclaims_disk = is_terminal(&self.pod),
                 Signal::Probes | Signal::Allocation | Signal::Evicted => {}
             }
         }
-        self.probing.apply_results(&mut self.memory, &self.pod);
+        self.probers.apply_results(&mut self.worker_state, &self.pod);
     }
 
     /// Adopts a version of the pod, unless it is older than the current one.
@@ -367,12 +384,12 @@ impl PodWorker {
         let new = &pod.metadata;
         if old.labels != new.labels || old.annotations != new.annotations {
             // Downward API volumes show them.
-            self.refresh_at = Some(self.now());
+            self.refresh_volumes_at = Some(self.now());
         }
         if used_volumes(&pod).count() > used_volumes(&self.pod).count() {
             // An ephemeral container mounts a volume that no other container does.
             self.has_new_volumes = true;
-            self.memory.volumes_ready = false;
+            self.worker_state.volumes_ready = false;
         }
         self.pod = pod;
         self.deps.objects.follow(uid(&self.pod), &self.pod);
@@ -380,11 +397,11 @@ impl PodWorker {
 
     /// Allows immediate retries, because the cause of the failures may have changed.
     fn reset_backoff(&mut self) {
-        self.ops.reset_failures();
-        self.memory.retry_at.clear();
-        for memory in self.memory.containers.values_mut() {
+        self.operations.reset_failures();
+        self.worker_state.retry_at.clear();
+        for record in self.worker_state.containers.values_mut() {
             // The image manager has its own pull backoff.
-            memory.retry_at = None;
+            record.retry_at = None;
         }
     }
 
@@ -396,7 +413,7 @@ impl PodWorker {
             WriteResult::Written(pod) => self.update_pod(Arc::new(*pod)),
             WriteResult::Failed(error) => {
                 tracing::warn!(pod = full_name(&self.pod), %error, "failed to update the pod status");
-                self.report.retry_after(self.now());
+                self.status_writer.retry_after(self.now());
             }
             WriteResult::Gone => {}
         }
@@ -407,7 +424,7 @@ impl PodWorker {
         let uid = uid(&self.pod);
         self.deps.objects.forget(uid);
         self.deps.projector.forget(uid);
-        self.probing.forget(uid);
+        self.probers.forget(uid);
         self.deps.allocations.release(uid);
         self.deps.devices.release(uid);
         self.deps.cpus.release(uid);
@@ -416,9 +433,9 @@ impl PodWorker {
 }
 
 /// Waits for a notification; forever if there is no receiver.
-async fn raised(news: &mut Option<watch::Receiver<()>>) {
-    let Some(news) = news else { return std::future::pending().await };
-    if news.changed().await.is_err() {
+async fn raised(receiver: &mut Option<watch::Receiver<()>>) {
+    let Some(receiver) = receiver else { return std::future::pending().await };
+    if receiver.changed().await.is_err() {
         std::future::pending().await
     }
 }

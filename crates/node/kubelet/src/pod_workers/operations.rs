@@ -15,10 +15,12 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use super::PodWorker;
 use crate::devices::AllocationError;
 use crate::isolation::IsolationError;
-use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting};
+use crate::lifecycle::{Action, Backoff, Container, Op, ResizedInstance, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
 use crate::podspec::pod_limits;
-use crate::runtime_manager::{AppliedResize, Kill, Resize, ResizedContainer, Start, StartGuard};
+use crate::runtime_manager::{
+    AppliedResize, Kill, Resize, ResizedContainer, Start, StartGuard, TargetContainer,
+};
 use crate::worker_registry::{Eviction, Signal};
 
 /// The delay after an operation's first failure; it doubles with each further one.
@@ -39,7 +41,7 @@ pub(super) enum Outcome {
     /// With the time at which the volumes must be refreshed.
     Volumes(anyhow::Result<Option<Timestamp>>),
     Started {
-        crash: Backoff,
+        restart_backoff: Backoff,
         result: Result<(), Waiting>,
     },
     Resized(anyhow::Result<AppliedResize>),
@@ -104,7 +106,7 @@ impl Operations {
 }
 
 fn with_ids(runtime: &RuntimePod, ids: &[String]) -> Vec<Container> {
-    runtime.containers.iter().filter(|found| ids.contains(&found.id)).cloned().collect()
+    runtime.containers.iter().filter(|container| ids.contains(&container.id)).cloned().collect()
 }
 
 fn start_of(
@@ -115,10 +117,11 @@ fn start_of(
     attempt: u32,
     pod_ips: Vec<String>,
 ) -> Start {
-    let id_of = |name: &str| runtime.newest(name).map(|found| found.id.clone());
-    let added = ephemeral_containers(pod).iter().find(|added| added.name == name);
-    let target = added.and_then(|added| added.target_container_name.clone());
-    let target = target.filter(|target| !target.is_empty()).map(|target| (target.clone(), id_of(&target)));
+    let id_of = |name: &str| runtime.newest(name).map(|container| container.id.clone());
+    let ephemeral = ephemeral_containers(pod).iter().find(|ephemeral| ephemeral.name == name);
+    let target = ephemeral.and_then(|ephemeral| ephemeral.target_container_name.clone());
+    let target =
+        target.filter(|name| !name.is_empty()).map(|name| TargetContainer { id: id_of(&name), name });
     let sandbox_attempt = runtime.active().map_or(0, |active| active.attempt);
     Start {
         previous: id_of(&name),
@@ -133,110 +136,123 @@ fn start_of(
 }
 
 impl PodWorker {
-    /// Starts one action. Returns false when the worker is done.
-    pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
+    /// Starts the task of an action, or cancels one.
+    pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) {
         let deps = self.deps.clone();
-        let pod = self.granted.clone();
-        let Some(op) = action.op() else { return self.apply_immediately(&action) };
+        let pod = self.granted_pod.clone();
+        if let Action::Cancel(op) = &action {
+            return self.cancel_operation(op);
+        }
+        let Some(op) = action.op() else { return };
         tracing::debug!(pod = crate::pod::full_name(&pod), %op, "starting pod operation");
 
         let ips = deps.node.pod_ips(&pod, runtime);
-        let mut limit = None;
+        let mut kill_deadline = None;
         match action {
-            Action::Admit => self
-                .ops
+            Action::AllocateDevices => self
+                .operations
                 .start(op.clone(), async move { Outcome::DevicesAllocated(deps.devices.admit(&pod).await) }),
             Action::PrepareVolumes => self.prepare(ips),
             Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
             Action::StopSandboxes { ids } => {
-                self.ops.start(op.clone(), async move {
-                    let result = deps.containers.stop_sandboxes(&ids).await;
+                self.operations.start(op.clone(), async move {
+                    let result = deps.runtime_manager.stop_sandboxes(&ids).await;
                     Outcome::SandboxesStopped { ids, result }
                 });
             }
-            Action::Start { name, restart_count, sandbox, crash } => {
+            Action::Start { name, restart_count, sandbox, restart_backoff } => {
                 let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
-                self.ops.start_guards.insert(op.clone(), start.guard.clone());
-                self.ops.start(op.clone(), async move {
-                    Outcome::Started { crash, result: deps.containers.start(&pod, &start).await }
+                self.operations.start_guards.insert(op.clone(), start.guard.clone());
+                self.operations.start(op.clone(), async move {
+                    Outcome::Started {
+                        restart_backoff,
+                        result: deps.runtime_manager.start(&pod, &start).await,
+                    }
                 });
             }
             Action::Kill { name, id, grace, message, replace } => {
-                limit = Some(now + grace);
-                let record = self.memory.containers.entry(name.clone()).or_default();
+                kill_deadline = Some(now + grace);
+                let record = self.worker_state.containers.entry(name.clone()).or_default();
                 if replace {
-                    record.replaced = Some(id.clone());
+                    record.replaced_id = Some(id.clone());
                 }
-                let again =
-                    record.pre_stopped.as_ref() == Some(&id) || self.memory.in_flight.contains_key(&op);
-                let kill = Kill { name, id, grace, message, again };
+                let is_already_stopping = record.pre_stopped_id.as_ref() == Some(&id)
+                    || self.worker_state.in_flight.contains_key(&op);
+                let kill = Kill { name, id, grace, message, is_already_stopping };
                 let ip = ips.into_iter().next().unwrap_or_default();
-                self.plain(op.clone(), async move { deps.containers.kill(&pod, &kill, &ip).await });
+                self.plain(op.clone(), async move { deps.runtime_manager.kill(&pod, &kill, &ip).await });
             }
             Action::PreStop { name, id, grace } => {
-                limit = Some(now + grace);
+                kill_deadline = Some(now + grace);
                 self.begin_pre_stop(name, id, grace, ips);
             }
             Action::Resize { ids, before } => {
                 let resize = Resize { containers: with_ids(runtime, &ids), before };
-                let future = async move { deps.containers.resize(&pod, resize).await };
-                self.ops.start(op.clone(), async move { Outcome::Resized(future.await) });
+                let future = async move { deps.runtime_manager.resize(&pod, resize).await };
+                self.operations.start(op.clone(), async move { Outcome::Resized(future.await) });
             }
-            Action::Collect { containers, sandboxes } => {
+            Action::RemoveDead { containers, sandboxes } => {
                 let dead = with_ids(runtime, &containers);
-                self.plain(op.clone(), async move { deps.containers.collect(&pod, &dead, &sandboxes).await });
+                self.plain(
+                    op.clone(),
+                    async move { deps.runtime_manager.collect(&pod, &dead, &sandboxes).await },
+                );
             }
             Action::Teardown => {
                 self.plain(op.clone(), async move { deps.setup.teardown(uid(&pod)).await });
             }
             Action::Delete => {
                 // The final status is written before the pod is deleted.
-                let last = self.report.pending(&pod);
-                self.plain(op.clone(), async move { deps.status.delete(&pod, last).await });
+                let final_patch = self.status_writer.pending(&pod);
+                self.plain(op.clone(), async move { deps.status.delete(&pod, final_patch).await });
             }
             Action::Cancel(_) | Action::Finish => {}
         }
-        self.memory.in_flight.insert(op, limit);
-        true
+        self.worker_state.in_flight.insert(op, kill_deadline);
     }
 
     fn begin_pre_stop(&mut self, name: String, id: String, grace: Duration, pod_ips: Vec<String>) {
         let deps = self.deps.clone();
-        let pod = self.granted.clone();
-        self.memory.containers.entry(name.clone()).or_default().pre_stopped = Some(id.clone());
+        let pod = self.granted_pod.clone();
+        self.worker_state.containers.entry(name.clone()).or_default().pre_stopped_id = Some(id.clone());
         let op = Op::Kill(name.clone());
-        let kill = Kill { message: format!("Stopping container {name}"), name, id, grace, again: false };
+        let kill = Kill {
+            message: format!("Stopping container {name}"),
+            name,
+            id,
+            grace,
+            is_already_stopping: false,
+        };
         let ip = pod_ips.into_iter().next().unwrap_or_default();
         self.plain(op, async move {
-            deps.containers.announce_stop(&pod, &kill, &ip).await;
+            deps.runtime_manager.announce_stop(&pod, &kill, &ip).await;
             Ok(())
         });
     }
 
-    fn apply_immediately(&mut self, action: &Action) -> bool {
-        if let Action::Cancel(op) = action
-            && self.ops.start_guards.get(op).is_none_or(StartGuard::cancel)
-        {
-            self.ops.abort(op);
-            self.memory.in_flight.remove(op);
-            self.stale = true;
+    fn cancel_operation(&mut self, op: &Op) {
+        let may_abort = self.operations.start_guards.get(op).is_none_or(StartGuard::cancel);
+        if may_abort {
+            self.operations.abort(op);
+            self.worker_state.in_flight.remove(op);
+            // An aborted task reports no outcome, and may have changed the runtime already.
+            self.is_runtime_stale = true;
             self.signals.raise(Signal::Runtime);
         }
-        !matches!(action, Action::Finish)
     }
 
     fn plain(&mut self, op: Op, future: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
-        self.ops.start(op, async move { Outcome::Plain(future.await) });
+        self.operations.start(op, async move { Outcome::Plain(future.await) });
     }
 
     fn create_sandbox(&mut self, attempt: u32) {
         let deps = self.deps.clone();
-        let pod = self.granted.clone();
-        self.ops.start(Op::Sandbox, async move {
+        let pod = self.granted_pod.clone();
+        self.operations.start(Op::Sandbox, async move {
             if let Err(error) = deps.dra.prepare(&pod).await {
                 return Outcome::ClaimsFailed(error);
             }
-            match deps.containers.create_sandbox(&pod, attempt).await {
+            match deps.runtime_manager.create_sandbox(&pod, attempt).await {
                 Ok(()) => Outcome::Plain(Ok(())),
                 Err(IsolationError::Rejected { reason, message }) => Outcome::Rejected { reason, message },
                 Err(IsolationError::Failed(error)) => Outcome::Plain(Err(error)),
@@ -246,26 +262,26 @@ impl PodWorker {
 
     fn prepare(&mut self, ips: Vec<String>) {
         let deps = self.deps.clone();
-        let pod = self.granted.clone();
-        self.refresh_at = None;
+        let pod = self.granted_pod.clone();
+        self.refresh_volumes_at = None;
         self.has_new_volumes = false;
         // Only a resize changes the limits of a running pod, in the right order.
-        let limits = *self.memory.limits.get_or_insert_with(|| pod_limits(&pod));
+        let limits = *self.worker_state.limits.get_or_insert_with(|| pod_limits(&pod));
         // A refresh, which every resize causes, would race with it and could restore the old limits.
-        let sets_up_cgroup = !self.memory.volumes_ready && !self.memory.in_flight.contains_key(&Op::Resize);
+        let sets_up_cgroup =
+            !self.worker_state.volumes_ready && !self.worker_state.in_flight.contains_key(&Op::Resize);
         let limits = sets_up_cgroup.then_some(limits);
-        self.ops.start(
-            Op::Volumes,
-            async move { Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await) },
-        );
+        self.operations.start(Op::Volumes, async move {
+            Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await)
+        });
     }
 
     /// Refreshes volumes if that is due; otherwise returns when it will be.
     pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
-        let due = self.refresh_at?;
+        let due = self.refresh_volumes_at?;
         // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
-        let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.memory.in_flight.contains_key(op));
-        if !self.memory.volumes_ready || self.memory.torn_down || busy {
+        let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.worker_state.in_flight.contains_key(op));
+        if !self.worker_state.volumes_ready || self.worker_state.torn_down || busy {
             return None;
         }
         if due > now {
@@ -274,43 +290,44 @@ impl PodWorker {
 
         let ips = self.deps.node.pod_ips(&self.pod, runtime);
         self.prepare(ips);
-        self.memory.in_flight.insert(Op::Volumes, None);
+        self.worker_state.in_flight.insert(Op::Volumes, None);
         None
     }
 
     pub(super) fn complete(&mut self, done: Done) {
         let (id, outcome) = done.unwrap_or_else(|error| (error.id(), Outcome::Plain(Err(error.into()))));
-        let Some(op) = self.ops.ended(id) else { return };
+        let Some(op) = self.operations.ended(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
-        self.memory.in_flight.remove(&op);
+        self.worker_state.in_flight.remove(&op);
         // Setting up and refreshing volumes changes nothing in the runtime.
-        self.stale |= op != Op::Volumes;
+        self.is_runtime_stale |= op != Op::Volumes;
         let now = self.now();
         match outcome {
             Outcome::DevicesAllocated(result) => self.admitted(result),
             Outcome::Rejected { reason, message } => self.reject(reason, message),
             Outcome::Volumes(Ok(refresh)) => {
-                self.memory.volumes_ready = !self.has_new_volumes;
-                self.refresh_at = self.refresh_at.into_iter().chain(refresh).min();
+                self.worker_state.volumes_ready = !self.has_new_volumes;
+                self.refresh_volumes_at = self.refresh_volumes_at.into_iter().chain(refresh).min();
                 self.succeeded(&op);
             }
             Outcome::Volumes(Err(error)) => {
                 self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error.to_string());
-                let delay = self.ops.failed(&op);
-                self.memory.retry_at.insert(op, now + delay);
+                let delay = self.operations.failed(&op);
+                self.worker_state.retry_at.insert(op, now + delay);
                 // `lifecycle` retries only the first set-up, so a failed refresh is scheduled here.
-                if self.memory.volumes_ready {
-                    self.refresh_at = Some(now + delay);
+                if self.worker_state.volumes_ready {
+                    self.refresh_volumes_at = Some(now + delay);
                 }
             }
-            Outcome::Started { crash, result } => {
+            Outcome::Started { restart_backoff, result } => {
                 if let Op::Start(name) = &op {
-                    self.memory.containers.entry(name.clone()).or_default().crash = crash;
+                    self.worker_state.containers.entry(name.clone()).or_default().restart_backoff =
+                        restart_backoff;
                     self.started(name, result, now);
                 }
             }
             Outcome::SandboxesStopped { ids, result: Ok(()) } => {
-                self.memory.stopped.extend(ids);
+                self.worker_state.stopped_sandboxes.extend(ids);
                 self.succeeded(&op);
             }
             Outcome::SandboxesStopped { result: Err(error), .. } => {
@@ -319,9 +336,10 @@ impl PodWorker {
                 self.later(op, now);
             }
             Outcome::Resized(Ok(applied)) => {
-                self.memory.limits = Some(applied.pod_limits);
+                self.worker_state.limits = Some(applied.pod_limits);
                 for ResizedContainer { name, id, resources } in applied.containers {
-                    self.memory.containers.entry(name).or_default().has = Some((id, resources));
+                    self.worker_state.containers.entry(name).or_default().resized =
+                        Some(ResizedInstance { id, resources });
                 }
                 self.succeeded(&op);
             }
@@ -336,17 +354,17 @@ impl PodWorker {
     }
 
     fn succeeded(&mut self, op: &Op) {
-        self.ops.failures.remove(op);
-        self.memory.retry_at.remove(op);
+        self.operations.failures.remove(op);
+        self.worker_state.retry_at.remove(op);
         match op {
             Op::Teardown => {
-                self.memory.torn_down = true;
+                self.worker_state.torn_down = true;
                 self.deps.allocations.release(uid(&self.pod));
                 self.deps.devices.release(uid(&self.pod));
                 self.deps.cpus.release(uid(&self.pod));
                 self.torn_down.send_replace(true);
             }
-            Op::Delete => self.memory.deleted = true,
+            Op::Delete => self.worker_state.deleted = true,
             _ => {}
         }
     }
@@ -377,25 +395,25 @@ impl PodWorker {
     }
 
     fn later(&mut self, op: Op, now: Timestamp) {
-        let delay = self.ops.failed(&op);
-        self.memory.retry_at.insert(op, now + delay);
+        let delay = self.operations.failed(&op);
+        self.worker_state.retry_at.insert(op, now + delay);
     }
 
     fn started(&mut self, name: &str, result: Result<(), Waiting>, now: Timestamp) {
         let container = crate::pod::find_container(&self.pod, name);
         let image = container.and_then(|container| container.image.clone()).unwrap_or_default();
-        let memory = self.memory.containers.entry(name.to_owned()).or_default();
+        let record = self.worker_state.containers.entry(name.to_owned()).or_default();
         match result {
             Ok(()) => {
-                memory.waiting = None;
-                memory.retry_at = None;
+                record.waiting = None;
+                record.retry_at = None;
             }
             Err(waiting) => {
                 // Retries are not counted again.
-                if memory.waiting.is_none() {
-                    self.deps.containers.user_namespaced.count_error(&self.pod);
+                if record.waiting.is_none() {
+                    self.deps.runtime_manager.user_namespaced.count_error(&self.pod);
                 }
-                let again = match waiting.reason.as_str() {
+                let retry_at = match waiting.reason.as_str() {
                     "ErrImagePull" => now + ERR_IMAGE_PULL_DURATION,
                     "ImagePullBackOff" => self
                         .deps
@@ -404,15 +422,15 @@ impl PodWorker {
                         .unwrap_or(now + START_RETRY_INTERVAL),
                     _ => now + START_RETRY_INTERVAL,
                 };
-                memory.retry_at = Some(again);
-                memory.waiting = Some(waiting);
+                record.retry_at = Some(retry_at);
+                record.waiting = Some(waiting);
             }
         }
     }
 
     /// Handles the result of device allocation. A failure rejects the pod.
     fn admitted(&mut self, result: Result<(), AllocationError>) {
-        self.memory.awaits_devices = false;
+        self.worker_state.awaits_devices = false;
         let Err(error) = result else { return };
         self.reject(
             "UnexpectedAdmissionError",
@@ -422,6 +440,6 @@ impl PodWorker {
 
     fn reject(&mut self, reason: &'static str, message: &str) {
         self.deps.events.pod_event(&self.pod, EventType::Warning, reason, message);
-        self.refused = Some(Eviction::rejection(reason, message));
+        self.rejection = Some(Eviction::rejection(reason, message));
     }
 }

@@ -36,29 +36,32 @@ const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
 /// The pod updates that the loop has not handled yet, by UID.
-#[derive(Clone, Default)]
-struct Inbox(Arc<(Mutex<BTreeMap<String, PodUpdate>>, Notify)>);
+#[derive(Default)]
+struct Inbox {
+    updates: Mutex<BTreeMap<String, PodUpdate>>,
+    wake: Notify,
+}
 
 impl Inbox {
-    fn put(&self, pod: &Arc<Pod>, gone: bool) {
-        let view = PodUpdate { pod: pod.clone(), gone };
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).insert(uid, view);
-        self.0.1.notify_one();
+    fn put(&self, update: PodUpdate) {
+        let uid = update.pod.metadata.uid.clone().unwrap_or_default();
+        self.updates.lock().unwrap_or_else(PoisonError::into_inner).insert(uid, update);
+        self.wake.notify_one();
     }
 
     fn take(&self) -> BTreeMap<String, PodUpdate> {
-        std::mem::take(&mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.updates.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn note(&self, change: &Change<'_, Pod>) {
+        // After a relist, a pod that was deleted and created again arrives as one change with two UIDs.
         let replaced =
             change.old.filter(|old| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
         if let Some(old) = replaced {
-            self.put(old, true);
+            self.put(PodUpdate { pod: old.clone(), gone: true });
         }
         if let Some(new) = change.new {
-            self.put(new, false);
+            self.put(PodUpdate { pod: new.clone(), gone: false });
         }
     }
 }
@@ -68,18 +71,22 @@ pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
 }
 
+/// The states of the node in which it rejects new pods.
+pub(crate) struct NodeConditions {
+    pub pressure: watch::Receiver<Conditions>,
+    pub shutting_down: watch::Receiver<bool>,
+}
+
 pub(crate) struct SyncLoop {
     deps: Arc<WorkerDeps>,
     shutdown: CancellationToken,
-    pressure: watch::Receiver<Conditions>,
-    /// Whether the machine is shutting down.
-    ending: watch::Receiver<bool>,
+    node_conditions: NodeConditions,
     manifests: watch::Receiver<DesiredPods>,
     informer: Informer<Pod>,
     workers: WorkerRegistry,
-    inbox: Inbox,
+    inbox: Arc<Inbox>,
     tasks: JoinSet<()>,
-    running: BTreeMap<Id, String>,
+    pod_uid_by_task: BTreeMap<Id, String>,
     /// Static pods that have a worker.
     static_by_name: BTreeMap<ObjectKey, Arc<Pod>>,
     mirrors: MirrorPodWriter,
@@ -94,23 +101,22 @@ impl SyncLoop {
         informer: Informer<Pod>,
         nodes: Informer<Node>,
         workers: WorkerRegistry,
-        (pressure, ending): (watch::Receiver<Conditions>, watch::Receiver<bool>),
+        node_conditions: NodeConditions,
     ) -> Self {
-        let inbox = Inbox::default();
-        let notes = inbox.clone();
-        informer.on_change(move |change| notes.note(&change));
+        let inbox = Arc::<Inbox>::default();
+        let informer_inbox = inbox.clone();
+        informer.on_change(move |change| informer_inbox.note(&change));
         let admission =
             AdmissionQueue::new(context.client.clone(), &config.node_name, nodes, deps.runtime.clone());
         Self {
             shutdown: context.shutdown.clone(),
-            pressure,
-            ending,
+            node_conditions,
             manifests: static_pods::follow(context, config),
             informer,
             workers,
             inbox,
             tasks: JoinSet::new(),
-            running: BTreeMap::new(),
+            pod_uid_by_task: BTreeMap::new(),
             static_by_name: BTreeMap::new(),
             mirrors: MirrorPodWriter::new(context.client.clone(), &config.node_name),
             admission,
@@ -129,16 +135,16 @@ impl SyncLoop {
         let mut has_synced = false;
         let mut recheck = None;
         loop {
-            for (_, view) in self.inbox.take() {
-                self.take(view);
+            for update in self.inbox.take().into_values() {
+                self.take(update);
             }
-            let wanted = self.manifests.borrow_and_update().clone();
-            self.follow_manifests(&wanted, has_synced);
+            let desired = self.manifests.borrow_and_update().clone();
+            self.follow_manifests(&desired, has_synced);
             // The pods that run already must all be known before a new one is compared with them.
             if has_synced {
                 self.admit_queued(recheck.take());
             }
-            let alarm = async {
+            let cleanup_due = async {
                 match cleanup_at.filter(|_| has_synced) {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
@@ -146,7 +152,7 @@ impl SyncLoop {
             };
             tokio::select! {
                             () = shutdown.cancelled() => return,
-                            () = self.inbox.0.1.notified() => {}
+                            () = self.inbox.wake.notified() => {}
                             Ok(()) = self.manifests.changed() => {}
                             () = self.mirrors.next() => {}
                             facts = self.admission.rechecked() => recheck = facts,
@@ -154,15 +160,15 @@ impl SyncLoop {
                                 has_synced = true;
                                 // The initial list is in the inbox by now. Its pods' allocations must be recorded before any
                                 // resize.
-                                for (_, view) in self.inbox.take() {
-                                    self.take(view);
+                                for update in self.inbox.take().into_values() {
+                                    self.take(update);
                                 }
                                 let known: Vec<_> = self.workers.lock().keys().cloned().collect();
                                 self.deps.allocations.open(known);
             self.release_inactive_pods();
                             }
                             Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
-                            () = alarm => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
+                            () = cleanup_due => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
                                 tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
                                 tokio::time::Instant::now() + backoff.next_delay()
                             }),
@@ -170,42 +176,52 @@ impl SyncLoop {
         }
     }
 
-    /// Reconciles static pods with their manifests, and mirror pods with static pods.
-    fn follow_manifests(&mut self, wanted: &DesiredPods, has_synced: bool) {
-        let shown = has_synced.then(|| {
+    /// The API's mirror pods, and its other pods that have the name of a static pod.
+    fn mirrors_and_namesakes(&self) -> BTreeMap<ObjectKey, Arc<Pod>> {
+        let mut pods = BTreeMap::new();
+        for pod in self.informer.list() {
             // This runs at every update of any pod, so names are compared before a key is allocated.
-            let has_static_name = |pod: &Pod| self.static_by_name.values().any(|own| name(own) == name(pod));
-            let all = self.informer.list().into_iter().filter(|pod| is_mirror(pod) || has_static_name(pod));
-            let all = all.map(|pod| (ObjectKey::of(pod.as_ref()), pod));
-            all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect_btree()
-        });
-        for mirror in shown
-            .iter()
-            .flat_map(BTreeMap::values)
-            .filter(|mirror| self.is_outdated_mirror(mirror))
-            .cloned()
-            .collect::<Vec<_>>()
-        {
-            self.mirrors.begin(Step::Delete(mirror));
+            if !is_mirror(&pod)
+                && !self.static_by_name.values().any(|static_pod| name(static_pod) == name(&pod))
+            {
+                continue;
+            }
+            let key = ObjectKey::of(pod.as_ref());
+            if is_mirror(&pod) || self.static_by_name.contains_key(&key) {
+                pods.insert(key, pod);
+            }
         }
-        for step in static_pods::plan(wanted, &self.static_by_name, shown.as_ref()) {
+        pods
+    }
+
+    /// Reconciles static pods with their manifests, and mirror pods with static pods.
+    fn follow_manifests(&mut self, desired: &DesiredPods, has_synced: bool) {
+        let api_pods = has_synced.then(|| self.mirrors_and_namesakes());
+        for mirror in api_pods.iter().flat_map(BTreeMap::values) {
+            if self.is_outdated_mirror(mirror) {
+                self.mirrors.begin(Step::DeleteMirror(mirror.clone()));
+            }
+        }
+        for step in static_pods::plan(desired, &self.static_by_name, api_pods.as_ref()) {
             match step {
                 Step::Start(pod) => {
                     let key = ObjectKey::of(pod.as_ref());
-                    let shown = shown.as_ref().and_then(|shown| shown.get(&key)).cloned();
+                    let api_pod = api_pods.as_ref().and_then(|api_pods| api_pods.get(&key)).cloned();
                     self.static_by_name.insert(key, pod.clone());
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
                     let node = self.admission.cached_node().filter(|_| has_synced);
                     let verdict = node.map_or(Verdict::Admit, |node| self.evaluate(&pod, &node));
                     self.conclude_admission(pod, verdict);
-                    shown.into_iter().for_each(|pod| self.take(PodUpdate { pod, gone: false }));
+                    if let Some(pod) = api_pod {
+                        self.take(PodUpdate { pod, gone: false });
+                    }
                     // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
-                    self.inbox.0.1.notify_one();
+                    self.inbox.wake.notify_one();
                 }
-                Step::End(pod) => {
+                Step::Terminate(pod) => {
                     if let Some(handle) = self.workers.lock().get(uid(&pod)) {
-                        handle.view.send_if_modified(|view| !std::mem::replace(&mut view.gone, true));
+                        handle.updates.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
                     }
                 }
                 write => self.mirrors.begin(write),
@@ -219,41 +235,42 @@ impl SyncLoop {
         let reason = mirror.status.as_ref().and_then(|status| status.reason.as_deref());
         let was_ended =
             is_mirror(mirror) && is_terminal(mirror) && reason.is_some_and(|reason| !reason.is_empty());
-        let has_no_mirror_yet = |handle: &WorkerHandle| handle.view.borrow().pod.metadata.uid.is_none();
+        let has_no_mirror_yet = |handle: &WorkerHandle| handle.updates.borrow().pod.metadata.uid.is_none();
         was_ended && self.workers.lock().get(uid(mirror)).is_some_and(has_no_mirror_yet)
     }
 
-    fn take(&mut self, view: PodUpdate) {
-        if self.is_outdated_mirror(&view.pod) {
+    fn take(&mut self, update: PodUpdate) {
+        if self.is_outdated_mirror(&update.pod) {
             return;
         }
-        if is_mirror(&view.pod) {
+        if is_mirror(&update.pod) {
             // Creating or deleting a mirror pod never starts or stops a pod.
-            let own = self.static_by_name.get(&ObjectKey::of(view.pod.as_ref()));
-            let is_own = own.is_some_and(|own| uid(own) == uid(&view.pod));
-            if let Some(handle) = self.workers.lock().get(uid(&view.pod)).filter(|_| is_own && !view.gone) {
-                handle.view.send_if_modified(|known| {
-                    !known.gone && {
-                        known.pod = view.pod;
-                        true
+            let static_pod = self.static_by_name.get(&ObjectKey::of(update.pod.as_ref()));
+            let mirrors_current_pod =
+                static_pod.is_some_and(|static_pod| uid(static_pod) == uid(&update.pod));
+            if let Some(handle) =
+                self.workers.lock().get(uid(&update.pod)).filter(|_| mirrors_current_pod && !update.gone)
+            {
+                handle.updates.send_if_modified(|current| {
+                    if current.gone {
+                        return false;
                     }
+                    current.pod = update.pod;
+                    true
                 });
             }
             return;
         }
-        let uid = uid(&view.pod).to_owned();
-        {
-            let workers = self.workers.lock();
-            if let Some(handle) = workers.get(&uid) {
-                handle.view.send_replace(view);
-                return;
-            }
+        let uid = uid(&update.pod).to_owned();
+        if let Some(handle) = self.workers.lock().get(&uid) {
+            handle.updates.send_replace(update);
+            return;
         }
         let was_queued = self.admission.remove(&uid);
-        if !view.gone && admission::is_new(&view.pod) {
-            self.admission.insert(view.pod);
-        } else if !view.gone || was_queued {
-            self.start(view, None);
+        if !update.gone && admission::is_new(&update.pod) {
+            self.admission.insert(update.pod);
+        } else if !update.gone || was_queued {
+            self.start(update, None);
         }
     }
 
@@ -262,16 +279,17 @@ impl SyncLoop {
         if !self.admission.is_empty() {
             self.release_inactive_pods();
         }
-        let cached = self.admission.cached_node();
+        let cached_node = self.admission.cached_node();
         for pod in self.admission.pods() {
-            let fresh =
-                recheck.as_ref().and_then(|facts| Some((&facts.node, *facts.has_sandbox.get(uid(&pod))?)));
-            let verdict = match (fresh, &cached) {
-                (Some((_, true)), _) => Verdict::Admit,
-                (Some((node, false)), _) => self.evaluate(&pod, node),
-                (None, Some(node)) if self.evaluate(&pod, node) == Verdict::Admit => Verdict::Admit,
+            let has_sandbox = recheck.as_ref().and_then(|recheck| recheck.has_sandbox.get(uid(&pod)));
+            let verdict = if let Some((recheck, has_sandbox)) = recheck.as_ref().zip(has_sandbox) {
+                // A sandbox shows that an earlier kubelet has admitted the pod.
+                if *has_sandbox { Verdict::Admit } else { self.evaluate(&pod, &recheck.node) }
+            } else if cached_node.as_ref().is_some_and(|node| self.evaluate(&pod, node) == Verdict::Admit) {
+                Verdict::Admit
+            } else {
                 // Younger pods wait too: they must not take what this one may turn out to be entitled to.
-                (None, _) => break,
+                break;
             };
             self.admission.remove(uid(&pod));
             self.conclude_admission(pod, verdict);
@@ -305,8 +323,8 @@ impl SyncLoop {
         let admitted = pods.into_iter().filter_map(|pod| {
             // Until a worker has seen the runtime, the allocation is the spec's requests even if a resize to them is
             // infeasible.
-            let (mut requests, reported) =
-                (self.deps.allocations.granted(uid(&pod))?, pod_rules::resources::requests(&pod));
+            let mut requests = self.deps.allocations.granted(uid(&pod))?;
+            let reported = pod_rules::resources::requests(&pod);
             requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
             requests.memory = requests.memory.min(reported.memory);
             Some(Admitted { pod, requests })
@@ -354,26 +372,34 @@ impl SyncLoop {
         );
     }
 
+    fn rejection_by_node_conditions(&self, pod: &Pod) -> Option<Eviction> {
+        let NodeConditions { pressure, shutting_down } = &self.node_conditions;
+        node_shutdown::refusal(*shutting_down.borrow(), pod).or_else(|| refusal(&pressure.borrow(), pod))
+    }
+
     /// Starts a pod's worker. That of a rejected pod only reports the rejection.
-    fn start(&mut self, view: PodUpdate, rejection: Option<Eviction>) {
-        self.start_after(Vec::new(), view, rejection);
+    fn start(&mut self, update: PodUpdate, rejection: Option<Eviction>) {
+        self.start_after(Vec::new(), update, rejection);
     }
 
     /// The worker begins once the preempted pods are torn down: until then their memory, ports and devices are in use.
-    fn start_after(&mut self, victims: Vec<Arc<Pod>>, view: PodUpdate, rejection: Option<Eviction>) {
-        let uid = uid(&view.pod).to_owned();
-        let refusal = node_shutdown::refusal(*self.ending.borrow(), &view.pod)
-            .or_else(|| refusal(&self.pressure.borrow(), &view.pod))
-            .or(rejection)
-            .or_else(|| if view.gone { None } else { self.allocate_cpus(&view.pod) })
-            .filter(|_| !view.gone);
-        if let Some(Eviction { reason, message, .. }) = &refusal {
+    fn start_after(&mut self, victims: Vec<Arc<Pod>>, update: PodUpdate, rejection: Option<Eviction>) {
+        let uid = uid(&update.pod).to_owned();
+        let rejection = if update.gone {
+            None
+        } else {
+            // CPUs come last, so that a rejected pod is not allocated any.
+            self.rejection_by_node_conditions(&update.pod)
+                .or(rejection)
+                .or_else(|| self.allocate_cpus(&update.pod))
+        };
+        if let Some(Eviction { reason, message, .. }) = &rejection {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
-            self.deps.events.pod_event(&view.pod, EventType::Warning, reason, note);
+            self.deps.events.pod_event(&update.pod, EventType::Warning, reason, note);
         }
-        self.deps.allocations.record(&uid, amount(&view.pod));
-        let (worker, handle) = PodWorker::new(self.deps.clone(), view);
-        handle.eviction.send_replace(refusal);
+        self.deps.allocations.record(&uid, amount(&update.pod));
+        let (worker, handle) = PodWorker::new(self.deps.clone(), update);
+        handle.eviction.send_replace(rejection);
         self.workers.lock().insert(uid.clone(), handle);
         let workers = self.workers.clone();
         let task = self.tasks.spawn(async move {
@@ -386,7 +412,7 @@ impl SyncLoop {
             }
             worker.run().await;
         });
-        self.running.insert(task.id(), uid);
+        self.pod_uid_by_task.insert(task.id(), uid);
     }
 
     fn ended(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
@@ -394,17 +420,18 @@ impl SyncLoop {
             Ok((id, ())) => *id,
             Err(error) => error.id(),
         };
-        let Some(uid) = self.running.remove(&id) else { return };
+        let Some(uid) = self.pod_uid_by_task.remove(&id) else { return };
         let Some(handle) = self.workers.lock().remove(&uid) else { return };
-        let view = handle.view.borrow().clone();
-        let key = ObjectKey::of(view.pod.as_ref());
-        let own = self.static_by_name.get(&key).filter(|own| crate::pod::uid(own) == uid).cloned();
+        let update = handle.updates.borrow().clone();
+        let key = ObjectKey::of(update.pod.as_ref());
+        let static_pod =
+            self.static_by_name.get(&key).filter(|static_pod| crate::pod::uid(static_pod) == uid).cloned();
         if let Err(error) = ended {
             // A bug in the worker must not affect the pod.
             tracing::error!(uid, %error, "pod worker crashed; restarting it");
-            let pod = own.unwrap_or(view.pod);
-            self.start(PodUpdate { pod, gone: view.gone }, handle.eviction.borrow().clone());
-        } else if own.is_some() {
+            let pod = static_pod.unwrap_or(update.pod);
+            self.start(PodUpdate { pod, gone: update.gone }, handle.eviction.borrow().clone());
+        } else if static_pod.is_some() {
             self.static_by_name.remove(&key);
         }
     }

@@ -70,7 +70,7 @@ struct Node {
     context: Context,
     workers: WorkerRegistry,
     pressure: watch::Sender<Conditions>,
-    ending: watch::Sender<bool>,
+    shutting_down: watch::Sender<bool>,
     begun: tokio::time::Instant,
     facts: NodeFacts,
     /// A directory that stands for the cgroup v1 hierarchy of the CPU controller.
@@ -96,7 +96,7 @@ impl Node {
         let data = tempfile::tempdir().expect("a temporary directory");
         let workers = WorkerRegistry::default();
         let pressure = watch::Sender::default();
-        let ending = watch::Sender::default();
+        let shutting_down = watch::Sender::default();
         let begun = tokio::time::Instant::now();
         Self {
             api,
@@ -104,7 +104,7 @@ impl Node {
             context,
             workers,
             pressure,
-            ending,
+            shutting_down,
             begun,
             facts: NodeFacts { runtime_name: "fake".to_owned(), ..NodeFacts::default() },
             cpu_hierarchy: None,
@@ -151,7 +151,7 @@ impl Node {
         let deps = kubelet.worker_deps(node, cgroups).expect("there are no pull records yet");
         let counts = deps.containers.user_namespaced.clone();
         let nodes = crate::node::informer(context, "node-1");
-        let state = (self.pressure.subscribe(), self.ending.subscribe());
+        let state = (self.pressure.subscribe(), self.shutting_down.subscribe());
         let pods = SyncLoop::new(context, config, deps, informer(context, "node-1"), nodes, workers, state);
         context.tasks.spawn(pods.run());
         counts

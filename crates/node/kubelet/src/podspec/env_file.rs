@@ -3,7 +3,7 @@
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
 
 /// Names a line but never quotes it: the file may hold secrets.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[error("invalid environment variable format at line {line}: {reason}")]
 pub(super) struct SyntaxError {
     line: usize,
@@ -77,7 +77,7 @@ mod tests {
         for line in
             ["secret", "='secret'", "K ='secret'", "K='secret", "K='a'secret", "K=\"secret\"", "K=a secret"]
         {
-            let error = lookup(&format!("A='\n'\n{line}"), "K").expect_err(line);
+            let error = lookup(&format!("A='\n'\n{line}"), "K").expect_err(line).to_string();
             assert!(error.contains("at line 3") && !error.contains("secret"), "{error}");
         }
     }

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use prost::Message as _;
 use tokio::net::TcpStream;
 
-use super::{Outcome, join, words};
+use super::{Outcome, join, message};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
 /// The response has only a few bytes.
@@ -34,7 +34,7 @@ struct HealthCheckResponse {
 }
 
 /// Checks a service once. An empty name checks the whole server.
-pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
+pub(super) async fn grpc(host: &str, port: u16, service: &str, timeout: Duration) -> Outcome {
     let address = join(host, port);
     let requesting = async {
         let stream = TcpStream::connect(&address).await.map_err(|error| {
@@ -43,12 +43,12 @@ pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) 
         })?;
         send_request(stream, &address, service).await
     };
-    match tokio::time::timeout(limit, requesting).await {
+    match tokio::time::timeout(timeout, requesting).await {
         Ok(Ok("SERVING")) => Outcome::Success,
         Ok(Ok(state)) => Outcome::Failure(format!("service unhealthy (responded with {state:?})")),
         Ok(Err(error)) => Outcome::Failure(error.to_string()),
         Err(_) => {
-            Outcome::Failure(format!("timeout: health rpc did not complete within {}s", limit.as_secs()))
+            Outcome::Failure(format!("timeout: health rpc did not complete within {}s", timeout.as_secs()))
         }
     }
 }
@@ -63,7 +63,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow
         .header("user-agent", "kube-probe/1.37")
         .body(Full::new(request(service)))
         .map_err(|error| failed(&error))?;
-    let reply = async {
+    let response = async {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| failed(&error))?;
@@ -83,7 +83,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow
         }
     };
     tokio::select! {
-        reply = reply => reply,
+        response = response => response,
         never = driver => match never {},
     }
 }
@@ -153,21 +153,21 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let requesting = async {
-            let limit = Duration::from_secs(20);
-            assert_eq!(grpc("127.0.0.1", port, "", limit).await, Outcome::Success);
-            let words = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
-            assert_eq!(grpc("127.0.0.1", port, "x", limit).await, Outcome::Failure(words));
+            let timeout = Duration::from_secs(20);
+            assert_eq!(grpc("127.0.0.1", port, "", timeout).await, Outcome::Success);
+            let message = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
+            assert_eq!(grpc("127.0.0.1", port, "x", timeout).await, Outcome::Failure(message));
         };
         tokio::select! {
             () = serve(listener) => unreachable!("it serves for ever"),
             () = requesting => {}
         }
-        let Outcome::Failure(words) = grpc("127.0.0.1", port, "", Duration::from_secs(20)).await else {
+        let Outcome::Failure(message) = grpc("127.0.0.1", port, "", Duration::from_secs(20)).await else {
             panic!("nobody listens")
         };
         assert!(
-            words.contains("failed to connect service") && words.contains("connection refused"),
-            "{words}"
+            message.contains("failed to connect service") && message.contains("connection refused"),
+            "{message}"
         );
     }
 }

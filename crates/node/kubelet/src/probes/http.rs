@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use transport::stream::Stream;
 
 use super::write_first::WriteFirst;
-use super::{Outcome, join, words};
+use super::{Outcome, join, message};
 
 /// A response's body is read up to here, for the event.
 const MAX_BODY_BYTES: usize = 10 << 10;
@@ -208,8 +208,8 @@ fn resolve(base: &str, reference: &str) -> String {
 }
 
 /// Probes once. 200 to 399 is success; a redirect that was not followed also gives a warning.
-pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
-    match get(target, limit).await {
+pub(crate) async fn http(target: &HttpTarget, timeout: Duration) -> Outcome {
+    match get(target, timeout).await {
         // As upstream, this is no verdict: a slow page must not get a container killed.
         Ok(Response { is_body_late: true, .. }) => Outcome::Unknown(
             "context deadline exceeded (Client.Timeout or context cancellation while reading body)"
@@ -229,25 +229,25 @@ pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
 
 /// Sends a hook's request; any status counts as success. As upstream, an HTTPS request to a plain HTTP server is repeated
 /// without TLS and without its `Authorization` header. Returns the note about that for an event.
-pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option<String>, GetError> {
+pub(crate) async fn reach(target: &HttpTarget, timeout: Duration) -> Result<Option<String>, GetError> {
     let began = Instant::now();
-    let error = match get(target, limit).await {
+    let error = match get(target, timeout).await {
         Ok(_) => return Ok(None),
         Err(error) if target.tls && matches!(error.cause, HttpError::NotTls) => error,
         Err(error) => return Err(error),
     };
     let mut plain = HttpTarget { tls: false, ..target.clone() };
     plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
-    get(&plain, limit.saturating_sub(began.elapsed())).await.map_err(|_| error)?;
+    get(&plain, timeout.saturating_sub(began.elapsed())).await.map_err(|_| error)?;
     let address = join(&target.host, target.port);
     Ok(Some(format!(
         "request to HTTPS lifecycle hook {address} got HTTP response, retry with HTTP succeeded"
     )))
 }
 
-async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, GetError> {
+async fn get(target: &HttpTarget, timeout: Duration) -> Result<Response, GetError> {
     let mut target = target.clone();
-    let response = follow(&mut target, Instant::now() + limit).await;
+    let response = follow(&mut target, Instant::now() + timeout).await;
     response.map_err(|cause| GetError { url: target.url(), cause })
 }
 

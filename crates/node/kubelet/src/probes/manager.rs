@@ -18,8 +18,19 @@ use crate::pod::{is_sidecar, spec};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
 
-/// A prober's container name, probe type and container ID.
-type Key = (String, Probe, String);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    container_name: String,
+    kind: Probe,
+    container_id: String,
+}
+
+/// A probe that should be running.
+struct DesiredProbe<'a> {
+    container: &'a ContainerSpec,
+    probe: &'a ProbeSpec,
+    instance: &'a Container,
+}
 
 /// A prober's unread results. Newer ones replace older ones.
 #[derive(Default)]
@@ -64,57 +75,53 @@ impl PodProbers {
     /// Starts and stops probers as containers come and go.
     pub fn adjust(
         &mut self,
-        memory: &mut WorkerState,
+        worker_state: &mut WorkerState,
         pod: &Pod,
         runtime: &RuntimePod,
         pod_ips: &[String],
-        ending: bool,
+        terminating: bool,
         now: Timestamp,
     ) {
+        // A `JoinSet` keeps finished tasks until they are joined.
         while self.tasks.try_join_next().is_some() {}
-        let mut wanted: BTreeMap<Key, (&ContainerSpec, &ProbeSpec, &Container)> = BTreeMap::new();
-        let init = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
-        for container in init.chain(&spec(pod).containers) {
-            let running = runtime.newest(&container.name).filter(|found| found.state == State::Running);
-            let Some(found) = running.filter(|_| !memory.is_starting(&container.name)) else {
+        let mut desired_probes = BTreeMap::new();
+        let sidecars = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
+        for container in sidecars.chain(&spec(pod).containers) {
+            let running = runtime.newest(&container.name).filter(|instance| instance.state == State::Running);
+            let Some(instance) = running.filter(|_| !worker_state.is_starting(&container.name)) else {
                 continue;
             };
-            let started = remember(memory, pod, container, found).started;
-            for (kind, probe) in probes_now(container, started, ending) {
-                let key = (container.name.clone(), kind, found.id.clone());
-                wanted.insert(key, (container, probe, found));
+            let started = remember(worker_state, pod, container, instance).started;
+            for (kind, probe) in probes_now(container, started, terminating) {
+                let key =
+                    Key { container_name: container.name.clone(), kind, container_id: instance.id.clone() };
+                desired_probes.insert(key, DesiredProbe { container, probe, instance });
             }
         }
         self.running.retain(|key, handle| {
-            let keep = wanted.contains_key(key);
+            let keep = desired_probes.contains_key(key);
             if !keep {
                 handle.abort();
             }
             keep
         });
         let ip = pod_ips.first().map_or("", String::as_str);
-        for (key, probed) in wanted {
+        for (key, desired) in desired_probes {
             if !self.running.contains_key(&key) {
-                let subject = ProbeLabels::new(pod, &probed.0.name, probe_type(key.1));
-                self.start(key, probed, ip, subject, now);
+                let labels = ProbeLabels::new(pod, &desired.container.name, probe_type(key.kind));
+                self.start(key, desired, ip, labels, now);
             }
         }
         self.is_first_pass = false;
     }
 
-    fn start(
-        &mut self,
-        key: Key,
-        (container, probe, found): (&ContainerSpec, &ProbeSpec, &Container),
-        ip: &str,
-        subject: ProbeLabels,
-        now: Timestamp,
-    ) {
-        let since = found.started_at.unwrap_or(now);
+    fn start(&mut self, key: Key, desired: DesiredProbe<'_>, ip: &str, labels: ProbeLabels, now: Timestamp) {
+        let DesiredProbe { container, probe, instance } = desired;
+        let started_at = instance.started_at.unwrap_or(now);
         // A probe reads the ports, or the variables of its command.
         let env = probe.exec.as_ref().and_then(|_| container.env.clone());
         let prober = Prober {
-            kind: key.1,
+            kind: key.kind,
             container: Box::new(ContainerSpec {
                 ports: container.ports.clone(),
                 env,
@@ -122,18 +129,19 @@ impl PodProbers {
             }),
             spec: Box::new(probe.clone()),
             epoch: self.manager.epoch,
-            target: Target { container_id: found.id.clone(), pod_ip: ip.to_owned() },
-            age: Duration::try_from(now.duration_since(since)).unwrap_or(Duration::ZERO),
+            target: Target { container_id: instance.id.clone(), pod_ip: ip.to_owned() },
+            age: Duration::try_from(now.duration_since(started_at)).unwrap_or(Duration::ZERO),
             jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
-            counts: (self.manager.counts.clone(), subject),
+            counts: self.manager.counts.clone(),
+            labels,
         };
         let pending = self.pending.clone();
         let signals = self.signals.clone();
-        let own = key.clone();
+        let prober_key = key.clone();
         let runtime = self.manager.runtime.clone();
         let report = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
             let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-            let update = pending.entry(own.clone()).or_default();
+            let update = pending.entry(prober_key.clone()).or_default();
             update.verdict = verdict.or(update.verdict);
             update.outcome = outcome.or(update.outcome.take());
             signals.raise(Signal::Probes);
@@ -147,14 +155,15 @@ impl PodProbers {
     }
 
     /// Applies the probers' results, and records events for failures.
-    pub fn apply_results(&mut self, memory: &mut WorkerState, pod: &Pod) {
-        let update = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
-        for ((name, kind, id), update) in update {
-            let Some(probed) = memory.containers.get_mut(&name).and_then(|memory| memory.probed.as_mut())
+    pub fn apply_results(&mut self, worker_state: &mut WorkerState, pod: &Pod) {
+        let updates = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        for (Key { container_name: name, kind, container_id }, update) in updates {
+            let Some(results) =
+                worker_state.containers.get_mut(&name).and_then(|record| record.probe_results.as_mut())
             else {
                 continue;
             };
-            if probed.id != id {
+            if results.id != container_id {
                 continue;
             }
             let event = match update.outcome {
@@ -170,10 +179,10 @@ impl PodProbers {
                 self.manager.events.container_event(pod, &name, EventType::Warning, reason, note);
             }
             match (kind, update.verdict) {
-                (_, None) | (Probe::Liveness, Some(Verdict::Good)) => {}
-                (Probe::Startup, Some(Verdict::Good)) => probed.started = true,
-                (Probe::Readiness, Some(verdict)) => probed.ready = verdict == Verdict::Good,
-                (Probe::Liveness | Probe::Startup, Some(Verdict::Bad)) => probed.failed = Some(kind),
+                (_, None) | (Probe::Liveness, Some(Verdict::Success)) => {}
+                (Probe::Startup, Some(Verdict::Success)) => results.started = true,
+                (Probe::Readiness, Some(verdict)) => results.ready = verdict == Verdict::Success,
+                (Probe::Liveness | Probe::Startup, Some(Verdict::Failure)) => results.failed = Some(kind),
             }
         }
     }
@@ -190,37 +199,47 @@ fn probe_type(kind: Probe) -> &'static str {
 /// A container's probe results. After a kubelet restart they are seeded from the pod's status, so that no pod drops out
 /// of its Services.
 fn remember<'a>(
-    memory: &'a mut WorkerState,
+    worker_state: &'a mut WorkerState,
     pod: &Pod,
     container: &ContainerSpec,
-    found: &Container,
+    instance: &Container,
 ) -> &'a ProbeResults {
-    let memory = memory.containers.entry(container.name.clone()).or_default();
-    if memory.probed.as_ref().is_none_or(|probed| probed.id != found.id) {
+    let record = worker_state.containers.entry(container.name.clone()).or_default();
+    if record.probe_results.as_ref().is_none_or(|results| results.id != instance.id) {
         let status = pod.status.as_ref();
         let regular = status.and_then(|status| status.container_statuses.as_ref());
         let init = status.and_then(|status| status.init_container_statuses.as_ref());
         let mut all = regular.into_iter().chain(init).flatten();
-        let same = |id: &str| id.rsplit('/').next() == Some(found.id.as_str());
-        let known = all.find(|known| known.container_id.as_deref().is_some_and(same));
-        memory.probed = Some(ProbeResults {
-            id: found.id.clone(),
+        let is_this_instance = |id: &str| id.rsplit('/').next() == Some(instance.id.as_str());
+        let reported = all.find(|reported| reported.container_id.as_deref().is_some_and(is_this_instance));
+        record.probe_results = Some(ProbeResults {
+            id: instance.id.clone(),
             started: container.startup_probe.is_none()
-                || known.is_some_and(|known| known.started == Some(true)),
-            ready: container.readiness_probe.is_none() || known.is_some_and(|known| known.ready),
+                || reported.is_some_and(|reported| reported.started == Some(true)),
+            ready: container.readiness_probe.is_none() || reported.is_some_and(|reported| reported.ready),
             failed: None,
         });
     }
-    memory.probed.as_ref().expect("it was just set")
+    record.probe_results.as_ref().expect("it was just set")
 }
 
 /// The probes to run: only the startup probe until it succeeds, and only the readiness probe while the pod terminates.
-fn probes_now(container: &ContainerSpec, started: bool, ending: bool) -> Vec<(Probe, &ProbeSpec)> {
-    let startup = container.startup_probe.as_ref().filter(|_| !ending).map(|probe| (Probe::Startup, probe));
-    let liveness = container.liveness_probe.as_ref().filter(|_| !ending && started);
-    let readiness = container.readiness_probe.as_ref().filter(|_| started);
-    let startup = startup.filter(|_| !started);
-    let rest = liveness.map(|probe| (Probe::Liveness, probe)).into_iter();
-    let rest = rest.chain(readiness.map(|probe| (Probe::Readiness, probe)));
-    startup.into_iter().chain(rest).collect()
+fn probes_now(container: &ContainerSpec, started: bool, terminating: bool) -> Vec<(Probe, &ProbeSpec)> {
+    let mut probes = Vec::new();
+    if !started
+        && !terminating
+        && let Some(probe) = &container.startup_probe
+    {
+        probes.push((Probe::Startup, probe));
+    }
+    if started
+        && !terminating
+        && let Some(probe) = &container.liveness_probe
+    {
+        probes.push((Probe::Liveness, probe));
+    }
+    if started && let Some(probe) = &container.readiness_probe {
+        probes.push((Probe::Readiness, probe));
+    }
+    probes
 }

@@ -25,6 +25,9 @@ pub(crate) use prober::{Prober, Verdict};
 
 use crate::runtime::Runtime;
 
+/// How much of a failed command's output goes into the event.
+const MAX_OUTPUT_BYTES: usize = 10 << 10;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
@@ -49,7 +52,7 @@ pub(crate) async fn probe(
     target: &Target,
 ) -> Outcome {
     let seconds = u64::try_from(spec.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1);
-    let limit = Duration::from_secs(seconds);
+    let timeout = Duration::from_secs(seconds);
     if let Some(exec) = &spec.exec {
         // As upstream, only variables with a literal value are expanded.
         let lookup = |name: &str| {
@@ -61,21 +64,21 @@ pub(crate) async fn probe(
     }
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {
-            Ok(port) => http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), limit).await,
+            Ok(port) => http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     if let Some(socket) = &spec.tcp_socket {
         let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.pod_ip);
         return match port_number(container, &socket.port) {
-            Ok(port) => tcp(host, port, limit).await,
+            Ok(port) => tcp(host, port, timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
-    if let Some(found) = &spec.grpc {
-        let service = found.service.as_deref().unwrap_or_default();
-        return match port_number(container, &IntOrString::Int(found.port)) {
-            Ok(port) => grpc::grpc(&target.pod_ip, port, service, limit).await,
+    if let Some(action) = &spec.grpc {
+        let service = action.service.as_deref().unwrap_or_default();
+        return match port_number(container, &IntOrString::Int(action.port)) {
+            Ok(port) => grpc::grpc(&target.pod_ip, port, service, timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
@@ -86,11 +89,13 @@ async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, secon
     let timeout = i64::try_from(seconds).unwrap_or(1);
     let request = ExecSyncRequest { container_id: target.container_id.clone(), cmd: cmd.clone(), timeout };
     match runtime.exec(request).await {
-        Ok(reply) if reply.exit_code == 0 => Outcome::Success,
-        Ok(reply) => {
-            let mut output = reply.stdout.to_vec();
-            output.extend_from_slice(&reply.stderr);
-            Outcome::Failure(String::from_utf8_lossy(&output[..output.len().min(10 << 10)]).into_owned())
+        Ok(response) if response.exit_code == 0 => Outcome::Success,
+        Ok(response) => {
+            let mut output = response.stdout.to_vec();
+            output.extend_from_slice(&response.stderr);
+            Outcome::Failure(
+                String::from_utf8_lossy(&output[..output.len().min(MAX_OUTPUT_BYTES)]).into_owned(),
+            )
         }
         Err(cri::Error::Deadline(_)) => {
             Outcome::Failure(format!("command timed out: \"{}\" timed out after {seconds}s", cmd.join(" ")))
@@ -99,9 +104,9 @@ async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, secon
     }
 }
 
-async fn tcp(host: &str, port: u16, limit: Duration) -> Outcome {
+async fn tcp(host: &str, port: u16, timeout: Duration) -> Outcome {
     let address = join(host, port);
-    match tokio::time::timeout(limit, TcpStream::connect(&address)).await {
+    match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
         Ok(Ok(_)) => Outcome::Success,
         Ok(Err(error)) => Outcome::Failure(format!("dial tcp {address}: connect: {}", words(&error))),
         Err(_) => Outcome::Failure(format!("dial tcp {address}: i/o timeout")),

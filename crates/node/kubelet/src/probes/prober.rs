@@ -21,36 +21,42 @@ const EARLY_RETRIES: [Duration; 3] =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Enough successes in a row.
-    Good,
+    Success,
     /// Enough failures in a row.
-    Bad,
+    Failure,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ThresholdCounter {
-    needed: (u32, u32),
+    success_threshold: u32,
+    failure_threshold: u32,
     last: Option<Verdict>,
-    run: u32,
+    consecutive: u32,
 }
 
 impl ThresholdCounter {
     pub fn new(spec: &ProbeSpec) -> Self {
-        let least_one = |value: Option<i32>, usual| u32::try_from(value.unwrap_or(usual)).unwrap_or(1).max(1);
-        let needed = (least_one(spec.success_threshold, 1), least_one(spec.failure_threshold, 3));
-        Self { needed, last: None, run: 0 }
+        let at_least_one =
+            |value: Option<i32>, default| u32::try_from(value.unwrap_or(default)).unwrap_or(1).max(1);
+        Self {
+            success_threshold: least_one(spec.success_threshold, 1),
+            failure_threshold: least_one(spec.failure_threshold, 3),
+            last: None,
+            consecutive: 0,
+        }
     }
 
     /// Counts one result. Returns a verdict once its threshold is reached.
     pub fn take(&mut self, success: bool) -> Option<Verdict> {
-        let verdict = if success { Verdict::Good } else { Verdict::Bad };
+        let verdict = if success { Verdict::Success } else { Verdict::Failure };
         if self.last == Some(verdict) {
-            self.run = self.run.saturating_add(1);
+            self.consecutive = self.consecutive.saturating_add(1);
         } else {
             self.last = Some(verdict);
-            self.run = 1;
+            self.consecutive = 1;
         }
-        let needed = if success { self.needed.0 } else { self.needed.1 };
-        (self.run >= needed).then_some(verdict)
+        let threshold = if success { self.success_threshold } else { self.failure_threshold };
+        (self.consecutive >= threshold).then_some(verdict)
     }
 }
 
@@ -65,8 +71,8 @@ pub(crate) struct Prober {
     pub age: Duration,
     /// From 0 to 1: probes of many containers that start together spread out.
     pub jitter: f64,
-    /// The result counters, and this probe's labels.
-    pub counts: (ProbeCounts, ProbeLabels),
+    pub counts: ProbeCounts,
+    pub labels: ProbeLabels,
 }
 
 impl Prober {
@@ -81,15 +87,15 @@ impl Prober {
         }
     }
 
-    /// Probes until the verdict is final. Calls `tell` with each result other than a plain success, and each new
+    /// Probes until the verdict is final. Calls `report` with each result other than a plain success, and each new
     /// verdict.
     pub async fn run(
         self,
         runtime: &dyn Runtime,
         mut report: impl FnMut(Probe, Option<Verdict>, Option<Outcome>),
     ) {
-        let seconds = |value: Option<i32>, usual| {
-            Duration::from_secs(u64::try_from(value.unwrap_or(usual)).unwrap_or(0))
+        let seconds = |value: Option<i32>, default| {
+            Duration::from_secs(u64::try_from(value.unwrap_or(default)).unwrap_or(0))
         };
         let period = seconds(self.spec.period_seconds, 10).max(Duration::from_secs(1));
         let delay = seconds(self.spec.initial_delay_seconds, 0).saturating_sub(self.age);
@@ -114,23 +120,23 @@ impl Prober {
                 None if self.spec.exec.is_some() => (next + period).max(Instant::now()),
                 None => next_tick(self.epoch, (next + period).max(Instant::now())),
             };
-            self.counts.0.add(&self.counts.1, &outcome);
+            self.counts.add(&self.labels, &outcome);
             let verdict = match outcome {
                 Outcome::Success | Outcome::Warning(_) => counter.take(true),
                 Outcome::Failure(_) => counter.take(false),
                 Outcome::Unknown(_) => None,
             };
             let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
-            let news = verdict.filter(|verdict| reported != Some(*verdict));
-            if news.is_some() {
-                reported = news;
+            let new_verdict = verdict.filter(|verdict| reported != Some(*verdict));
+            if new_verdict.is_some() {
+                reported = new_verdict;
             }
-            if news.is_some() || outcome.is_some() {
-                report(self.kind, news, outcome);
+            if new_verdict.is_some() || outcome.is_some() {
+                report(self.kind, new_verdict, outcome);
             }
             let done = match (self.kind, verdict) {
                 // A started container stays started; one that is to be killed needs no more probing.
-                (Probe::Startup, Some(_)) | (Probe::Liveness, Some(Verdict::Bad)) => true,
+                (Probe::Startup, Some(_)) | (Probe::Liveness, Some(Verdict::Failure)) => true,
                 _ => false,
             };
             if done {
@@ -157,10 +163,21 @@ mod tests {
         let mut counter = ThresholdCounter::new(&spec);
         let script = [true, true, false, false, true, false, false, false, false, true, true];
         let verdicts: Vec<_> = script.into_iter().map(|outcome| counter.take(outcome)).collect();
-        use Verdict::{Bad, Good};
+        use Verdict::{Failure, Success};
         let none = None;
-        let expected =
-            [none, Some(Good), none, none, none, none, none, Some(Bad), Some(Bad), none, Some(Good)];
+        let expected = [
+            none,
+            Some(Success),
+            none,
+            none,
+            none,
+            none,
+            none,
+            Some(Failure),
+            Some(Failure),
+            none,
+            Some(Success),
+        ];
         assert_eq!(verdicts, expected);
     }
 

@@ -42,7 +42,7 @@ const EVENT_BUFFER: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changed {
     /// This container or sandbox exited, which the runtime's lists may show a little later.
-    Ended(String),
+    Exited(String),
     /// Another change, which the lists already show.
     Other,
 }
@@ -309,7 +309,7 @@ impl Runtime for cri::Client {
         let request = SubscribeRequest { filters };
         match opened(async move { client.subscribe_containerd(request).await }.boxed()).await {
             // The exit of an exec process, such as a probe's, changes nothing.
-            Ok(stream) => forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended)),
+            Ok(stream) => forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Exited)),
             Err(error) if error.is_unimplemented() => {
                 let client = self.clone();
                 let stream = opened(async move { client.get_container_events().await }.boxed()).await?;

@@ -55,19 +55,19 @@ impl EnvResolver {
         container: &Container,
         pod_ips: &[String],
     ) -> Result<Vec<(String, String)>, EnvError> {
-        let place = namespace(pod);
+        let pod_namespace = namespace(pod);
         let mut config_maps: BTreeMap<String, Arc<ConfigMap>> = BTreeMap::new();
         let mut secrets: BTreeMap<String, Arc<Secret>> = BTreeMap::new();
-        for found in of_environment(pod, container) {
-            match &found {
-                ObjectRef::ConfigMap(name) => match self.objects.config_map(place, name).await {
+        for reference in of_environment(pod, container) {
+            match &reference {
+                ObjectRef::ConfigMap(name) => match self.objects.config_map(pod_namespace, name).await {
                     Cached::Found(object) => {
                         config_maps.insert(name.clone(), object);
                     }
                     Cached::Missing => {}
                     Cached::Unread => return Err(EnvError::Unread(format!("configmap {name:?}"))),
                 },
-                ObjectRef::Secret(name) => match self.objects.secret(place, name).await {
+                ObjectRef::Secret(name) => match self.objects.secret(pod_namespace, name).await {
                     Cached::Found(object) => {
                         secrets.insert(name.clone(), object);
                     }
@@ -109,7 +109,7 @@ impl EnvResolver {
 }
 
 fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
-    let alone =
+    let single_container =
         k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };
-    mentioned(&Pod { metadata: pod.metadata.clone(), spec: Some(alone), status: None })
+    mentioned(&Pod { metadata: pod.metadata.clone(), spec: Some(single_container), status: None })
 }

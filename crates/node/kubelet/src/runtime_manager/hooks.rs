@@ -47,12 +47,16 @@ pub(crate) async fn run(
     container_id: &str,
     pod_ip: &str,
     hook: &LifecycleHandler,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Option<String>, HookError> {
     if let Some(exec) = &hook.exec {
         let cmd = exec.command.clone().unwrap_or_default();
-        let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
-        let request = ExecSyncRequest { container_id: container_id.to_owned(), cmd: cmd.clone(), timeout };
+        let timeout_seconds = i64::try_from(timeout.as_secs().max(1)).unwrap_or(i64::MAX);
+        let request = ExecSyncRequest {
+            container_id: container_id.to_owned(),
+            cmd: cmd.clone(),
+            timeout: timeout_seconds,
+        };
         let response = runtime.exec(request).await.map_err(HookError::without_output)?;
         if response.exit_code == 0 {
             return Ok(None);
@@ -66,11 +70,11 @@ pub(crate) async fn run(
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port).map_err(HookError::without_output)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
-        return reach(&target, limit).await.map_err(HookError::without_output);
+        return reach(&target, timeout).await.map_err(HookError::without_output);
     }
-    if let Some(pause) = &hook.sleep {
-        let wanted = Duration::from_secs(u64::try_from(pause.seconds).unwrap_or(0));
-        tokio::time::sleep(wanted.min(limit)).await;
+    if let Some(sleep_action) = &hook.sleep {
+        let duration = Duration::from_secs(u64::try_from(sleep_action.seconds).unwrap_or(0));
+        tokio::time::sleep(duration.min(timeout)).await;
     }
     Ok(None)
 }

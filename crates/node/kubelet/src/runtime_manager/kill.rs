@@ -20,21 +20,21 @@ pub(crate) struct Kill {
     /// For the event.
     pub message: String,
     /// The container is already stopping: the preStop hook is not run again.
-    pub again: bool,
+    pub is_already_stopping: bool,
 }
 
 impl RuntimeManager {
     /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
     pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> anyhow::Result<()> {
-        let Kill { name, id, grace, again, .. } = kill;
-        let begun = Instant::now();
-        if !again {
+        let Kill { name, id, grace, is_already_stopping, .. } = kill;
+        let started_at = Instant::now();
+        if !is_already_stopping {
             self.announce_stop(pod, kill, pod_ip).await;
         }
-        let left = grace.saturating_sub(begun.elapsed());
+        let grace_left = grace.saturating_sub(started_at.elapsed());
         // The CRI takes whole seconds, so round up.
-        let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
-        let seconds = whole.max(MIN_STOP_SECONDS);
+        let whole_seconds = i64::try_from(grace_left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
+        let seconds = whole_seconds.max(MIN_STOP_SECONDS);
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
         Ok(stop(self.runtime.as_ref(), id, signal, seconds).await?)
     }

@@ -28,7 +28,7 @@ use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
-use crate::lifecycle::Container as Found;
+use crate::lifecycle::Container;
 use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
@@ -47,7 +47,7 @@ pub(crate) use self::env::EnvResolver;
 pub(crate) use self::kill::Kill;
 pub(crate) use self::metrics::UserNamespaceCounts;
 pub(crate) use self::resize::{AppliedResize, Resize, ResizedContainer};
-pub(crate) use self::start::Start;
+pub(crate) use self::start::{Start, TargetContainer};
 pub(crate) use self::start_guard::StartGuard;
 
 /// Carries out the decisions of pod workers in the container runtime.
@@ -161,16 +161,22 @@ impl RuntimeManager {
     }
 
     /// Removes containers with their logs and termination messages, then sandboxes.
-    pub async fn collect(&self, pod: &Pod, containers: &[Found], sandboxes: &[String]) -> anyhow::Result<()> {
-        let file = |path: &Path, error: std::io::Error| anyhow!("{}: {error}", path.display());
+    pub async fn collect(
+        &self,
+        pod: &Pod,
+        containers: &[Container],
+        sandboxes: &[String],
+    ) -> anyhow::Result<()> {
+        let file_error = |path: &Path, error: std::io::Error| anyhow!("{}: {error}", path.display());
         for dead in containers {
             self.runtime.remove_container(&dead.id).await?;
             if !dead.log_path.is_empty() {
                 let log = Path::new(&dead.log_path);
-                log_rotation::remove(log).map_err(|error| file(log, error))?;
+                log_rotation::remove(log).map_err(|error| file_error(log, error))?;
             }
-            let message = termination_file(&self.paths.pod_dir(uid(pod)), &dead.name, dead.restart_count);
-            files::remove_file(&message).map_err(|error| file(&message, error))?;
+            let message_file =
+                termination_file(&self.paths.pod_dir(uid(pod)), &dead.name, dead.restart_count);
+            files::remove_file(&message_file).map_err(|error| file_error(&message_file, error))?;
         }
         self.paths.remove_dead_links();
         for id in sandboxes {

@@ -6,14 +6,14 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use small_code::StableSort;
 
 use super::RuntimeManager;
-use crate::lifecycle::Container as Found;
+use crate::lifecycle::Container;
 use crate::lifecycle::resize::meanwhile;
 use crate::pod::find_container;
 use crate::podspec::{container_resources, pod_limits};
 
 pub(crate) struct Resize {
     /// The containers whose resources differ from the granted ones.
-    pub containers: Vec<Found>,
+    pub containers: Vec<Container>,
     /// The current limits of the pod's cgroup.
     pub before: Limits,
 }
@@ -37,27 +37,29 @@ impl RuntimeManager {
         let after = pod_limits(pod);
 
         let mut updates = Vec::new();
-        for Found { name, id, .. } in resize.containers {
+        for Container { name, id, .. } in resize.containers {
             let Some(container) = find_container(pod, &name) else { continue };
-            let mut wanted =
+            let mut cri_resources =
                 container_resources(pod, &container, &self.node.resources, self.node.cluster.oom_scope());
-            self.cpus.lift_quota(crate::pod::uid(pod), &name, &mut wanted);
-            let bytes = u64::try_from(wanted.memory_limit_in_bytes).unwrap_or(0);
-            let used = if bytes == 0 { 0 } else { self.runtime.memory_in_use(&id).await? };
-            if used > bytes {
+            self.cpus.lift_quota(crate::pod::uid(pod), &name, &mut cri_resources);
+            let memory_limit = u64::try_from(cri_resources.memory_limit_in_bytes).unwrap_or(0);
+            let used = if memory_limit == 0 { 0 } else { self.runtime.memory_in_use(&id).await? };
+            if used > memory_limit {
                 // The lower limit would trigger the OOM killer.
                 bail!(
-                    "attempting to set container {name:?} memory limit ({bytes}) below current usage ({used})"
+                    "attempting to set container {name:?} memory limit ({memory_limit}) below current usage ({used})"
                 );
             }
             let resources = container.resources.clone().unwrap_or_default();
-            updates.push((ResizedContainer { name, id, resources }, wanted));
+            updates.push((ResizedContainer { name, id, resources }, cri_resources));
         }
-        updates.stable_sort_by_key(|(_, wanted)| (wanted.memory_limit_in_bytes, wanted.cpu_quota));
+        updates.stable_sort_by_key(|(_, cri_resources)| {
+            (cri_resources.memory_limit_in_bytes, cri_resources.cpu_quota)
+        });
         self.cgroups.apply(pod, meanwhile(&resize.before, &after)).await?;
         let mut containers = Vec::new();
-        for (container, wanted) in updates {
-            self.runtime.update_container(&container.id, wanted).await?;
+        for (container, cri_resources) in updates {
+            self.runtime.update_container(&container.id, cri_resources).await?;
             containers.push(container);
         }
         self.cgroups.apply(pod, after).await?;

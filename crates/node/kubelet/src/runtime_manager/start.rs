@@ -15,6 +15,8 @@ use crate::pod::find_container;
 use crate::podspec::{ConfigError, ContainerParts, container_config, runs_as_root, stop_signal};
 use crate::volumes::MountParts;
 
+const POST_START_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
+
 pub(crate) struct Start {
     pub name: String,
     pub sandbox: String,
@@ -24,9 +26,23 @@ pub(crate) struct Start {
     pub pod_ips: Vec<String>,
     /// The ID of its previous instance.
     pub previous: Option<String>,
-    /// The name and ID of an ephemeral container's target.
-    pub target: Option<(String, Option<String>)>,
+    pub target: Option<TargetContainer>,
     pub guard: StartGuard,
+}
+
+/// An ephemeral container's `targetContainerName`.
+pub(crate) struct TargetContainer {
+    pub name: String,
+    /// `None` if the runtime does not have it.
+    pub id: Option<String>,
+}
+
+impl TargetContainer {
+    fn require_id(&self) -> Result<String, ConfigError> {
+        self.id
+            .clone()
+            .ok_or_else(|| ConfigError::new(format!("unable to find target container {}", self.name)))
+    }
 }
 
 impl RuntimeManager {
@@ -34,6 +50,7 @@ impl RuntimeManager {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
         super::metrics::count_container_start(pod, &start.name, &result);
+        // The image manager has recorded events for its own failures.
         if let Err(waiting) = &result
             && !matches!(
                 waiting.reason.as_str(),
@@ -56,8 +73,9 @@ impl RuntimeManager {
         let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;
-        let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
-        if !by_runtime.is_empty() && self.node.facts.runtime_name == "docker" {
+
+        let runtime_image_mounts = self.volumes.provide_images(pod, container, &sandbox).await?;
+        if !runtime_image_mounts.is_empty() && self.node.facts.runtime_name == "docker" {
             let message = "ImageVolumeMountFailed: Docker does not support image volumes";
             return Err(Waiting::new("CreateContainerError", message));
         }
@@ -67,6 +85,7 @@ impl RuntimeManager {
         isolation.apply_to_sandbox(&mut sandbox);
         stop_signal::validate(container).map_err(config_error)?;
         check_user(pod, container, &image).map_err(config_error)?;
+
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
         let run_options = self.devices.run_options(pod, &container.name).await.map_err(config_error)?;
         let env = run_options.environment(env);
@@ -74,19 +93,15 @@ impl RuntimeManager {
             env: &env,
             pod_ips: &start.pod_ips,
             attempt: start.attempt,
-            images: &by_runtime,
+            images: &runtime_image_mounts,
             isolation: &isolation,
         };
         let mounts = self.volumes.container_mounts(pod, container, &parts).await.map_err(config_error)?;
         host::files::make_dir(&log_dir.join(&container.name), 0o755)
             .map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
-        let target = match start.target.clone() {
-            Some((name, None)) => {
-                return Err(config_error(ConfigError(format!("unable to find target container {name}"))));
-            }
-            Some((_, id)) => id,
-            None => None,
-        };
+
+        let target = start.target.as_ref().map(TargetContainer::require_id);
+        let target = target.transpose().map_err(config_error)?;
         let image_ref = image.id.clone();
         let restart_count = start.attempt;
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
@@ -101,6 +116,7 @@ impl RuntimeManager {
         mask_machine_paths(&mut config).map_err(config_error)?;
         let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
         self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(config_error)?;
+
         self.limit_bandwidth(pod, &start.sandbox).await;
         let log = log_dir.join(&config.log_path);
         let request = CreateContainerRequest {
@@ -168,7 +184,7 @@ impl RuntimeManager {
         };
         let pod_ip = start.pod_ips.first().map(String::as_str).unwrap_or_default();
         let result =
-            hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, Duration::from_secs(600)).await;
+            hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, POST_START_HOOK_TIMEOUT).await;
         if let Ok(Some(note)) = &result {
             self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note);
         }
@@ -176,14 +192,14 @@ impl RuntimeManager {
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
-        let end = Kill {
+        let kill_request = Kill {
             name: container.name.clone(),
             id: id.to_owned(),
             grace: crate::pod::grace_period(pod),
             message: "FailedPostStartHook".to_owned(),
-            again: false,
+            is_already_stopping: false,
         };
-        self.kill(pod, &end, pod_ip)
+        self.kill(pod, &kill_request, pod_ip)
             .await
             .map_err(|error| Waiting::new("PostStartHookError", error.to_string()))?;
         Err(Waiting::new("PostStartHookError", error.describe(pod, container, hook)))

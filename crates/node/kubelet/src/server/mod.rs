@@ -81,8 +81,8 @@ pub(crate) struct ServerState {
     pub stream_idle_timeout: Option<Duration>,
     pub stats: Arc<Stats>,
     /// The time of the last node status computation.
-    pub beats: watch::Receiver<tokio::time::Instant>,
-    pub probed: ProbeCounts,
+    pub last_status_time: watch::Receiver<tokio::time::Instant>,
+    pub probe_counts: ProbeCounts,
     pub evictions: EvictionCounts,
     pub user_namespaced: UserNamespaceCounts,
     pub version: String,
@@ -108,16 +108,24 @@ impl ServerState {
     }
 }
 
+/// A server that has its port, and accepts no connections yet.
+pub(crate) struct BoundServer {
+    pub listener: TcpListener,
+    pub acceptor: Reloading<TlsAcceptor>,
+    /// Common names of the clients that are always authorized.
+    pub trusted_clients: Vec<String>,
+}
+
 /// Loads the TLS configuration and binds, so that errors are reported at start.
 pub(crate) async fn bind(
     address: SocketAddr,
     tls: &ServerTls,
     options: &TlsOptions,
-) -> Result<(TcpListener, Reloading<TlsAcceptor>), ServerError> {
+) -> Result<BoundServer, ServerError> {
     let acceptor = reloading_acceptor(tls.clone(), options.clone()).map_err(ServerError::Tls)?;
     let listener =
         TcpListener::bind(address).await.map_err(|source| ServerError::Listen { address, source })?;
-    Ok((listener, acceptor))
+    Ok(BoundServer { listener, acceptor, trusted_clients: tls.clients.clone() })
 }
 
 fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<TlsAcceptor>> {

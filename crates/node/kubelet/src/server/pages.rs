@@ -79,7 +79,7 @@ pub(super) async fn reply(
         Page::Log([namespace, pod, container]) => super::log(source, namespace, pod, container, query),
         Page::Health(part) => {
             let verbose = query.split('&').any(|pair| pair.starts_with("verbose"));
-            Ok(health(*part, verbose, source.beats.borrow().elapsed()))
+            Ok(health(*part, verbose, source.last_status_time.borrow().elapsed()))
         }
         Page::Pods => json(&pod_list(source.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
         Page::Running => running(source).await,
@@ -97,11 +97,11 @@ pub(super) async fn reply(
         }
         Page::Probes => {
             let mut page = Metrics::default();
-            source.probed.write(&mut page);
+            source.probe_counts.write(&mut page);
             Ok(prometheus(page.text()))
         }
         Page::Slis => {
-            health(None, false, source.beats.borrow().elapsed());
+            health(None, false, source.last_status_time.borrow().elapsed());
             Ok(prometheus(Component::Kubelet.slis_page().text()))
         }
         Page::Config => json(&json!({"kubeletconfig": source.config})),

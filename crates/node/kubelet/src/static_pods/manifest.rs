@@ -55,8 +55,8 @@ pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, std::fs::Metada
         files.retain(|file| !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b"."));
     }
     let with_metadata = |file: PathBuf| {
-        let about = std::fs::metadata(&file).ok().filter(std::fs::Metadata::is_file)?;
-        Some((file, about))
+        let metadata = std::fs::metadata(&file).ok().filter(std::fs::Metadata::is_file)?;
+        Some((file, metadata))
     };
     Ok(files.into_iter().filter_map(with_metadata).collect())
 }
@@ -69,41 +69,41 @@ pub(crate) fn read(
     now: Timestamp,
     before: &BTreeMap<String, Pod>,
 ) -> std::io::Result<BTreeMap<String, Pod>> {
-    let mut found = BTreeMap::new();
-    for (file, about) in list(path)? {
+    let mut pods = BTreeMap::new();
+    for (file, metadata) in list(path)? {
         let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let read = match about.len() {
+        let read = match metadata.len() {
             0..=MAX_MANIFEST_BYTES => std::fs::read(&file).map_err(ManifestError::Read),
             length => Err(ManifestError::TooLarge(length)),
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => {
-                found.insert(name, pod);
+                pods.insert(name, pod);
             }
             Err(error) => {
                 tracing::warn!(file = %file.display(), %error, "invalid static pod manifest");
-                found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
+                pods.extend(before.get(&name).cloned().map(|pod| (name, pod)));
             }
         }
     }
-    Ok(found)
+    Ok(pods)
 }
 
 /// Indexes pods by name. Of two files with the same pod, the first wins.
 pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
-    let mut wanted = DesiredPods::new();
+    let mut desired = DesiredPods::new();
     for (file, pod) in files {
         let key = ObjectKey::of(pod);
-        match wanted.entry(key) {
-            Entry::Vacant(place) => {
-                place.insert(pod.clone());
+        match desired.entry(key) {
+            Entry::Vacant(entry) => {
+                entry.insert(pod.clone());
             }
-            Entry::Occupied(place) => {
-                tracing::warn!(file, pod = %place.key(), "skipping a manifest that duplicates another static pod");
+            Entry::Occupied(entry) => {
+                tracing::warn!(file, pod = %entry.key(), "skipping a manifest that duplicates another static pod");
             }
         }
     }
-    wanted
+    desired
 }
 
 fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestError> {
@@ -132,7 +132,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     let name = pod.metadata.name.take().unwrap_or_default();
     pod.metadata.name = Some(format!("{name}-{node}"));
     pod.metadata.namespace =
-        pod.metadata.namespace.filter(|place| !place.is_empty()).or(Some("default".to_owned()));
+        pod.metadata.namespace.filter(|namespace| !namespace.is_empty()).or(Some("default".to_owned()));
     pod.metadata.uid = None;
     pod.status = None;
     let annotations = pod.metadata.annotations.get_or_insert_default();
@@ -163,21 +163,22 @@ fn fill(pod: &mut Pod, node: &str) {
 
 fn check(pod: &Pod) -> Result<(), ManifestError> {
     let key = ObjectKey::of(pod);
-    let mut wrong = names::is_dns1123_subdomain(&key.name);
-    wrong.extend(names::is_dns1123_label(&key.namespace));
-    let all = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
-    wrong.extend(all().flat_map(|container| names::is_dns1123_label(&container.name)));
-    let image = |container: &Container| container.image.as_deref().unwrap_or_default().is_empty();
-    if spec(pod).containers.is_empty() || all().any(image) {
-        wrong.push("spec.containers is required, and each container needs an image".to_owned());
+    let mut problems = names::is_dns1123_subdomain(&key.name);
+    problems.extend(names::is_dns1123_label(&key.namespace));
+    let containers = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
+    problems.extend(containers().flat_map(|container| names::is_dns1123_label(&container.name)));
+    let lacks_image = |container: &Container| container.image.as_deref().unwrap_or_default().is_empty();
+    if spec(pod).containers.is_empty() || containers().any(lacks_image) {
+        problems.push("spec.containers is required, and each container needs an image".to_owned());
     }
     let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
-    let mentions = !mentioned(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
-    if mentions || account.is_some_and(|name| !name.is_empty()) {
-        wrong.push("static pods may not reference other objects of the API".to_owned());
+    let references_objects =
+        !mentioned(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
+    if references_objects || account.is_some_and(|name| !name.is_empty()) {
+        problems.push("static pods may not reference other objects of the API".to_owned());
     }
     debug_assert!(!uid(pod).is_empty(), "it was just given one");
-    if wrong.is_empty() { Ok(()) } else { Err(ManifestError::Invalid(wrong.join("; "))) }
+    if problems.is_empty() { Ok(()) } else { Err(ManifestError::Invalid(problems.join("; "))) }
 }
 
 /// A mirror pod may not have these, and the Node authorizer would not let the kubelet read them.

@@ -52,11 +52,13 @@ fn read(
     dir: &Path,
     before: &BTreeMap<String, Pod>,
 ) -> Option<BTreeMap<String, Pod>> {
-    let read = manifest::read(dir, config, clock.now(), before);
-    read.map_err(
-        |error| tracing::warn!(directory = %dir.display(), %error, "failed to read the static pod directory"),
-    )
-    .ok()
+    match manifest::read(dir, config, clock.now(), before) {
+        Ok(pods) => Some(pods),
+        Err(error) => {
+            tracing::warn!(directory = %dir.display(), %error, "failed to read the static pod directory");
+            None
+        }
+    }
 }
 
 async fn keep_reading(
@@ -74,15 +76,15 @@ async fn keep_reading(
         let watch = Watch::of_directory(directory);
         let versions = file_versions(&path);
         if (was_notified || versions != read_versions)
-            && let Some(now) = read(&clock, &config, &path, &files)
+            && let Some(current_files) = read(&clock, &config, &path, &files)
         {
             read_versions = versions;
-            files = now;
-            let wanted = manifest::by_name(&files);
+            files = current_files;
+            let desired = manifest::by_name(&files);
             sender.send_if_modified(|known| {
-                let same = known.values().map(uid).eq(wanted.values().map(uid));
+                let same = known.values().map(uid).eq(desired.values().map(uid));
                 if !same {
-                    *known = wanted;
+                    *known = desired;
                 }
                 !same
             });
@@ -99,67 +101,80 @@ async fn keep_reading(
 }
 
 /// What changes when a manifest does, so that a poll parses and reports nothing twice.
-fn file_versions(path: &Path) -> Option<Vec<(PathBuf, u64, i64, i64)>> {
+#[derive(PartialEq)]
+struct FileVersion {
+    path: PathBuf,
+    inode: u64,
+    ctime: i64,
+    ctime_nanos: i64,
+}
+
+fn file_versions(path: &Path) -> Option<Vec<FileVersion>> {
     let files = manifest::list(path).ok()?.into_iter();
-    Some(files.map(|(file, about)| (file, about.ino(), about.ctime(), about.ctime_nsec())).collect())
+    let versions = files.map(|(path, metadata)| FileVersion {
+        path,
+        inode: metadata.ino(),
+        ctime: metadata.ctime(),
+        ctime_nanos: metadata.ctime_nsec(),
+    });
+    Some(versions.collect())
 }
 
 /// The static pod with the API metadata and status of its mirror pod.
-pub(crate) fn with_mirror(own: &Pod, mirror: &Pod) -> Pod {
-    let kept = mirror.metadata.clone();
+pub(crate) fn with_mirror(static_pod: &Pod, mirror: &Pod) -> Pod {
+    let from_api = mirror.metadata.clone();
     let metadata = ObjectMeta {
-        uid: kept.uid,
-        resource_version: kept.resource_version,
-        creation_timestamp: kept.creation_timestamp,
-        generation: kept.generation,
-        ..own.metadata.clone()
+        uid: from_api.uid,
+        resource_version: from_api.resource_version,
+        creation_timestamp: from_api.creation_timestamp,
+        generation: from_api.generation,
+        ..static_pod.metadata.clone()
     };
-    Pod { metadata, spec: own.spec.clone(), status: mirror.status.clone() }
+    Pod { metadata, spec: static_pod.spec.clone(), status: mirror.status.clone() }
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {
     Start(Arc<Pod>),
-    End(Arc<Pod>),
-    Create(Arc<Pod>),
-    Delete(Arc<Pod>),
+    Terminate(Arc<Pod>),
+    CreateMirror(Arc<Pod>),
+    DeleteMirror(Arc<Pod>),
 }
 
 type Pods = BTreeMap<ObjectKey, Arc<Pod>>;
 
 /// Reconciles pods with manifests, and mirror pods with pods. A changed manifest is a new pod, which starts after the
-/// old one has terminated. `shown` has all mirror pods and the API's pods of these names; `None` until the informer has
+/// old one has terminated. `api_pods` has all mirror pods and the API's pods of these names; `None` until the informer has
 /// synced.
-pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -> Vec<Step> {
-    let is_wanted =
-        |key: &ObjectKey, pod: &Pod| wanted.get(key).is_some_and(|wanted| uid(wanted) == uid(pod));
+pub(crate) fn plan(desired: &DesiredPods, running: &Pods, api_pods: Option<&Pods>) -> Vec<Step> {
+    let is_desired =
+        |key: &ObjectKey, pod: &Pod| desired.get(key).is_some_and(|desired| uid(desired) == uid(pod));
     let mut steps = Vec::new();
-    for (key, pod) in running.iter().filter(|(key, pod)| !is_wanted(key, pod)) {
+    for (key, pod) in running.iter().filter(|(key, pod)| !is_desired(key, pod)) {
         tracing::debug!(pod = %key, "static pod manifest was removed or changed");
-        steps.push(Step::End(pod.clone()));
+        steps.push(Step::Terminate(pod.clone()));
     }
-    steps.extend(
-        wanted
-            .iter()
-            .filter(|(key, _)| !running.contains_key(key))
-            .map(|(_, pod)| Step::Start(Arc::new(pod.clone()))),
-    );
-    let Some(shown) = shown else { return steps };
+    for (key, pod) in desired {
+        if !running.contains_key(key) {
+            steps.push(Step::Start(Arc::new(pod.clone())));
+        }
+    }
+    let Some(api_pods) = api_pods else { return steps };
     for (key, pod) in running {
-        match shown.get(key) {
-            None if is_wanted(key, pod) => steps.push(Step::Create(pod.clone())),
+        match api_pods.get(key) {
+            None if is_desired(key, pod) => steps.push(Step::CreateMirror(pod.clone())),
             Some(mirror) if is_mirror(mirror) => {
                 let deleted = mirror.metadata.deletion_timestamp.is_some();
                 if uid(mirror) != uid(pod) || deleted {
-                    steps.push(Step::Delete(mirror.clone()));
+                    steps.push(Step::DeleteMirror(mirror.clone()));
                 }
             }
             // No mirror pod is needed, or a regular pod has the name.
             _ => {}
         }
     }
-    let left = shown.iter().filter(|(key, pod)| is_mirror(pod) && !running.contains_key(key));
-    steps.extend(left.map(|(_, mirror)| Step::Delete(mirror.clone())));
+    let orphaned = api_pods.iter().filter(|(key, pod)| is_mirror(pod) && !running.contains_key(key));
+    steps.extend(orphaned.map(|(_, mirror)| Step::DeleteMirror(mirror.clone())));
     steps
 }
 
@@ -168,32 +183,43 @@ pub(crate) struct MirrorPodWriter {
     client: Client,
     node_name: String,
     tasks: JoinSet<(ObjectKey, Result<(), RequestError>)>,
-    busy: BTreeSet<ObjectKey>,
-    /// The consecutive failures of each name, and its earliest next write.
-    held: BTreeMap<ObjectKey, (u32, Instant)>,
+    in_flight: BTreeSet<ObjectKey>,
+    backoffs: BTreeMap<ObjectKey, WriteBackoff>,
+}
+
+struct WriteBackoff {
+    consecutive_failures: u32,
+    /// The earliest next write.
+    until: Instant,
 }
 
 impl MirrorPodWriter {
     pub fn new(client: Client, node_name: &str) -> Self {
         let node_name = node_name.to_owned();
-        Self { client, node_name, tasks: JoinSet::new(), busy: BTreeSet::new(), held: BTreeMap::new() }
+        Self {
+            client,
+            node_name,
+            tasks: JoinSet::new(),
+            in_flight: BTreeSet::new(),
+            backoffs: BTreeMap::new(),
+        }
     }
 
     /// Starts a write, unless one for this name is in progress or backing off.
     pub fn begin(&mut self, step: Step) {
-        let (Step::Create(pod) | Step::Delete(pod)) = &step else { return };
+        let (Step::CreateMirror(pod) | Step::DeleteMirror(pod)) = &step else { return };
         let key = ObjectKey::of(pod.as_ref());
-        let held = self.held.get(&key).is_some_and(|(_, until)| *until > Instant::now());
-        if held || !self.busy.insert(key.clone()) {
+        let is_backing_off = self.backoffs.get(&key).is_some_and(|backoff| backoff.until > Instant::now());
+        if is_backing_off || !self.in_flight.insert(key.clone()) {
             return;
         }
         let client = self.client.clone();
         let node_name = self.node_name.clone();
         self.tasks.spawn_boxed(async move {
             let result = match &step {
-                Step::Create(pod) => request(create(&client, &node_name, pod)).await,
-                Step::Delete(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
-                Step::Start(_) | Step::End(_) => Ok(()),
+                Step::CreateMirror(pod) => request(create(&client, &node_name, pod)).await,
+                Step::DeleteMirror(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
+                Step::Start(_) | Step::Terminate(_) => Ok(()),
             };
             (key, result)
         });
@@ -202,9 +228,9 @@ impl MirrorPodWriter {
     /// Returns when a write completes or a backoff expires.
     pub async fn next(&mut self) {
         let now = Instant::now();
-        self.held.retain(|_, (times, until)| *times > 0 || *until > now);
-        let due = self.held.values().map(|(_, until)| *until).filter(|until| *until > now).min();
-        let alarm = async {
+        self.backoffs.retain(|_, backoff| backoff.consecutive_failures > 0 || backoff.until > now);
+        let due = self.backoffs.values().map(|backoff| backoff.until).filter(|until| *until > now).min();
+        let backoff_over = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
                 None => std::future::pending().await,
@@ -215,24 +241,30 @@ impl MirrorPodWriter {
                 Ok((key, response)) => self.ended(key, response),
                 Err(error) => {
                     tracing::error!(%error, "mirror pod task crashed");
-                    self.busy.clear();
+                    self.in_flight.clear();
                 }
             },
-            () = alarm => {}
+            () = backoff_over => {}
         }
     }
 
     fn ended(&mut self, key: ObjectKey, response: Result<(), RequestError>) {
-        self.busy.remove(&key);
+        self.in_flight.remove(&key);
         match response {
             Ok(()) => {
-                self.held.insert(key, (0, Instant::now() + REWRITE_DELAY));
+                self.backoffs.insert(
+                    key,
+                    WriteBackoff { consecutive_failures: 0, until: Instant::now() + REWRITE_DELAY },
+                );
             }
             Err(error) => {
                 tracing::warn!(pod = %key, error = error.to_string(), "failed to write the mirror pod; retrying");
-                let times = self.held.get(&key).map_or(0, |(times, _)| *times);
-                let delay = WRITE_BACKOFF.delay(times);
-                self.held.insert(key, (times + 1, Instant::now() + delay));
+                let failures = self.backoffs.get(&key).map_or(0, |backoff| backoff.consecutive_failures);
+                let delay = WRITE_BACKOFF.delay(failures);
+                self.backoffs.insert(
+                    key,
+                    WriteBackoff { consecutive_failures: failures + 1, until: Instant::now() + delay },
+                );
             }
         }
     }

@@ -46,9 +46,9 @@ fn pods_follow_manifests_and_mirrors_follow_pods() {
             .iter()
             .map(|step| match step {
                 Step::Start(pod) => text("start", pod),
-                Step::End(pod) => text("end", pod),
-                Step::Create(pod) => text("create", pod),
-                Step::Delete(pod) => text("delete", pod),
+                Step::Terminate(pod) => text("end", pod),
+                Step::CreateMirror(pod) => text("create", pod),
+                Step::DeleteMirror(pod) => text("delete", pod),
             })
             .collect();
         assert_eq!(steps.join(", "), expected, "{what}");

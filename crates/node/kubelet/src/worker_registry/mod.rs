@@ -27,7 +27,7 @@ pub(crate) struct PodUpdate {
 }
 
 pub(crate) struct WorkerHandle {
-    pub view: watch::Sender<PodUpdate>,
+    pub updates: watch::Sender<PodUpdate>,
     pub signals: Arc<Signals>,
     /// What the worker last saw in the runtime.
     pub observed: watch::Receiver<Arc<RuntimePod>>,
@@ -65,21 +65,23 @@ impl WorkerRegistry {
 
     /// The IDs and log files of all running containers.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
-        let seen = self.all_observed();
-        let containers = seen.iter().flat_map(|pod| &pod.containers);
-        let running = containers.filter(|found| found.state == State::Running && !found.log_path.is_empty());
-        running.map(|found| (found.id.clone(), PathBuf::from(&found.log_path))).collect()
+        let runtime_pods = self.all_observed();
+        let containers = runtime_pods.iter().flat_map(|pod| &pod.containers);
+        let running = containers
+            .filter(|container| container.state == State::Running && !container.log_path.is_empty());
+        running.map(|container| (container.id.clone(), PathBuf::from(&container.log_path))).collect()
     }
 
     pub fn running_containers(&self) -> Vec<RunningContainer> {
         let mut running = Vec::new();
         for (uid, handle) in self.lock().iter() {
             let observed = handle.observed.borrow();
-            for found in observed.containers.iter().filter(|found| found.state == State::Running) {
+            for container in observed.containers.iter().filter(|container| container.state == State::Running)
+            {
                 running.push(RunningContainer {
                     pod_uid: uid.clone(),
-                    name: found.name.clone(),
-                    id: found.id.clone(),
+                    name: container.name.clone(),
+                    id: container.id.clone(),
                 });
             }
         }
@@ -109,13 +111,13 @@ impl WorkerRegistry {
     pub async fn remove_finished_containers(&self, timeout: Duration) -> bool {
         let mut removing = Vec::new();
         for handle in self.lock().values() {
-            if is_terminal(&handle.view.borrow().pod) && !handle.observed.borrow().containers.is_empty() {
+            if is_terminal(&handle.updates.borrow().pod) && !handle.observed.borrow().containers.is_empty() {
                 handle.signals.raise(Signal::ReclaimDisk);
                 removing.push(handle.observed.clone());
             }
         }
         let removals = removing.into_iter().map(|mut observed| async move {
-            let removed = observed.wait_for(|seen| seen.containers.is_empty());
+            let removed = observed.wait_for(|runtime_pod| runtime_pod.containers.is_empty());
             tokio::time::timeout(timeout, removed).await.is_ok()
         });
         join_all(removals).await.contains(&true)
@@ -124,14 +126,14 @@ impl WorkerRegistry {
     /// The pods that this node runs, or is about to.
     pub fn active(&self) -> Vec<Arc<Pod>> {
         let workers = self.lock();
-        let views = workers.values().map(|handle| handle.view.borrow().clone());
-        views.filter(|view| !view.gone && !is_terminal(&view.pod)).map(|view| view.pod).collect()
+        let latest = workers.values().map(|handle| handle.updates.borrow().clone());
+        latest.filter(|update| !update.gone && !is_terminal(&update.pod)).map(|update| update.pod).collect()
     }
 
     /// Waits until the API has a terminal phase for the pod, or no longer has the pod.
     pub async fn wait_until_reported_terminal(&self, uid: &str) {
-        let Some(mut view) = self.lock().get(uid).map(|handle| handle.view.subscribe()) else { return };
-        if view.wait_for(|view| view.gone || is_terminal(&view.pod)).await.is_err() {
+        let Some(mut updates) = self.lock().get(uid).map(|handle| handle.updates.subscribe()) else { return };
+        if updates.wait_for(|update| update.gone || is_terminal(&update.pod)).await.is_err() {
             tracing::debug!(uid, "the pod's worker has finished");
         }
     }
@@ -145,7 +147,7 @@ impl WorkerRegistry {
     pub fn observed(&self, pod: &Pod) -> Option<watch::Receiver<Arc<RuntimePod>>> {
         let workers = self.lock();
         let handle = workers.get(uid(pod))?;
-        let is_same = ObjectKey::of(handle.view.borrow().pod.as_ref()) == ObjectKey::of(pod);
+        let is_same = ObjectKey::of(handle.updates.borrow().pod.as_ref()) == ObjectKey::of(pod);
         is_same.then(|| handle.observed.clone())
     }
 }

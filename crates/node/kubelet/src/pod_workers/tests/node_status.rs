@@ -23,12 +23,12 @@ impl Node {
             imported: None,
             events: EventRecorder::new(&self.context, "node-1", None),
             pressure: self.pressure.subscribe(),
-            ending: self.ending.subscribe(),
+            shutting_down: self.shutting_down.subscribe(),
             devices: devices.subscribe(),
             volumes: volumes.subscribe(),
             pod_cidr: watch::Sender::default(),
             own: crate::node::informer(&self.context, "node-1"),
-            beat: watch::Sender::new(self.begun),
+            status_computed_at: watch::Sender::new(self.begun),
             written: Freshness::default(),
         };
         self.context.tasks.spawn(async move {

@@ -42,7 +42,7 @@ fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
         settings: Settings::new(&reported).expect("sound"),
         events: EventRecorder::new(&node.context, "node-1", None),
         workers: node.workers.clone(),
-        ending: node.ending.clone(),
+        shutting_down: node.shutting_down.clone(),
     };
     node.context.tasks.spawn(async move { manager.follow(&mut Machine { signals, held }).await });
     (signal, is_held)
@@ -86,7 +86,7 @@ async fn new_pods_are_rejected_during_shutdown() {
     let node = Node::new();
     let (signal, mut held) = follow(&node);
     signal.send(true).expect("the manager is listening");
-    node.ending.subscribe().wait_for(|ending| *ending).await.expect("it lives");
+    node.shutting_down.subscribe().wait_for(|shutting_down| *shutting_down).await.expect("it lives");
     let path = node.pod(json!({}), json!({}));
     let status = node.status(&path, "refused", |status| status["phase"] == "Failed").await;
     assert_eq!(
@@ -97,7 +97,7 @@ async fn new_pods_are_rejected_during_shutdown() {
         node.events("NodeShutdown").contains(&"Pod was rejected as the node is shutting down.".to_owned())
     );
     signal.send(false).expect("the manager is listening");
-    node.ending.subscribe().wait_for(|ending| !*ending).await.expect("it lives");
+    node.shutting_down.subscribe().wait_for(|shutting_down| !*shutting_down).await.expect("it lives");
     held.wait_for(|held| *held).await.expect("the next shutdown waits again");
     node.api.delete_pod(&path, 0);
     let later = "namespaces/default/pods/later";

@@ -130,7 +130,9 @@ impl AllocationManager {
     /// Starts granting resizes, once all pods of the node are recorded.
     pub fn open(&self, uids: impl IntoIterator<Item = String>) {
         self.lock().accepts_resizes = true;
-        uids.into_iter().for_each(|uid| (self.wake)(&uid));
+        for uid in uids {
+            (self.wake)(&uid);
+        }
     }
 
     pub fn record(&self, uid: &str, requests: Resources) {
@@ -167,7 +169,9 @@ impl AllocationManager {
 
     fn grant_pending(&self) {
         let granted_uids = self.lock().grant_pending();
-        granted_uids.iter().for_each(|uid| (self.wake)(uid));
+        for uid in &granted_uids {
+            (self.wake)(uid);
+        }
     }
 }
 

@@ -20,8 +20,13 @@ pub struct ImageFile {
 /// What one path of an image holds.
 #[derive(Debug, Clone)]
 pub enum Content {
-    /// A file with these bytes and permissions.
-    File(Vec<u8>, u32),
+    /// A regular file.
+    File {
+        /// Its content.
+        bytes: Vec<u8>,
+        /// Its permissions.
+        mode: u32,
+    },
     /// A symbolic link to this target.
     Link(String),
     /// An empty directory with these permissions.
@@ -61,14 +66,14 @@ impl Image {
             "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
         });
         let manifest = manifest.to_string().into_bytes();
-        let mut listed = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
+        let mut index_entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
         let tag = self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag);
-        listed["annotations"] = json!({
+        index_entry["annotations"] = json!({
             "io.containerd.image.name": self.name,
             "org.opencontainers.image.ref.name": tag,
         });
-        listed["platform"] = json!({"architecture": architecture, "os": "linux"});
-        let index = json!({"schemaVersion": 2, "manifests": [listed]}).to_string().into_bytes();
+        index_entry["platform"] = json!({"architecture": architecture, "os": "linux"});
+        let index = json!({"schemaVersion": 2, "manifests": [index_entry]}).to_string().into_bytes();
 
         let mut archive = tar::Builder::new(Vec::new());
         append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
@@ -84,22 +89,22 @@ impl Image {
 
     fn layer(&self) -> io::Result<Vec<u8>> {
         let mut layer = tar::Builder::new(Vec::new());
-        let mut made = BTreeSet::new();
+        let mut directories = BTreeSet::new();
         for file in &self.files {
             let parents: Vec<_> = Path::new(&file.path).ancestors().skip(1).collect();
             for parent in parents.into_iter().rev().filter(|parent| !parent.as_os_str().is_empty()) {
-                if made.insert(parent.to_owned()) {
+                if directories.insert(parent.to_owned()) {
                     append_directory(&mut layer, &parent.to_string_lossy(), 0o755)?;
                 }
             }
             match &file.content {
-                Content::File(bytes, mode) => append(&mut layer, &file.path, bytes, *mode)?,
+                Content::File { bytes, mode } => append(&mut layer, &file.path, bytes, *mode)?,
                 Content::Link(target) => {
                     let mut header = header(tar::EntryType::Symlink, 0o777, 0);
                     layer.append_link(&mut header, &file.path, target)?;
                 }
                 Content::Directory(mode) => {
-                    if made.insert(file.path.clone().into()) {
+                    if directories.insert(file.path.clone().into()) {
                         append_directory(&mut layer, &file.path, *mode)?;
                     }
                 }
@@ -146,7 +151,10 @@ pub const PAUSE_IMAGE: &str = "skiff.local/pause:1";
 
 /// The sandbox image's archive.
 pub fn pause_image(architecture: &str) -> io::Result<Vec<u8>> {
-    let file = ImageFile { path: "pause".into(), content: Content::File(host::pause::PAUSE.to_vec(), 0o755) };
+    let file = ImageFile {
+        path: "pause".into(),
+        content: Content::File { bytes: host::pause::PAUSE.to_vec(), mode: 0o755 },
+    };
     let image = Image {
         name: PAUSE_IMAGE.into(),
         files: vec![file],

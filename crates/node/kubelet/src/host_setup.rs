@@ -23,6 +23,7 @@ const CHAIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Fails if the host contradicts the configuration. Changes nothing.
 pub fn check(config: &Config) -> anyhow::Result<()> {
+    // Only the text is kept: it includes the cause, which a report of the error chain would repeat.
     crate::cpu_manager::CpuManager::load(config).map_err(|error| anyhow!("{error}"))?;
     let settings = &config.host;
     if settings.protect_kernel_defaults {
@@ -181,7 +182,7 @@ mod tests {
             let mut config = Config::new("n", "/d");
             change(&mut config);
             check_cgroups(&config, &Hierarchy::V2("/c".into())).expect("cgroup v2");
-            let error = check_cgroups(&config, &Hierarchy::V1([].into())).expect_err(field);
+            let error = check_cgroups(&config, &Hierarchy::V1([].into())).expect_err(field).to_string();
             assert!(error.starts_with(field), "{error}");
         }
     }

@@ -60,18 +60,21 @@ impl IsolationResolver {
     ) -> Result<PodIsolation, IsolationError> {
         let containers: Vec<_> = container.map_or_else(|| all_containers(pod).collect(), |one| vec![one]);
         let has_label = |container: &Container| selinux_options(pod, Some(container)).is_some();
-        let labelled = container.is_some_and(has_label);
-        let own_users = spec(pod).host_users == Some(false);
+        let has_selinux_label = container.is_some_and(has_label);
+        let has_user_namespace = spec(pod).host_users == Some(false);
         let mut mounts =
             container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default().iter();
-        let needs_handler = own_users || mounts.any(|mount| mount.recursive_read_only.is_some());
+        let needs_handler = has_user_namespace || mounts.any(|mount| mount.recursive_read_only.is_some());
         let mut status = StatusResponse::default();
-        if needs_handler || labelled || has_strict_groups(pod) {
-            status =
-                self.runtime.status(labelled).await.map_err(|error| IsolationError::Failed(error.into()))?;
+        if needs_handler || has_selinux_label || has_strict_groups(pod) {
+            status = self
+                .runtime
+                .status(has_selinux_label)
+                .await
+                .map_err(|error| IsolationError::Failed(error.into()))?;
         }
         admit(pod, &containers, &self.node.facts, &status)?;
-        if labelled && (!self.node.facts.selinux || disables_selinux(&status)) {
+        if has_selinux_label && (!self.node.facts.selinux || disables_selinux(&status)) {
             let note = "seLinuxOptions have no effect: SELinux is not enabled for containers on this node";
             self.events.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
         }
@@ -79,16 +82,20 @@ impl IsolationResolver {
         if needs_handler {
             handler = self.classes.handler(pod).await.map_err(IsolationError::Failed)?;
         }
-        let features = status.runtime_handlers.iter().find(|found| found.name == handler);
-        let features = features.and_then(|found| found.features).unwrap_or_default();
-        let mapping = own_users.then(|| self.id_mapping(pod, &handler, features.user_namespaces));
+        let features = status.runtime_handlers.iter().find(|runtime_handler| runtime_handler.name == handler);
+        let features = features.and_then(|runtime_handler| runtime_handler.features).unwrap_or_default();
+        let mut id_mappings = Vec::new();
+        if has_user_namespace {
+            let mapping = self.id_mapping(pod, &handler, features.user_namespaces);
+            id_mappings.push(mapping.map_err(IsolationError::Failed)?);
+        }
         // Skiff's own containerd confines only pods that ask for a label: the others may rely on unlabelled host paths.
         let confined = !self.own_containerd
             || selinux_options(pod, None).is_some()
             || all_containers(pod).any(has_label);
         let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
         Ok(PodIsolation {
-            id_mappings: mapping.transpose().map_err(IsolationError::Failed)?.into_iter().collect(),
+            id_mappings,
             recursive_read_only: features.recursive_read_only_mounts,
             relabel: self.node.facts.selinux && confined,
             default_label: (self.node.facts.selinux && !confined).then_some(unconfined),

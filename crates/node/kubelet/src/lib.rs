@@ -3,6 +3,9 @@
 //! What to do about a pod, and its status, are pure functions of its spec, the runtime's state, probe results and the time
 //! (`lifecycle`). State is rebuilt from the runtime at start, so a kubelet restart touches no container.
 //!
+//! Errors of pod operations reach events and statuses through `{error}`, which omits an `anyhow` context chain. So an error that
+//! wraps another puts the cause into its own message.
+//!
 //! A module imports only from its own layer and those before it:
 //!
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`.

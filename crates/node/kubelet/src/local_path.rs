@@ -33,18 +33,18 @@ enum Error {
 
 /// Runs until shutdown. `own_node` watches this Node.
 pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
-    let (news, mut changed) = watch::channel(());
-    own_node.on_change(move |_: Change<'_, Node>| news.send_replace(()));
+    let (node_changed, mut changed) = watch::channel(());
+    own_node.on_change(move |_: Change<'_, Node>| node_changed.send_replace(()));
     let key = ObjectKey::new("", name);
     let mut backoff = RETRY;
     loop {
         changed.mark_unchanged();
         let node = own_node.get(&key);
-        let kept = match &node {
+        let result = match &node {
             Some(node) => keep(&context, node, &paths).await,
             None => Ok(()),
         };
-        if let Err(error) = kept {
+        if let Err(error) = result {
             tracing::warn!(%error, "failed to reconcile local-path volumes; retrying");
             backoff.wait().await;
         } else if changed.changed().await.is_err() {
@@ -60,8 +60,8 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
         remember(paths).map_err(Error::Record)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
-    let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
-    let volumes: Vec<String> = wanted.map(|(volume, _)| volume.to_owned()).collect();
+    let requested = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
+    let volumes: Vec<String> = requested.map(|(volume, _)| volume.to_owned()).collect();
     // A volume that cannot be removed does not hold up the others.
     let mut outcome = Ok(());
     for volume in volumes {

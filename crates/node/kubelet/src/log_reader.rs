@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::{mpsc, watch};
 
 use crate::lifecycle::{RuntimePod, State};
+
 /// Bytes read at once; a longer line is sent in parts.
 const READ_SIZE: usize = 64 << 10;
 
@@ -45,9 +46,9 @@ impl LogOptions {
         let mut options = Self::default();
         for (key, value) in form(query) {
             let flag = matches!(value.as_str(), "true" | "1" | "");
-            let number = |least: u64| match value.parse::<u64>() {
-                Ok(number) if number >= least => Ok(number),
-                _ => Err(anyhow!("Invalid value: {value:?}: {key}: must be a number of at least {least}")),
+            let number = |minimum: u64| match value.parse::<u64>() {
+                Ok(number) if number >= minimum => Ok(number),
+                _ => Err(anyhow!("Invalid value: {value:?}: {key}: must be a number of at least {minimum}")),
             };
             match key.as_str() {
                 "follow" => options.follow = flag,
@@ -161,8 +162,8 @@ struct Filter {
     timestamps: bool,
     since: Option<Timestamp>,
     stream: Stream,
-    left: Option<u64>,
-    fresh_line: bool,
+    bytes_left: Option<u64>,
+    at_line_start: bool,
 }
 
 impl Filter {
@@ -171,13 +172,13 @@ impl Filter {
             timestamps: options.timestamps,
             since: options.since,
             stream: options.stream,
-            left: options.limit,
-            fresh_line: true,
+            bytes_left: options.limit,
+            at_line_start: true,
         }
     }
 
     fn is_full(&self) -> bool {
-        self.left == Some(0)
+        self.bytes_left == Some(0)
     }
 
     fn take(&mut self, line: &[u8], out: &mut Vec<u8>) {
@@ -196,7 +197,7 @@ impl Filter {
             return;
         }
         let begin = out.len();
-        if self.timestamps && self.fresh_line {
+        if self.timestamps && self.at_line_start {
             write_fixed_width(line.time, out);
             out.push(b' ');
         }
@@ -204,11 +205,11 @@ impl Filter {
         if !line.partial {
             out.push(b'\n');
         }
-        self.fresh_line = !line.partial;
-        if let Some(left) = &mut self.left {
-            let remaining = usize::try_from(*left).unwrap_or(usize::MAX);
+        self.at_line_start = !line.partial;
+        if let Some(bytes_left) = &mut self.bytes_left {
+            let remaining = usize::try_from(*bytes_left).unwrap_or(usize::MAX);
             out.truncate(out.len().min(begin.saturating_add(remaining)));
-            *left -= (out.len() - begin) as u64;
+            *bytes_left -= (out.len() - begin) as u64;
         }
     }
 
@@ -235,20 +236,20 @@ fn write_fixed_width(time: &[u8], out: &mut Vec<u8>) {
 
 /// Where the last `count` lines before `end` begin. A line that is still being written does not count.
 async fn tail_offset(file: &mut File, end: u64, count: u64) -> io::Result<u64> {
-    let mut left = count;
-    let mut at = end;
+    let mut lines_left = count;
+    let mut offset = end;
     let mut block = vec![0; READ_SIZE];
-    while at > 0 {
-        let size = at.min(READ_SIZE as u64);
-        at -= size;
+    while offset > 0 {
+        let size = offset.min(READ_SIZE as u64);
+        offset -= size;
         let part = &mut block[..usize::try_from(size).map_err(io::Error::other)?];
-        file.seek(SeekFrom::Start(at)).await?;
+        file.seek(SeekFrom::Start(offset)).await?;
         file.read_exact(part).await?;
         for (position, _) in part.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
-            if left == 0 {
-                return Ok(at + position as u64 + 1);
+            if lines_left == 0 {
+                return Ok(offset + position as u64 + 1);
             }
-            left -= 1;
+            lines_left -= 1;
         }
     }
     Ok(0)
@@ -262,8 +263,9 @@ pub(crate) struct LogSource {
 
 impl LogSource {
     fn runs(&self) -> bool {
-        let seen = self.observed.borrow();
-        seen.containers
+        let runtime_pod = self.observed.borrow();
+        runtime_pod
+            .containers
             .iter()
             .any(|found| found.id == self.id && matches!(found.state, State::Running | State::Created))
     }
@@ -274,7 +276,7 @@ impl LogSource {
 pub(crate) async fn send(
     path: &Path,
     options: &LogOptions,
-    mut subject: LogSource,
+    mut source: LogSource,
     out: &mpsc::Sender<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
     // With Docker the path is a link, and the file is rotated in the directory that it leads to.
@@ -291,7 +293,7 @@ pub(crate) async fn send(
     let mut reader = Reader { file, unread, rest: VecDeque::new(), filter: Filter::new(options) };
     loop {
         // Checked before reading, so that everything written before the exit is sent.
-        let runs = subject.runs();
+        let is_running = source.runs();
         reader.rewind_if_truncated().await?;
         if !reader.drain(out).await? {
             return Ok(());
@@ -305,10 +307,10 @@ pub(crate) async fn send(
             reader.file = File::open(path).await?;
             continue;
         }
-        let Some(watch) = watch.as_mut().filter(|_| runs) else { return Ok(()) };
+        let Some(watch) = watch.as_mut().filter(|_| is_running) else { return Ok(()) };
         tokio::select! {
             changed = watch.changed() => changed?,
-            changed = subject.observed.changed() => if changed.is_err() {
+            changed = source.observed.changed() => if changed.is_err() {
                 return Ok(());
             },
             () = out.closed() => return Ok(()),
@@ -505,8 +507,8 @@ mod tests {
         let (sender, observed) = watch::channel(with(State::Running));
         let (out, mut parts) = mpsc::channel(1);
         let options = LogOptions { follow: true, ..LogOptions::default() };
-        let subject = LogSource { id: "c".into(), observed };
-        let reading = send(&path, &options, subject, &out);
+        let source = LogSource { id: "c".into(), observed };
+        let reading = send(&path, &options, source, &out);
         let writing = async {
             assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "one\n");
             let more = "2026-01-01T00:00:00Z stdout F one\n2026-01-01T00:00:01Z stdout F two\n";

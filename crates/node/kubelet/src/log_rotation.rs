@@ -37,12 +37,14 @@ pub(crate) async fn run(
     loop {
         tokio::time::sleep(interval).await;
         let logs = workers.logs();
-        let mark = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
+        let timestamp = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
         reported.retain(|known| logs.iter().any(|(id, _)| id == known));
         for (id, path) in logs {
-            if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await
-                && (!matches!(error, RotateError::Linked) || reported.insert(id))
-            {
+            let Err(error) = rotate(runtime.as_ref(), &id, &path, &timestamp, policy).await else {
+                continue;
+            };
+            let is_repeat = matches!(error, RotateError::Linked) && !reported.insert(id);
+            if !is_repeat {
                 tracing::warn!(%error, log = %path.display(), "failed to rotate a container log");
             }
         }
@@ -63,7 +65,7 @@ async fn rotate(
     runtime: &dyn Runtime,
     id: &str,
     path: &Path,
-    mark: &str,
+    timestamp: &str,
     policy: RotationPolicy,
 ) -> Result<(), RotateError> {
     match std::fs::metadata(path) {
@@ -84,16 +86,16 @@ async fn rotate(
     if path.is_symlink() {
         return Err(RotateError::Linked);
     }
-    let aside = with_suffix(path, &format!(".{mark}"));
-    std::fs::rename(path, &aside)?;
+    let rotated_path = with_suffix(path, &format!(".{timestamp}"));
+    std::fs::rename(path, &rotated_path)?;
     if let Err(error) = runtime.reopen_log(id).await {
         // The runtime still writes to the old file, which must get its name back.
-        std::fs::rename(&aside, path)?;
+        std::fs::rename(&rotated_path, path)?;
         return Err(error.into());
     }
     let path = path.to_owned();
-    let tidied = small_code::spawn_blocking(move || remove_and_compress(&path, policy.files)).await;
-    Ok(tidied.map_err(io::Error::other)??)
+    let pruned = small_code::spawn_blocking(move || remove_and_compress(&path, policy.files)).await;
+    Ok(pruned.map_err(io::Error::other)??)
 }
 
 /// Removes the oldest rotated files, and compresses the others, since they count as the pod's ephemeral storage. The newest
@@ -169,9 +171,9 @@ mod tests {
         std::fs::write(&path, "short").expect("written");
         rotate(&runtime, "c", &path, "1", policy).await.expect("nothing to do");
         assert_eq!(names(), ["0.log"]);
-        for mark in ["1", "2", "3", "4", "5", "6"] {
+        for timestamp in ["1", "2", "3", "4", "5", "6"] {
             std::fs::write(&path, "longer").expect("written");
-            rotate(&runtime, "c", &path, mark, policy).await.expect("moved");
+            rotate(&runtime, "c", &path, timestamp, policy).await.expect("moved");
         }
         assert_eq!(
             names(),

@@ -87,14 +87,15 @@ impl ObjectCache {
 
     /// Watches the objects that the pod references, and stops the watches that no pod needs any more.
     pub fn follow(&self, uid: &str, pod: &Pod) {
-        let place = namespace(pod);
-        let mentioned = mentioned(pod);
-        let picked = |wanted: fn(&ObjectRef) -> Option<&String>| -> BTreeSet<WatchKey> {
-            mentioned.iter().filter_map(wanted).map(|name| WatchKey::named(place, name)).collect_btree()
-        };
-        let maps = picked(|found| if let ObjectRef::ConfigMap(name) = found { Some(name) } else { None });
-        let secrets = picked(|found| if let ObjectRef::Secret(name) = found { Some(name) } else { None });
-        self.adjust(&self.config_maps, uid, &maps, namespaced);
+        let mut config_maps = BTreeSet::new();
+        let mut secrets = BTreeSet::new();
+        for reference in mentioned(pod) {
+            match reference {
+                ObjectRef::ConfigMap(name) => config_maps.insert(WatchKey::named(namespace(pod), &name)),
+                ObjectRef::Secret(name) => secrets.insert(WatchKey::named(namespace(pod), &name)),
+            };
+        }
+        self.adjust(&self.config_maps, uid, &config_maps, namespaced);
         self.adjust(&self.secrets, uid, &secrets, namespaced);
         self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
     }
@@ -123,40 +124,40 @@ impl ObjectCache {
         &self,
         table: &Table<K>,
         uid: &str,
-        wanted: &BTreeSet<WatchKey>,
+        needed: &BTreeSet<WatchKey>,
         api: fn(Client, &str) -> Api<K>,
     ) {
         let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
-        table.retain(|picked, followed| {
-            let mut pods = followed.pods.lock().unwrap_or_else(PoisonError::into_inner);
-            if !wanted.contains(picked) {
+        table.retain(|key, watch| {
+            let mut pods = watch.pods.lock().unwrap_or_else(PoisonError::into_inner);
+            if !needed.contains(key) {
                 pods.remove(uid);
             }
             if pods.is_empty() {
-                followed.stop.cancel();
+                watch.stop.cancel();
             }
             !pods.is_empty()
         });
-        for picked in wanted {
-            let start = || self.start(api(self.context.client.clone(), &picked.namespace), picked);
-            let followed = table.entry(picked.clone()).or_insert_with(start);
-            followed.pods.lock().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned());
+        for key in needed {
+            let start = || self.start(api(self.context.client.clone(), &key.namespace), key);
+            let watch = table.entry(key.clone()).or_insert_with(start);
+            watch.pods.lock().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned());
         }
     }
 
     fn start<K: Object + kube::Resource<DynamicType = ()>>(
         &self,
         api: Api<K>,
-        picked: &WatchKey,
+        key: &WatchKey,
     ) -> SharedWatch<K> {
         let stop = self.context.shutdown.child_token();
-        let selection = Selection { fields: Some(picked.fields.clone()), ..Selection::default() };
+        let selection = Selection { fields: Some(key.fields.clone()), ..Selection::default() };
         let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
         let pods: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let mentioning = pods.clone();
+        let referencing_pods = pods.clone();
         let workers = self.workers.clone();
         informer.on_change(move |_| {
-            let pods = mentioning.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let pods = referencing_pods.lock().unwrap_or_else(PoisonError::into_inner).clone();
             for uid in &pods {
                 workers.raise(uid, Signal::ObjectChanged);
             }
@@ -173,10 +174,10 @@ where
 }
 
 /// The informer of a watch, once it has synced.
-async fn read<K: Object>(table: &Table<K>, picked: &WatchKey) -> Option<Informer<K>> {
+async fn read<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<Informer<K>> {
     let informer = {
         let table = table.lock().unwrap_or_else(PoisonError::into_inner);
-        table.get(picked)?.informer.clone()
+        table.get(key)?.informer.clone()
     };
     tokio::time::timeout(CACHE_SYNC_TIMEOUT, informer.synced()).await.ok()?;
     Some(informer)
@@ -206,29 +207,29 @@ fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
 pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<ObjectRef> {
     let map = |name: &String| ObjectRef::ConfigMap(name.clone());
     let secret = |name: &String| ObjectRef::Secret(name.clone());
-    let mut found = BTreeSet::new();
-    let added = ephemeral_containers(pod);
-    let from = added.iter().map(|container| &container.env_from);
-    let from = all_containers(pod).map(|container| &container.env_from).chain(from);
-    for source in from.flatten().flatten() {
-        found.extend(source.config_map_ref.iter().map(|source| map(&source.name)));
-        found.extend(source.secret_ref.iter().map(|source| secret(&source.name)));
+    let mut references = BTreeSet::new();
+    let ephemeral = ephemeral_containers(pod);
+    let env_from = ephemeral.iter().map(|container| &container.env_from);
+    let env_from = all_containers(pod).map(|container| &container.env_from).chain(env_from);
+    for source in env_from.flatten().flatten() {
+        references.extend(source.config_map_ref.iter().map(|source| map(&source.name)));
+        references.extend(source.secret_ref.iter().map(|source| secret(&source.name)));
     }
-    let variables = added.iter().map(|container| &container.env);
+    let variables = ephemeral.iter().map(|container| &container.env);
     let variables = all_containers(pod).map(|container| &container.env).chain(variables);
     for source in variables.flatten().flatten().filter_map(|variable| variable.value_from.as_ref()) {
-        found.extend(source.config_map_key_ref.iter().map(|source| map(&source.name)));
-        found.extend(source.secret_key_ref.iter().map(|source| secret(&source.name)));
+        references.extend(source.config_map_key_ref.iter().map(|source| map(&source.name)));
+        references.extend(source.secret_key_ref.iter().map(|source| secret(&source.name)));
     }
     for volume in spec(pod).volumes.iter().flatten() {
-        found.extend(volume.config_map.iter().map(|source| map(&source.name)));
-        found.extend(volume.secret.iter().filter_map(|source| source.secret_name.as_ref()).map(secret));
+        references.extend(volume.config_map.iter().map(|source| map(&source.name)));
+        references.extend(volume.secret.iter().filter_map(|source| source.secret_name.as_ref()).map(secret));
         let projected = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
         for source in projected {
-            found.extend(source.config_map.iter().map(|source| map(&source.name)));
-            found.extend(source.secret.iter().map(|source| secret(&source.name)));
+            references.extend(source.config_map.iter().map(|source| map(&source.name)));
+            references.extend(source.secret.iter().map(|source| secret(&source.name)));
         }
     }
-    found.extend(spec(pod).image_pull_secrets.iter().flatten().map(|reference| secret(&reference.name)));
-    found
+    references.extend(spec(pod).image_pull_secrets.iter().flatten().map(|reference| secret(&reference.name)));
+    references
 }

@@ -25,12 +25,17 @@ use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, re
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 
-/// A path, its inode and its modification time: a plugin that restarts may get the same inode again.
-type Socket = (PathBuf, (u64, SystemTime));
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Socket {
+    path: PathBuf,
+    inode: u64,
+    /// A plugin that restarts may get the same inode again.
+    modified: SystemTime,
+}
 
 enum Registered {
-    /// A CSI driver: its name, and which registration it is.
-    Csi(String, u64),
+    /// A CSI driver, which must be deregistered.
+    Csi { name: String, registration_id: u64 },
     /// A device plugin, which is connected until this is dropped.
     Device { _connected: DropGuard },
     /// A DRA plugin, which is registered until this is dropped.
@@ -65,17 +70,18 @@ impl PluginWatcher {
     ) -> std::io::Result<()> {
         for directory in PLUGIN_DIRS {
             host::files::make_dir(&self.paths.agent_dir().join(directory), 0o750)?;
-            let there = self.paths.data_dir.join(directory);
-            if is_upstream_root(&self.paths.data_dir) && !there.exists() {
-                std::os::unix::fs::symlink(Path::new("agent").join(directory), there)?;
+            let link = self.paths.data_dir.join(directory);
+            if is_upstream_root(&self.paths.data_dir) && !link.exists() {
+                std::os::unix::fs::symlink(Path::new("agent").join(directory), link)?;
             }
         }
         let mut directory = Watch::of_sockets(registry)?;
         loop {
-            let there = sockets(registry)?;
-            known.retain(|socket, _| there.contains(socket));
-            for socket in there {
-                known.entry(socket).or_insert_with_key(|(path, _)| {
+            let present = sockets(registry)?;
+            // Dropping a socket's guard ends its plugin's registration.
+            known.retain(|socket, _| present.contains(socket));
+            for socket in present {
+                known.entry(socket).or_insert_with_key(|Socket { path, .. }| {
                     let stop = self.context.shutdown.child_token();
                     self.context.tasks.spawn_boxed(self.clone().serve(path.clone(), stop.clone()));
                     stop.drop_guard()
@@ -95,7 +101,7 @@ impl PluginWatcher {
                     plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, INFO_TIMEOUT).await;
                 let detail = match info {
                     Ok(info) => match self.handshake(&plugin, info).await {
-                        Ok(named) => return named,
+                        Ok(registered) => return registered,
                         Err(error) => error.to_string(),
                     },
                     Err(error) => error.to_string(),
@@ -106,11 +112,11 @@ impl PluginWatcher {
         };
         let Some(registered) = stop.run_until_cancelled(handshake).await else { return };
         stop.cancelled().await;
-        let Registered::Csi(name, number) = registered else { return };
+        let Registered::Csi { name, registration_id } = registered else { return };
         // A kubelet shutdown leaves drivers registered.
         let shutdown = &self.context.shutdown;
         if !shutdown.is_cancelled() {
-            shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, number)).await;
+            shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, registration_id)).await;
         }
     }
 
@@ -124,7 +130,7 @@ impl PluginWatcher {
         let socket = resolve_kubelet_path(&self.paths.data_dir, endpoint);
         let name = &info.name;
         let versions = &info.supported_versions;
-        let known = match info.r#type.as_str() {
+        let registered = match info.r#type.as_str() {
             DRA_PLUGIN => self
                 .dra
                 .plugins
@@ -136,27 +142,31 @@ impl PluginWatcher {
             }
             _ => registration::register(&self.csi, &info)
                 .await
-                .map(|number| Registered::Csi(name.clone(), number)),
+                .map(|registration_id| Registered::Csi { name: name.clone(), registration_id }),
         };
         let status = RegistrationStatus {
-            plugin_registered: known.is_ok(),
-            error: known.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+            plugin_registered: registered.is_ok(),
+            error: registered.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         };
         let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
         let reported: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
         reported?;
-        known
+        registered
     }
 }
 
 fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
-    let mut found = BTreeSet::new();
+    let mut sockets = BTreeSet::new();
     for entry in std::fs::read_dir(registry)? {
         let entry = entry?;
         if entry.file_type()?.is_socket() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
             let metadata = entry.metadata()?;
-            found.insert((entry.path(), (metadata.ino(), metadata.modified()?)));
+            sockets.insert(Socket {
+                path: entry.path(),
+                inode: metadata.ino(),
+                modified: metadata.modified()?,
+            });
         }
     }
-    Ok(found)
+    Ok(sockets)
 }

@@ -29,34 +29,34 @@ pub(crate) fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
 }
 
 /// An ephemeral container as a regular one, without its `targetContainerName`.
-pub(crate) fn as_container(found: &EphemeralContainer) -> Container {
-    let found = found.clone();
+pub(crate) fn as_container(ephemeral: &EphemeralContainer) -> Container {
+    let ephemeral = ephemeral.clone();
     Container {
-        args: found.args,
-        command: found.command,
-        env: found.env,
-        env_from: found.env_from,
-        image: found.image,
-        image_pull_policy: found.image_pull_policy,
-        lifecycle: found.lifecycle,
-        liveness_probe: found.liveness_probe,
-        name: found.name,
-        ports: found.ports,
-        readiness_probe: found.readiness_probe,
-        resize_policy: found.resize_policy,
-        resources: found.resources,
-        restart_policy: found.restart_policy,
-        restart_policy_rules: found.restart_policy_rules,
-        security_context: found.security_context,
-        startup_probe: found.startup_probe,
-        stdin: found.stdin,
-        stdin_once: found.stdin_once,
-        termination_message_path: found.termination_message_path,
-        termination_message_policy: found.termination_message_policy,
-        tty: found.tty,
-        volume_devices: found.volume_devices,
-        volume_mounts: found.volume_mounts,
-        working_dir: found.working_dir,
+        args: ephemeral.args,
+        command: ephemeral.command,
+        env: ephemeral.env,
+        env_from: ephemeral.env_from,
+        image: ephemeral.image,
+        image_pull_policy: ephemeral.image_pull_policy,
+        lifecycle: ephemeral.lifecycle,
+        liveness_probe: ephemeral.liveness_probe,
+        name: ephemeral.name,
+        ports: ephemeral.ports,
+        readiness_probe: ephemeral.readiness_probe,
+        resize_policy: ephemeral.resize_policy,
+        resources: ephemeral.resources,
+        restart_policy: ephemeral.restart_policy,
+        restart_policy_rules: ephemeral.restart_policy_rules,
+        security_context: ephemeral.security_context,
+        startup_probe: ephemeral.startup_probe,
+        stdin: ephemeral.stdin,
+        stdin_once: ephemeral.stdin_once,
+        termination_message_path: ephemeral.termination_message_path,
+        termination_message_policy: ephemeral.termination_message_policy,
+        tty: ephemeral.tty,
+        volume_devices: ephemeral.volume_devices,
+        volume_mounts: ephemeral.volume_mounts,
+        working_dir: ephemeral.working_dir,
     }
 }
 
@@ -133,9 +133,10 @@ pub(crate) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     spec(pod).volumes.iter().flatten().filter(move |volume| {
         let declared =
             all_containers(pod).map(|container| (&container.volume_mounts, &container.volume_devices));
-        let added =
-            ephemeral_containers(pod).iter().map(|added| (&added.volume_mounts, &added.volume_devices));
-        declared.chain(added).any(|(mounts, devices)| {
+        let ephemeral = ephemeral_containers(pod)
+            .iter()
+            .map(|ephemeral| (&ephemeral.volume_mounts, &ephemeral.volume_devices));
+        declared.chain(ephemeral).any(|(mounts, devices)| {
             mounts.iter().flatten().any(|mount| mount.name == volume.name)
                 || devices.iter().flatten().any(|device| device.name == volume.name)
         })
@@ -147,7 +148,7 @@ const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kuber
 pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// Whether the pod is static or has a critical priority, and so is never evicted.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let mut marks = pod.metadata.annotations.iter().flatten();
+    let mut annotations = pod.metadata.annotations.iter().flatten();
     spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY
-        || marks.any(|(key, value)| STATIC_POD_ANNOTATIONS.contains(&key.as_str()) && value != "api")
+        || annotations.any(|(key, value)| STATIC_POD_ANNOTATIONS.contains(&key.as_str()) && value != "api")
 }

@@ -41,7 +41,7 @@ struct PendingRequest {
 #[derive(Debug, Clone, Default)]
 struct Entry {
     issued: Option<IssuedCertificate>,
-    requested: Option<PendingRequest>,
+    pending: Option<PendingRequest>,
 }
 
 /// A pod and its projection.
@@ -49,12 +49,12 @@ type Key = (String, String);
 
 #[derive(Default)]
 pub(crate) struct PodCertificateManager {
-    known: Mutex<BTreeMap<Key, Entry>>,
+    entries: Mutex<BTreeMap<Key, Entry>>,
 }
 
 impl PodCertificateManager {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A certificate that is not due for renewal, requested if needed.
@@ -63,31 +63,31 @@ impl PodCertificateManager {
         context: &Context,
         node: &str,
         pod: &Pod,
-        wanted: &PodCertificateProjection,
+        projection: &PodCertificateProjection,
     ) -> anyhow::Result<IssuedCertificate> {
-        let what = serde_json::to_string(wanted)?;
-        let key = (uid(pod).to_owned(), what);
+        let projection_json = serde_json::to_string(projection)?;
+        let key = (uid(pod).to_owned(), projection_json);
         let now = context.clock.now();
-        let Entry { issued, requested } = self.lock().get(&key).cloned().unwrap_or_default();
+        let Entry { issued, pending } = self.lock().get(&key).cloned().unwrap_or_default();
         if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
             return Ok(issued.clone());
         }
-        let place = Requester { context, node, pod, wanted };
-        let fresh = match place.requested(requested).await {
-            Ok((requested, request)) => {
-                self.lock().entry(key.clone()).or_default().requested = Some(requested.clone());
-                place.reply(requested, request).await
+        let requester = Requester { context, node, pod, projection };
+        let fresh = match requester.requested(pending).await {
+            Ok((pending, request)) => {
+                self.lock().entry(key.clone()).or_default().pending = Some(pending.clone());
+                requester.reply(pending, request).await
             }
             Err(error) => Err(error),
         };
         match fresh {
             Ok(fresh) => {
-                self.lock().insert(key, Entry { issued: Some(fresh.clone()), requested: None });
+                self.lock().insert(key, Entry { issued: Some(fresh.clone()), pending: None });
                 Ok(fresh)
             }
             Err(error) => match issued.filter(|issued| issued.expires > now) {
                 Some(issued) => {
-                    tracing::warn!(%error, signer = wanted.signer_name, "failed to renew a pod certificate; using the old one");
+                    tracing::warn!(%error, signer = projection.signer_name, "failed to renew a pod certificate; using the old one");
                     Ok(IssuedCertificate { renew_at: now + RENEW_RETRY_INTERVAL, ..issued })
                 }
                 None => Err(error),
@@ -104,7 +104,7 @@ struct Requester<'a> {
     context: &'a Context,
     node: &'a str,
     pod: &'a Pod,
-    wanted: &'a PodCertificateProjection,
+    projection: &'a PodCertificateProjection,
 }
 
 impl Requester<'_> {
@@ -117,12 +117,12 @@ impl Requester<'_> {
         &self,
         before: Option<PendingRequest>,
     ) -> anyhow::Result<(PendingRequest, PodCertificateRequest)> {
-        if let Some(requested) = before
-            && let Some(request) = self.api().get_opt(&requested.name).await?
+        if let Some(pending) = before
+            && let Some(request) = self.api().get_opt(&pending.name).await?
         {
-            return Ok((requested, request));
+            return Ok((pending, request));
         }
-        let key = KeyPair::generate_for(algorithm(&self.wanted.key_type)?)?;
+        let key = KeyPair::generate_for(algorithm(&self.projection.key_type)?)?;
         let request = self.request(&key).await?;
         let request = self.api().create(&PostParams::default(), &request).await?;
         let name = request.metadata.name.clone().unwrap_or_default();
@@ -130,7 +130,7 @@ impl Requester<'_> {
     }
 
     async fn request(&self, key: &KeyPair) -> anyhow::Result<PodCertificateRequest> {
-        let Self { context, node, pod, wanted } = self;
+        let Self { context, node, pod, projection } = self;
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
         let account = accounts.get(account).await?.metadata;
@@ -138,7 +138,7 @@ impl Requester<'_> {
         let mut params = CertificateParams::new(Vec::new())?;
         // Signers take the pod's identity from the request's spec only.
         params.distinguished_name = DistinguishedName::new();
-        let proof = params.serialize_request(key)?;
+        let csr = params.serialize_request(key)?;
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Pod".to_owned(),
@@ -153,16 +153,16 @@ impl Requester<'_> {
                 ..ObjectMeta::default()
             },
             spec: PodCertificateRequestSpec {
-                max_expiration_seconds: wanted.max_expiration_seconds,
+                max_expiration_seconds: projection.max_expiration_seconds,
                 node_name: node.name.unwrap_or_default(),
                 node_uid: node.uid.unwrap_or_default(),
                 pod_name: name(pod).to_owned(),
                 pod_uid: uid(pod).to_owned(),
                 service_account_name: account.name.unwrap_or_default(),
                 service_account_uid: account.uid.unwrap_or_default(),
-                signer_name: wanted.signer_name.clone(),
-                stub_pkc_s10_request: ByteString(proof.der().to_vec()),
-                unverified_user_annotations: wanted.user_annotations.clone(),
+                signer_name: projection.signer_name.clone(),
+                stub_pkc_s10_request: ByteString(csr.der().to_vec()),
+                unverified_user_annotations: projection.user_annotations.clone(),
             },
             status: None,
         })
@@ -171,19 +171,19 @@ impl Requester<'_> {
     /// Waits a limited time for the signer's decision.
     async fn reply(
         &self,
-        requested: PendingRequest,
+        pending: PendingRequest,
         request: PodCertificateRequest,
     ) -> anyhow::Result<IssuedCertificate> {
-        let signer = &self.wanted.signer_name;
+        let signer = &self.projection.signer_name;
         let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.signed(request)).await;
-        let late =
-            |_| anyhow!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", requested.name);
-        let request = signed.map_err(late)??;
+        let not_issued_yet =
+            |_| anyhow!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", pending.name);
+        let request = signed.map_err(not_issued_yet)??;
         if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
             bail!(
                 "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
-                requested.name
+                pending.name
             );
         }
         let status = request.status.unwrap_or_default();
@@ -193,9 +193,9 @@ impl Requester<'_> {
             blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
         let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
-            bail!("PodCertificateRequest {:?} has no validity period in its status", requested.name);
+            bail!("PodCertificateRequest {:?} has no validity period in its status", pending.name);
         };
-        Ok(IssuedCertificate { key: requested.key, chain, renew_at: renew_at.0, expires: expires.0 })
+        Ok(IssuedCertificate { key: pending.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
     async fn signed(&self, request: PodCertificateRequest) -> anyhow::Result<PodCertificateRequest> {
@@ -204,14 +204,14 @@ impl Requester<'_> {
         }
         // A node may watch only its own requests.
         let parameters = WatchParams::default().fields(&format!("spec.nodeName={}", self.node));
-        let from = request.metadata.resource_version.clone().unwrap_or_default();
-        let mut events = self.api().watch(&parameters, &from).await?;
+        let resource_version = request.metadata.resource_version.clone().unwrap_or_default();
+        let mut events = self.api().watch(&parameters, &resource_version).await?;
         while let Some(event) = events.try_next().await? {
-            if let WatchEvent::Modified(found) = event
-                && found.metadata.name == request.metadata.name
-                && decision(&found).is_some()
+            if let WatchEvent::Modified(updated) = event
+                && updated.metadata.name == request.metadata.name
+                && decision(&updated).is_some()
             {
-                return Ok(found);
+                return Ok(updated);
             }
         }
         Err(anyhow!("lost the connection to the API server"))

@@ -31,14 +31,15 @@ pub(crate) fn service(sources: Sources) -> Service {
             let pod_resources = for_list.workers.active().iter().map(|pod| of_pod(&for_list, pod)).collect();
             ready(Ok(ListPodResourcesResponse { pod_resources }))
         })
-        .unary("/v1.PodResourcesLister/Get", move |requested: GetPodResourcesRequest| {
-            let GetPodResourcesRequest { pod_name, pod_namespace } = requested;
+        .unary("/v1.PodResourcesLister/Get", move |request: GetPodResourcesRequest| {
+            let GetPodResourcesRequest { pod_name, pod_namespace } = request;
             let mut pods = for_get.workers.active().into_iter();
             let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
-            let detail = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
+            let not_found =
+                || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
             let response =
                 |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(&for_get, &pod)) };
-            ready(found.map(response).ok_or_else(detail))
+            ready(found.map(response).ok_or_else(not_found))
         })
         .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
             let cpu_ids = cpu_ids(&sources.cpus.allocatable());
@@ -53,7 +54,7 @@ fn cpu_ids(cpus: &CpuSet) -> Vec<i64> {
 fn of_pod(sources: &Sources, pod: &Pod) -> PodResources {
     let Sources { cpus, devices, dra, .. } = sources;
     // Init containers are omitted, except for sidecars.
-    let lasting = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
+    let sidecars = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
     let resources = |container: &Container| ContainerResources {
         name: container.name.clone(),
         devices: devices.allocated(uid(pod), &container.name),
@@ -64,6 +65,6 @@ fn of_pod(sources: &Sources, pod: &Pod) -> PodResources {
     PodResources {
         name: name(pod).to_owned(),
         namespace: namespace(pod).to_owned(),
-        containers: lasting.chain(&spec(pod).containers).map(resources).collect(),
+        containers: sidecars.chain(&spec(pod).containers).map(resources).collect(),
     }
 }

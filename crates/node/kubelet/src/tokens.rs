@@ -51,32 +51,37 @@ pub(crate) struct Token {
 
 #[derive(Default)]
 pub(crate) struct TokenManager {
-    known: Mutex<BTreeMap<Key, Token>>,
+    cache: Mutex<BTreeMap<Key, Token>>,
 }
 
 impl TokenManager {
     /// A token that is not due for renewal, requested if needed.
-    pub async fn get(&self, context: &Context, pod: &Pod, wanted: TokenSpec<'_>) -> anyhow::Result<Token> {
+    pub async fn get(
+        &self,
+        context: &Context,
+        pod: &Pod,
+        token_spec: TokenSpec<'_>,
+    ) -> anyhow::Result<Token> {
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let key = Key {
             pod: uid(pod).to_owned(),
             account: account.to_owned(),
-            uid: wanted.account.to_owned(),
-            audience: wanted.audience.to_owned(),
-            lifetime: wanted.lifetime.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
+            uid: token_spec.account.to_owned(),
+            audience: token_spec.audience.to_owned(),
+            lifetime: token_spec.lifetime.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
         };
         let now = context.clock.now();
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
-        if let Some(token) = known.as_ref().filter(|token| token.renew_at > now) {
+        let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        if let Some(token) = cached.as_ref().filter(|token| token.renew_at > now) {
             return Ok(token.clone());
         }
         match request_token(context, pod, &key).await {
             Ok(token) => {
-                let mut table = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-                table.insert(key, token.clone());
+                let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+                cache.insert(key, token.clone());
                 Ok(token)
             }
-            Err(error) => match known.filter(|token| token.expires > now) {
+            Err(error) => match cached.filter(|token| token.expires > now) {
                 Some(token) => {
                     tracing::warn!(%error, account, "failed to renew a service account token; using the old one");
                     Ok(Token { renew_at: now + Duration::from_secs(30), ..token })
@@ -87,17 +92,17 @@ impl TokenManager {
     }
 
     pub fn forget(&self, uid: &str) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.pod != uid);
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.pod != uid);
     }
 }
 
 async fn request_token(context: &Context, pod: &Pod, key: &Key) -> anyhow::Result<Token> {
     let api = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-    let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let request = TokenRequest {
-        metadata: ObjectMeta { uid: some(&key.uid), ..ObjectMeta::default() },
+        metadata: ObjectMeta { uid: non_empty(&key.uid), ..ObjectMeta::default() },
         spec: Some(TokenRequestSpec {
-            audiences: Some(some(&key.audience).into_iter().collect()),
+            audiences: Some(non_empty(&key.audience).into_iter().collect()),
             expiration_seconds: Some(key.lifetime),
             bound_object_ref: Some(BoundObjectReference {
                 api_version: Some("v1".to_owned()),

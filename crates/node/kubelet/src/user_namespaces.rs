@@ -94,13 +94,15 @@ fn pool(subordinate: &str) -> impl Iterator<Item = u32> {
         let start: u64 = start.parse().ok()?;
         Some((owner, start..start.saturating_add(count.parse().ok()?)))
     });
-    let (ours, others): (Vec<(&str, Range<u64>)>, Vec<_>) =
+    let (pod_ranges, foreign_ranges): (Vec<(&str, Range<u64>)>, Vec<_>) =
         entries.partition(|(owner, _)| *owner == POOL_OWNER);
     // The first range is the host's own, and the last one contains the invalid ID.
     (1..u32::MAX / IDS_PER_POD).map(|index| index * IDS_PER_POD).filter(move |start| {
-        let (start, end) = (u64::from(*start), u64::from(start + IDS_PER_POD));
-        (ours.is_empty() || ours.iter().any(|(_, range)| range.start <= start && end <= range.end))
-            && others.iter().all(|(_, range)| end <= range.start || range.end <= start)
+        let end = u64::from(start + IDS_PER_POD);
+        let start = u64::from(*start);
+        (pod_ranges.is_empty()
+            || pod_ranges.iter().any(|(_, range)| range.start <= start && end <= range.end))
+            && foreign_ranges.iter().all(|(_, range)| end <= range.start || range.end <= start)
     })
 }
 
@@ -108,11 +110,11 @@ fn pool(subordinate: &str) -> impl Iterator<Item = u32> {
 /// containerd. Files that only the parent directories' mode protected are made private first.
 pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
     let data_dir = data_dir.canonicalize()?;
-    for above in data_dir.ancestors().skip(1) {
-        if above.metadata()?.mode() & 0o001 == 0 {
+    for ancestor in data_dir.ancestors().skip(1) {
+        if ancestor.metadata()?.mode() & 0o001 == 0 {
             return Err(io::Error::other(format!(
                 "{} must be searchable by all users (chmod o+x)",
-                above.display()
+                ancestor.display()
             )));
         }
     }
@@ -138,9 +140,9 @@ pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
 fn make_entries_private(directory: &Path, keep: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        let found = entry.metadata()?;
-        if !found.is_symlink() && !keep.starts_with(entry.path()) {
-            host::files::set_mode(&entry.path(), found.mode() & 0o7770)?;
+        let metadata = entry.metadata()?;
+        if !metadata.is_symlink() && !keep.starts_with(entry.path()) {
+            host::files::set_mode(&entry.path(), metadata.mode() & 0o7770)?;
         }
     }
     Ok(())

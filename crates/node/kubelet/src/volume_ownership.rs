@@ -22,7 +22,8 @@ pub(crate) fn fs_user(pod: &Pod) -> Option<i64> {
     let contexts = all_containers(pod).map(|container| &container.security_context);
     let mut users =
         contexts.map(|context| context.as_ref().and_then(|context| context.run_as_user).or(default));
-    users.next()?.filter(|first| users.all(|user| user == Some(*first)))
+    let first = users.next().flatten()?;
+    users.all(|user| user == Some(first)).then_some(first)
 }
 
 /// Sets the mode and group of a volume's root directory. Files that are created in it inherit the group.

@@ -74,8 +74,8 @@ pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BT
         );
         return reject(&format!("OutOf{resource}"), &message);
     }
-    if let Some((predicate, why)) = failed_predicate(pod, node, others) {
-        return reject(predicate, &format!("Predicate {predicate} failed: {why}"));
+    if let Some((predicate, explanation)) = failed_predicate(pod, node, others) {
+        return reject(predicate, &format!("Predicate {predicate} failed: {explanation}"));
     }
     if shortages.is_empty() {
         return Verdict::Admit;
@@ -91,7 +91,7 @@ fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<Str
     let allocatable = allocatable(node);
     let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let is_claimed = |name: &str| {
-        claim.is_some_and(|claim| claim.request_mappings.iter().any(|one| one.resource_name == name))
+        claim.is_some_and(|claim| claim.request_mappings.iter().any(|mapping| mapping.resource_name == name))
     };
     // An extended resource that the node does not list is a cluster-level one.
     let extended = requests.extended.keys().filter(|name| {
@@ -110,11 +110,11 @@ fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<Str
 }
 
 fn failed_predicate(pod: &Pod, node: &Node, others: &[Admitted]) -> Option<(&'static str, &'static str)> {
-    let taken: Vec<_> = others.iter().flat_map(|other| ports::host_ports(&other.pod)).collect();
+    let used_ports: Vec<_> = others.iter().flat_map(|other| ports::host_ports(&other.pod)).collect();
     let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     if !affinity::matches_required(pod, node) {
         Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"))
-    } else if ports::conflict(&ports::host_ports(pod), &taken) {
+    } else if ports::conflict(&ports::host_ports(pod), &used_ports) {
         Some(("NodePorts", "node(s) didn't have free ports for the requested pod ports"))
     } else if !is_mirror(pod) && taints::untolerated(pod, node_taints, &[taints::NO_EXECUTE]).is_some() {
         Some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))

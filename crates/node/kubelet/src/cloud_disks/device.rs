@@ -196,7 +196,9 @@ impl Device {
             && let Some((designator, next)) = tail.split_at_checked(usize::from(*length))
         {
             // Type 0 is the vendor's own designator.
-            serials.extend((kind & 0x0f == 0).then(|| text(designator)));
+            if kind & 0x0f == 0 {
+                serials.push(text(designator));
+            }
             rest = next;
         }
         serials.retain(|serial| !serial.is_empty());

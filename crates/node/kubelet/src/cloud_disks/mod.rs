@@ -58,11 +58,11 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
     if !config.external_cloud && config.provider_id.is_none() {
         return;
     }
-    let own = context.clone();
+    let task_context = context.clone();
     let node = config.node_name.clone();
     let socket = config.paths().agent_dir().join(SOCKET);
     let run = async move {
-        let id = provider_id(&own, &node).await;
+        let id = provider_id(&task_context, &node).await;
         let Some(driver) = DRIVERS.into_iter().find(|driver| id.starts_with(driver.provider_id_prefix))
         else {
             return;
@@ -76,7 +76,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
         };
         let devices = Devices::of_host(driver.cloud);
         let plugin = NodePlugin { devices, mounts, runner: Arc::new(LinuxRunner) };
-        let server = Server { context: own, plugin: Arc::new(plugin), locks: Arc::default() };
+        let server = Server { context: task_context, plugin: Arc::new(plugin), locks: Arc::default() };
         let info = NodeGetInfoResponse {
             node_id: node,
             max_volumes_per_node: driver.max_volumes,
@@ -142,7 +142,8 @@ impl Server {
             ($request:ty, $method:ident) => {{
                 let server = self.clone();
                 move |request: $request| {
-                    let (plugin, volume) = (server.plugin.clone(), request.volume_id.clone());
+                    let plugin = server.plugin.clone();
+                    let volume = request.volume_id.clone();
                     server.clone().run_alone(volume, async move { plugin.$method(&request).await })
                 }
             }};

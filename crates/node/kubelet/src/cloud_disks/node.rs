@@ -76,7 +76,7 @@ impl NodePlugin {
             _ => Blank::Zeroes,
         };
         let attachment = context.get("attachmentUID").map_or("", String::as_str);
-        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, blank, attachment };
+        let desired = Desired { fs_type: &mount.fs_type, options: &mount.mount_flags, blank, attachment };
         filesystems::mount(&*self.runner, &device.path, device.current_size()?, &desired, target).await?;
         Ok(Empty {})
     }

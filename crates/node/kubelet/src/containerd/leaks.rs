@@ -39,7 +39,7 @@ impl Containerd {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
         let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
-        let mut lost = Vec::new();
+        let mut leaked = Vec::new();
         // One list saves a call for each running pod.
         let sandboxes = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?.items;
         // containerd knows a container from before its shim starts until the shim is told to exit.
@@ -53,15 +53,15 @@ impl Containerd {
                 Err(error) if error.is_not_found() => {
                     warn!(container = id, pid = shim.pid, "killing a leaked containerd shim");
                     // Its containers would outlive it and keep their cgroup busy.
-                    let left = children(shim);
+                    let orphans = children(shim);
                     shim.kill().map_err(fail)?;
-                    left.iter().try_for_each(Identity::kill).map_err(fail)?;
-                    lost.push(id);
+                    orphans.iter().try_for_each(Identity::kill).map_err(fail)?;
+                    leaked.push(id);
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(lost)
+        Ok(leaked)
     }
 }
 
@@ -97,20 +97,18 @@ impl Networks {
 
     /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
     pub(super) async fn release(self, client: &cri::Client) -> Result<(), ContainerdError> {
-        let fail = |path: &Path| {
-            let path = path.to_owned();
-            move |cause| ContainerdError::File { path, cause }
-        };
         let mut used = Vec::new();
-        for process in process::all().map_err(fail(Path::new("/proc")))? {
-            used.extend(std::fs::metadata(format!("/proc/{}/ns/net", process.pid)).map(|found| found.ino()));
+        for process in process::all().map_err(ContainerdError::file(Path::new("/proc")))? {
+            used.extend(
+                std::fs::metadata(format!("/proc/{}/ns/net", process.pid)).map(|metadata| metadata.ino()),
+            );
         }
         for path in &self.namespaces {
-            let Ok(found) = std::fs::metadata(path) else { continue };
-            if !used.contains(&found.ino()) {
+            let Ok(metadata) = std::fs::metadata(path) else { continue };
+            if !used.contains(&metadata.ino()) {
                 warn!(path = %path.display(), "removing a leaked network namespace");
-                host::mount::unmount_under(&LinuxMounts, path).map_err(fail(path))?;
-                std::fs::remove_file(path).map_err(fail(path))?;
+                host::mount::unmount_under(&LinuxMounts, path).map_err(ContainerdError::file(path))?;
+                std::fs::remove_file(path).map_err(ContainerdError::file(path))?;
             }
         }
         for (path, contents) in self.addresses {
@@ -121,7 +119,7 @@ impl Networks {
             match known {
                 Err(error) if error.is_not_found() && unchanged() => {
                     warn!(path = %path.display(), "releasing a leaked pod IP address");
-                    std::fs::remove_file(&path).map_err(fail(&path))?;
+                    std::fs::remove_file(&path).map_err(ContainerdError::file(&path))?;
                 }
                 Err(error) if !error.is_not_found() => return Err(error.into()),
                 _ => {}
@@ -137,12 +135,14 @@ fn container_of(arguments: &[String], socket: &Path) -> Option<String> {
     let (program, rest) = arguments.split_first()?;
     let name = Path::new(program).file_name()?.to_str()?;
     // Short-lived shim invocations have an extra `start` or `delete` argument.
-    if !name.starts_with("containerd-shim") || rest.iter().any(|word| word == "start" || word == "delete") {
+    if !name.starts_with("containerd-shim")
+        || rest.iter().any(|argument| argument == "start" || argument == "delete")
+    {
         return None;
     }
-    let value = |flag: &str| rest.iter().skip_while(|word| *word != flag).nth(1);
+    let value = |flag: &str| rest.iter().skip_while(|argument| *argument != flag).nth(1);
     let is_ours = Path::new(value("-address")?) == socket && value("-namespace")? == NAMESPACE;
-    is_ours.then(|| value("-id").cloned())?
+    if is_ours { value("-id").cloned() } else { None }
 }
 
 #[cfg(test)]

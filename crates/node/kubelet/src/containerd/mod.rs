@@ -50,7 +50,7 @@ pub enum ContainerdError {
     Process(#[from] ProcessError),
     /// It exited, or did not respond in time.
     #[error("containerd is not responding at {socket} ({reason}); see {log}")]
-    Silent {
+    NotResponding {
         /// Its socket.
         socket: PathBuf,
         /// Why we stopped waiting.
@@ -60,12 +60,18 @@ pub enum ContainerdError {
     },
     /// It returned an error.
     #[error(transparent)]
-    Refused(#[from] cri::Error),
+    Cri(#[from] cri::Error),
     /// Another process owns the socket.
     #[error(
         "another process ({0}) is listening on the socket of Skiff's containerd; stop it or use another data directory"
     )]
-    Foreign(String),
+    SocketInUse(String),
+}
+
+impl ContainerdError {
+    fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |cause| Self::File { path: path.to_owned(), cause }
+    }
 }
 
 /// Skiff's own containerd.
@@ -82,24 +88,22 @@ impl Containerd {
     /// The containerd of `data_dir`; nothing is started yet.
     pub fn new(data_dir: &Path, program: PathBuf, cni_plugins: PathBuf) -> Result<Self, ContainerdError> {
         let layout = Layout::under(data_dir);
-        let fail = |path: &Path| {
-            let path = path.to_owned();
-            move |cause| ContainerdError::File { path, cause }
-        };
-        host::files::make_dir(&layout.directory, 0o700).map_err(fail(&layout.directory))?;
-        std::fs::create_dir_all(&layout.cni_config).map_err(fail(&layout.cni_config))?;
+
+        host::files::make_dir(&layout.directory, 0o700).map_err(ContainerdError::file(&layout.directory))?;
+        std::fs::create_dir_all(&layout.cni_config).map_err(ContainerdError::file(&layout.cni_config))?;
         if let Some(parent) = layout.socket.parent() {
-            std::fs::create_dir_all(parent).map_err(fail(parent))?;
+            std::fs::create_dir_all(parent).map_err(ContainerdError::file(parent))?;
         }
-        let holder = host::mount::filesystem_of(&layout.directory).map_err(fail(&layout.directory))?;
+        let filesystem = host::mount::filesystem_of(&layout.directory)
+            .map_err(ContainerdError::file(&layout.directory))?;
         // Overlay on overlay is refused by the kernel.
-        let snapshotter = if holder == "overlay" { "native" } else { "overlayfs" };
+        let snapshotter = if filesystem == "overlay" { "native" } else { "overlayfs" };
         let may_lower_oom_score = host::system::has_capability(host::system::CAP_SYS_RESOURCE);
         let sandbox_image = PAUSE_IMAGE.to_owned();
         let cgroup_driver = Driver::default();
         let selinux = host::kernel_features::has_container_selinux();
-        let pools =
-            host::kernel_features::huge_pages().map_err(fail(Path::new("/sys/kernel/mm/hugepages")))?;
+        let pools = host::kernel_features::huge_pages()
+            .map_err(ContainerdError::file(Path::new("/sys/kernel/mm/hugepages")))?;
         let huge_pages = pools.values().any(|bytes| *bytes > 0);
         let facts = Facts {
             may_lower_oom_score,
@@ -158,7 +162,7 @@ impl Containerd {
     /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
     pub async fn ensure(&self) -> Result<Identity, ContainerdError> {
         let current = std::fs::read_to_string(self.layout.config()).unwrap_or_default();
-        let wanted = if self.keeps_configuration {
+        let desired = if self.keeps_configuration {
             current.clone()
         } else {
             self.write_registry_hosts()?;
@@ -168,7 +172,7 @@ impl Containerd {
             self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts())
         };
         if let Some(running) = self.running().await? {
-            if current == wanted && (self.keeps_configuration || proxy::is_current(running.pid)) {
+            if current == desired && (self.keeps_configuration || proxy::is_current(running.pid)) {
                 info!(pid = running.pid, "adopted the running containerd");
                 self.remember(running)?;
                 self.wait_ready(running).await?;
@@ -178,7 +182,7 @@ impl Containerd {
             info!(pid = running.pid, "containerd's configuration changed, restarting it");
             self.stop(running).await?;
         }
-        self.write(&self.layout.config(), wanted.as_bytes())?;
+        self.write(&self.layout.config(), desired.as_bytes())?;
         self.start().await
     }
 
@@ -247,11 +251,12 @@ impl Containerd {
         self.remove_stale_socket()?;
         let networks = leaks::Networks::read(&self.layout)
             .map_err(|cause| ContainerdError::File { path: self.layout.directory.clone(), cause })?;
-        let daemon = Daemon::new(&self.program, self.layout.log())
+        let mut daemon = Daemon::new(&self.program, self.layout.log())
             .args(["--config".into(), self.layout.config().into_os_string()])
             .args(["--log-level", "warn"]);
-        let daemon =
-            proxy::wanted().into_iter().fold(daemon, |daemon, (name, value)| daemon.env(name, value));
+        for (name, value) in proxy::wanted() {
+            daemon = daemon.env(name, value);
+        }
         let identity = daemon.spawn()?;
         self.remember(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
@@ -270,11 +275,11 @@ impl Containerd {
             return if self.is_ours(&peer) {
                 Ok(Some(peer))
             } else {
-                Err(ContainerdError::Foreign(peer.arguments().join(" ")))
+                Err(ContainerdError::SocketInUse(peer.arguments().join(" ")))
             };
         }
-        let noted = Identity::read(&self.layout.identity());
-        Ok(noted.filter(|identity| identity.alive() && self.is_ours(identity)))
+        let recorded = Identity::read(&self.layout.identity());
+        Ok(recorded.filter(|identity| identity.alive() && self.is_ours(identity)))
     }
 
     fn is_ours(&self, process: &Identity) -> bool {
@@ -296,7 +301,7 @@ impl Containerd {
                 let reason = if gone { "it ended".to_owned() } else { reason };
                 let socket = self.layout.socket.clone();
                 let log = self.layout.log();
-                return Err(ContainerdError::Silent { socket, reason, log });
+                return Err(ContainerdError::NotResponding { socket, reason, log });
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -250,9 +250,11 @@ fn check_pem(path: &Path, label: &str) -> Result<()> {
 /// The line of the last of `keys`, each of which is searched for from the line of the one before.
 fn line_of(text: &str, keys: &[&str]) -> usize {
     let has = |line: &str, key: &str| !line.trim_start().starts_with('#') && line.contains(key);
-    let next =
-        |from: usize, key: &&str| from + text.lines().skip(from).position(|line| has(line, key)).unwrap_or(0);
-    keys.iter().fold(0, next) + 1
+    let mut index = 0;
+    for key in keys {
+        index += text.lines().skip(index).position(|line| has(line, key)).unwrap_or(0);
+    }
+    index + 1
 }
 
 /// Removes the value from a type error: a misplaced value may be a password.

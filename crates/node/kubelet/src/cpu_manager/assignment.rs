@@ -144,7 +144,9 @@ fn most_even_shares(free: &[usize], node_count: usize, count: usize, unit: usize
     let mut best: Option<Shares> = None;
     for nodes in combinations(&candidates, node_count) {
         let mut left = free.to_vec();
-        nodes.iter().for_each(|node| left[*node] -= share);
+        for node in &nodes {
+            left[*node] -= share;
+        }
         let donors: Vec<usize> = nodes.iter().copied().filter(|node| left[*node] >= unit).collect();
         let donor_sets = match extra_units {
             0 => vec![Vec::new()],

@@ -48,10 +48,22 @@ static ALIGNMENT_FAILURES: Counter<2> = Counter::new(
     &["boundary", "scope"],
 );
 
-/// Counts the containers that got CPUs, and the one that did not.
-pub(super) fn count_allocation(policy: &StaticPolicy, allocated: &PodCpus, has_failed: bool) {
+/// Creates the series with the value zero.
+pub(super) fn create_series(policy: &StaticPolicy) {
+    add_to_counters(policy, &PodCpus::new(), 0);
+}
+
+pub(super) fn count_allocation(policy: &StaticPolicy, allocated: &PodCpus) {
+    add_to_counters(policy, allocated, 0);
+}
+
+/// A pod's allocation stops at the first container that gets no CPUs.
+pub(super) fn count_failure(policy: &StaticPolicy) {
+    add_to_counters(policy, &PodCpus::new(), 1);
+}
+
+fn add_to_counters(policy: &StaticPolicy, allocated: &PodCpus, failures: u64) {
     let containers = allocated.len() as u64;
-    let failures = u64::from(has_failed);
     PINNING_REQUESTS.with([]).add(containers + failures);
     PINNING_ERRORS.with([]).add(failures);
 

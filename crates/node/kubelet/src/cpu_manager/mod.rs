@@ -22,7 +22,7 @@ use pod_rules::qos::{QosClass, class};
 use tokio::sync::Notify;
 
 use self::checkpoint::{Checkpoint, CheckpointError};
-use self::policy::{Assignments, PodCpus, PolicyError, StaticPolicy};
+use self::policy::{Assignments, PolicyError, StaticPolicy};
 use self::topology::{Topology, TopologyError};
 use crate::config::Config;
 use crate::cpu_set::{CpuSet, SYSFS_DEVICES};
@@ -75,9 +75,8 @@ impl CpuManager {
         let checkpoint = Checkpoint::read(&path);
         let Some(options) = config.cpu_manager.static_policy else {
             match checkpoint {
-                Ok(checkpoint) => {
-                    checkpoint.map_or(Ok(()), Checkpoint::check_for_none_policy).map_err(unusable)?
-                }
+                Ok(Some(checkpoint)) => checkpoint.check_for_none_policy().map_err(unusable)?,
+                Ok(None) => {}
                 Err(error) => {
                     tracing::warn!(%error, path = %path.display(), "ignoring the CPU manager checkpoint")
                 }
@@ -112,10 +111,9 @@ impl CpuManager {
         let mut assignments = self.lock();
         let before = assignments.get(uid(pod)).cloned().unwrap_or_default();
         let allocated = policy.allocate(pod, before.clone(), &policy.shared_pool(&assignments));
-        let allocated =
-            allocated.inspect_err(|_| metrics::count_allocation(policy, &PodCpus::new(), true))?;
+        let allocated = allocated.inspect_err(|_| metrics::count_failure(policy))?;
         if allocated != before {
-            metrics::count_allocation(policy, &allocated, false);
+            metrics::count_allocation(policy, &allocated);
             assignments.insert(uid(pod).to_owned(), allocated);
             self.publish(policy, &assignments);
         }
@@ -181,10 +179,10 @@ impl CpuManager {
     }
 
     /// Why a resize is infeasible, if it is: assignments do not change, and a Guaranteed pod's would have to.
-    pub fn refuse_resize(&self, pod: &Pod, granted: &Grants, wanted: &Grants) -> Option<String> {
+    pub fn refuse_resize(&self, pod: &Pod, granted: &Grants, desired: &Grants) -> Option<String> {
         self.policy.as_ref()?;
         let request = |grants: &Grants, name: &str| quantity(grants.get(name)?.requests.as_ref(), "cpu");
-        let changes_cpu = wanted.keys().any(|name| request(granted, name) != request(wanted, name));
+        let changes_cpu = desired.keys().any(|name| request(granted, name) != request(desired, name));
         let message = "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
         (changes_cpu && class(pod) == QosClass::Guaranteed).then(|| message.to_owned())
     }
@@ -198,7 +196,7 @@ impl CpuManager {
         period: Duration,
     ) {
         let Some(policy) = &self.policy else { return };
-        metrics::count_allocation(policy, &PodCpus::new(), false);
+        metrics::create_series(policy);
         self.publish(policy, &self.lock());
         // By container ID.
         let mut applied = BTreeMap::<String, CpuSet>::new();

@@ -60,7 +60,7 @@ fn pod(uid: &str, containers: &str) -> Pod {
 
 fn allocate(options: StaticPolicyOptions, pod: &Pod) -> String {
     let policy = StaticPolicy::new(small_machine(), options, &CpuSet::default(), 1000).expect("a policy");
-    match policy.allocate(pod, PodCpus::new(), &policy.usable()) {
+    match policy.allocate(pod, policy::PodCpus::new(), &policy.usable()) {
         Ok(assigned) => {
             assigned.iter().map(|(name, cpus)| format!("{name}={cpus}")).collect::<Vec<_>>().join(" ")
         }

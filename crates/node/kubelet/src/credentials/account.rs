@@ -31,7 +31,7 @@ pub(super) enum SkipReason {
     #[error("required annotation {0} not found")]
     NoAnnotation(String),
     #[error("failed to get the service account: {0}")]
-    Unread(RequestError),
+    Unreadable(RequestError),
     #[error("{0}")]
     NoToken(anyhow::Error),
 }
@@ -48,17 +48,17 @@ pub(super) async fn account(
     context: &Context,
     tokens: &TokenManager,
     pod: &Pod,
-    wanted: &TokenAttributes,
+    attributes: &TokenAttributes,
 ) -> Result<Option<Account>, SkipReason> {
     let name = spec(pod).service_account_name.as_deref().unwrap_or_default();
     if name.is_empty() {
-        return if wanted.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
+        return if attributes.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
     }
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-    let metadata = request(accounts.get(name)).await.map_err(SkipReason::Unread)?.metadata;
-    let annotations = annotations(metadata.annotations.unwrap_or_default(), wanted)?;
+    let metadata = request(accounts.get(name)).await.map_err(SkipReason::Unreadable)?.metadata;
+    let annotations = annotations(metadata.annotations.unwrap_or_default(), attributes)?;
     let uid = metadata.uid.unwrap_or_default();
-    let audience = wanted.service_account_token_audience.as_str();
+    let audience = attributes.service_account_token_audience.as_str();
     let token = tokens.get(context, pod, TokenSpec { audience, lifetime: None, account: &uid }).await;
     let token = token.map_err(SkipReason::NoToken)?;
     Ok(Some(Account {
@@ -70,16 +70,16 @@ pub(super) async fn account(
 }
 
 fn annotations(
-    mut all: BTreeMap<String, String>,
-    wanted: &TokenAttributes,
+    mut annotations: BTreeMap<String, String>,
+    attributes: &TokenAttributes,
 ) -> Result<BTreeMap<String, String>, SkipReason> {
-    let required = &wanted.required_service_account_annotation_keys;
-    let optional = &wanted.optional_service_account_annotation_keys;
-    if let Some(missing) = required.iter().find(|key| !all.contains_key(*key)) {
+    let required = &attributes.required_service_account_annotation_keys;
+    let optional = &attributes.optional_service_account_annotation_keys;
+    if let Some(missing) = required.iter().find(|key| !annotations.contains_key(*key)) {
         return Err(SkipReason::NoAnnotation(missing.clone()));
     }
-    all.retain(|key, _| required.contains(key) || optional.contains(key));
-    Ok(all)
+    annotations.retain(|key, _| required.contains(key) || optional.contains(key));
+    Ok(annotations)
 }
 
 #[cfg(test)]
@@ -95,9 +95,9 @@ mod tests {
         let api = FakeApi::default();
         let context = context(&api);
         let tokens = TokenManager::default();
-        let requested = async |name: Option<&str>, wanted: Value| {
-            let wanted = serde_json::from_value(wanted).expect("attributes");
-            match account(&context, &tokens, &pod("p", name), &wanted).await {
+        let requested = async |name: Option<&str>, attributes: Value| {
+            let attributes = serde_json::from_value(attributes).expect("attributes");
+            match account(&context, &tokens, &pod("p", name), &attributes).await {
                 Ok(Some(found)) => {
                     let configured: Vec<_> = found.annotations.into_values().collect();
                     format!("{} {} {}", found.identity.join("/"), configured.join(","), found.token)

@@ -55,11 +55,11 @@ pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
         errors.required(&providers, "at least 1 item in plugins is required");
     }
     let mut names = BTreeSet::new();
-    for (place, reported) in list.iter().enumerate() {
-        let path = providers.index(place);
-        reported.validate(&path, &mut errors);
-        if !names.insert(&reported.name) {
-            errors.duplicate(&path.child("name"), reported.name.as_str());
+    for (index, provider) in list.iter().enumerate() {
+        let path = providers.index(index);
+        provider.validate(&path, &mut errors);
+        if !names.insert(&provider.name) {
+            errors.duplicate(&path.child("name"), provider.name.as_str());
         }
     }
     errors
@@ -67,7 +67,7 @@ pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
 
 impl ProviderConfiguration {
     fn validate(&self, path: &Path<'_>, errors: &mut Errors) {
-        let fault = match self.name.as_str() {
+        let problem = match self.name.as_str() {
             "" => Some("provider name cannot be empty"),
             "." => Some("provider name cannot be '.'"),
             ".." => Some("provider name cannot be '..'"),
@@ -75,8 +75,8 @@ impl ProviderConfiguration {
             name if name.contains(' ') => Some("provider name cannot contain spaces"),
             _ => None,
         };
-        if let Some(fault) = fault {
-            errors.invalid(&path.child("name"), self.name.as_str(), fault);
+        if let Some(problem) = problem {
+            errors.invalid(&path.child("name"), self.name.as_str(), problem);
         }
         if self.api_version.is_empty() {
             errors.required(&path.child("apiVersion"), "");
@@ -87,17 +87,18 @@ impl ProviderConfiguration {
         if self.match_images.is_empty() {
             errors.required(&images, "at least 1 item in matchImages is required");
         }
-        let is_strange =
+        let is_forbidden =
             |letter: char| letter.is_whitespace() || letter.is_control() || "[]\\%#".contains(letter);
-        for image in self.match_images.iter().filter(|image| image.is_empty() || image.contains(is_strange)) {
+        for image in self.match_images.iter().filter(|image| image.is_empty() || image.contains(is_forbidden))
+        {
             errors.invalid(&images, image.as_str(), "match image is invalid");
         }
-        let holds = path.child("defaultCacheDuration");
+        let cache_duration = path.child("defaultCacheDuration");
         match self.default_cache_duration {
-            None => errors.required(&holds, ""),
+            None => errors.required(&cache_duration, ""),
             Some(time) if time.is_negative() => {
                 let time = format!("-{}", go_duration(time.unsigned_abs()));
-                errors.invalid(&holds, time, "must be greater than or equal to 0");
+                errors.invalid(&cache_duration, time, "must be greater than or equal to 0");
             }
             Some(_) => {}
         }
@@ -159,8 +160,8 @@ impl TokenAttributes {
 fn validate_keys(path: &Path<'_>, keys: &[String], errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for key in keys {
-        for fault in is_qualified_name(&key.to_lowercase()) {
-            errors.invalid(path, key.as_str(), fault);
+        for problem in is_qualified_name(&key.to_lowercase()) {
+            errors.invalid(path, key.as_str(), problem);
         }
         if !seen.insert(key) {
             errors.duplicate(path, key.as_str());

@@ -29,18 +29,19 @@ pub(super) fn registry(repository: &str) -> &str {
 /// port must be equal, and the path is a prefix.
 pub(super) fn means(pattern: &str, repository: &str) -> bool {
     let (host, path) = split(pattern);
-    let (real_host, real_path) = split(repository);
-    if host == DOCKER_HUB_LEGACY_KEY && real_host == DOCKER_HUB {
-        return real_path.starts_with(path);
+    let (image_host, image_path) = split(repository);
+    if host == DOCKER_HUB_LEGACY_KEY && image_host == DOCKER_HUB {
+        return image_path.starts_with(path);
     }
-    let ((name, port), (real_name, real_port)) = (port(host), port(real_host));
-    port == real_port
-        && real_path.starts_with(path)
-        && name.split('.').count() == real_name.split('.').count()
+    let (name, pattern_port) = port(host);
+    let (image_name, image_port) = port(image_host);
+    pattern_port == image_port
+        && image_path.starts_with(path)
+        && name.split('.').count() == image_name.split('.').count()
         && name
             .split('.')
-            .zip(real_name.split('.'))
-            .all(|(part, real)| fits(part.as_bytes(), real.as_bytes()))
+            .zip(image_name.split('.'))
+            .all(|(label, image_label)| fits(label.as_bytes(), image_label.as_bytes()))
 }
 
 fn split(name: &str) -> (&str, &str) {
@@ -56,29 +57,29 @@ fn port(host: &str) -> (&str, Option<&str>) {
 
 /// Glob matching: `*` matches any text and `?` one character.
 fn fits(pattern: &[u8], text: &[u8]) -> bool {
-    let mut at = 0;
-    let mut read = 0;
+    let mut pattern_index = 0;
+    let mut text_index = 0;
     // Where to resume if the text after the last `*` does not match.
     let mut star: Option<(usize, usize)> = None;
-    while read < text.len() {
-        match pattern.get(at) {
+    while text_index < text.len() {
+        match pattern.get(pattern_index) {
             Some(b'*') => {
-                star = Some((at + 1, read));
-                at += 1;
+                star = Some((pattern_index + 1, text_index));
+                pattern_index += 1;
             }
-            Some(letter) if *letter == b'?' || *letter == text[read] => {
-                at += 1;
-                read += 1;
+            Some(letter) if *letter == b'?' || *letter == text[text_index] => {
+                pattern_index += 1;
+                text_index += 1;
             }
             _ => {
-                let Some((after, taken)) = star else { return false };
-                star = Some((after, taken + 1));
-                at = after;
-                read = taken + 1;
+                let Some((after_star, star_end)) = star else { return false };
+                star = Some((after_star, star_end + 1));
+                pattern_index = after_star;
+                text_index = star_end + 1;
             }
         }
     }
-    pattern[at..].iter().all(|letter| *letter == b'*')
+    pattern[pattern_index..].iter().all(|letter| *letter == b'*')
 }
 
 /// The credentials that match a repository, the most specific pattern first.

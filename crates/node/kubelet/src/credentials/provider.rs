@@ -37,7 +37,7 @@ pub(super) const VERSIONS: [&str; 3] = [
 #[derive(Clone, Debug)]
 pub struct Provider {
     program: PathBuf,
-    reported: ProviderConfiguration,
+    config: ProviderConfiguration,
 }
 
 impl Provider {
@@ -47,15 +47,15 @@ impl Provider {
         if !errors.is_empty() {
             bail!(aggregate(&errors));
         }
-        let provider = |(place, reported): (usize, &ProviderConfiguration)| {
-            let program = directory.join(&reported.name);
-            let is_program = std::fs::metadata(&program)
+        let provider = |(index, config): (usize, &ProviderConfiguration)| {
+            let program = directory.join(&config.name);
+            let is_executable = std::fs::metadata(&program)
                 .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
-            if is_program {
-                return Ok(Provider { program, reported: reported.clone() });
+            if is_executable {
+                return Ok(Provider { program, config: config.clone() });
             }
             let program = program.display();
-            Err(anyhow!("providers[{place}].name: plugin binary executable {program} did not exist"))
+            Err(anyhow!("providers[{index}].name: plugin binary executable {program} did not exist"))
         };
         list.iter().enumerate().map(provider).collect()
     }
@@ -66,40 +66,35 @@ impl Provider {
         repository: &str,
         account: Option<&Account>,
     ) -> anyhow::Result<Response> {
-        let version = &self.reported.api_version;
-        let mut question =
+        let version = &self.config.api_version;
+        let mut request =
             json!({"apiVersion": version, "kind": "CredentialProviderRequest", "image": repository});
         if let Some(account) = account {
-            question["serviceAccountToken"] = json!(account.token);
+            request["serviceAccountToken"] = json!(account.token);
             if !account.annotations.is_empty() {
-                question["serviceAccountAnnotations"] = json!(account.annotations);
+                request["serviceAccountAnnotations"] = json!(account.annotations);
             }
         }
         let mut command = Command::new(&self.program)
-            .args(&self.reported.args)
-            .stdin(question.to_string())
+            .args(&self.config.args)
+            .stdin(request.to_string())
             .limit(EXEC_TIMEOUT);
-        command.env = self
-            .reported
-            .env
-            .iter()
-            .map(|entry| ((&entry.name).into(), (&entry.value).into()))
-            .collect_btree();
+        command.env =
+            self.config.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect_btree();
         let output = runner.run(&command).await?;
         // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)
             .map_err(|_| anyhow!("error decoding credential provider plugin response from stdout"))?;
-        if (response.api_version.as_str(), response.kind.as_str())
-            != (version.as_str(), "CredentialProviderResponse")
-        {
+        if response.api_version != *version || response.kind != "CredentialProviderResponse" {
             bail!(
                 "the plugin's response is {} {}, expected {version} CredentialProviderResponse",
                 response.api_version,
                 response.kind
             );
         }
-        let shows = |account: &Account| response.auth.values().any(|login| login.password == account.token);
-        if !self.is_for_token() && account.is_some_and(shows) {
+        let returns_token =
+            |account: &Account| response.auth.values().any(|login| login.password == account.token);
+        if !self.is_for_token() && account.is_some_and(returns_token) {
             // It would be cached for other pods, and beyond the token's expiry.
             bail!(
                 "the service account token was returned as the password, which is not allowed when the \
@@ -110,7 +105,7 @@ impl Provider {
     }
 
     fn is_for_token(&self) -> bool {
-        self.reported.token_attributes.as_ref().is_some_and(|wanted| wanted.is_for_token())
+        self.config.token_attributes.as_ref().is_some_and(|attributes| attributes.is_for_token())
     }
 
     /// The service account part of the cache key, and the latest expiry of the entry.
@@ -167,8 +162,20 @@ struct Login {
 
 type Logins = BTreeMap<String, Login>;
 
-/// Responses and their expiry, by cache key and service account key.
-type Cache = BTreeMap<(String, String), (Timestamp, Logins)>;
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CacheKey {
+    /// The image, its registry or everything, as the response's `cacheKeyType` says.
+    scope: String,
+    /// Empty without a service account.
+    account: String,
+}
+
+struct CacheEntry {
+    expires_at: Timestamp,
+    logins: Logins,
+}
+
+type Cache = BTreeMap<CacheKey, CacheEntry>;
 
 pub(crate) struct CredentialProviders {
     runner: Arc<dyn Runner>,
@@ -188,15 +195,15 @@ impl CredentialProviders {
         pod: &Pod,
         repository: &str,
     ) -> Vec<Credentials> {
-        let mut found = Vec::new();
+        let mut credentials = Vec::new();
         for (provider, cache) in &self.all {
-            if !provider.reported.match_images.iter().any(|pattern| keyring::means(pattern, repository)) {
+            if !provider.config.match_images.iter().any(|pattern| keyring::means(pattern, repository)) {
                 continue;
             }
             let program = provider.program.display();
-            let account = match &provider.reported.token_attributes {
+            let account = match &provider.config.token_attributes {
                 None => None,
-                Some(wanted) => match account(context, tokens, pod, wanted).await {
+                Some(attributes) => match account(context, tokens, pod, attributes).await {
                     Ok(account) => account,
                     Err(reason) if reason.is_meant() => {
                         tracing::debug!(%program, repository, %reason, "skipping credential provider");
@@ -213,15 +220,15 @@ impl CredentialProviders {
                 Ok(logins) => {
                     let holder =
                         account.map(|account| format!("serviceaccount {}", account.identity.join("/")));
-                    let own = |auth| Credentials { auth, holder: holder.clone() };
-                    found.extend(logins.into_iter().map(own));
+                    let with_holder = |auth| Credentials { auth, holder: holder.clone() };
+                    credentials.extend(logins.into_iter().map(with_holder));
                 }
                 Err(error) => {
                     tracing::warn!(%program, repository, error = error.to_string(), "failed to get credentials from a credential provider");
                 }
             }
         }
-        found
+        credentials
     }
 
     /// A plugin's credentials, from the cache if they have not expired.
@@ -233,22 +240,22 @@ impl CredentialProviders {
         account: Option<&Account>,
         now: Timestamp,
     ) -> anyhow::Result<Vec<AuthConfig>> {
-        let (holder, limit) = provider.holder(account);
+        let (holder, latest_expiry) = provider.holder(account);
         let logins = match cached(cache, repository, &holder, now) {
             Some(logins) => logins,
             None => {
                 let response = provider.send_request(self.runner.as_ref(), repository, account).await?;
-                let holds = match &response.cache_duration {
+                let cache_duration = match &response.cache_duration {
                     // An invalid duration disables caching.
                     Some(text) => SignedDuration::from_nanos(nanoseconds(text).unwrap_or(0)),
-                    None => provider.reported.default_cache_duration.unwrap_or_default(),
+                    None => provider.config.default_cache_duration.unwrap_or_default(),
                 };
-                let until = now.checked_add(holds).unwrap_or(Timestamp::MAX).min(limit);
+                let expires_at = now.checked_add(cache_duration).unwrap_or(Timestamp::MAX).min(latest_expiry);
                 let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
-                cache.retain(|_, (until, _)| *until > now);
-                if until > now {
-                    let key = (response.cache_key_type.key(repository), holder);
-                    cache.insert(key, (until, response.auth.clone()));
+                cache.retain(|_, entry| entry.expires_at > now);
+                if expires_at > now {
+                    let key = CacheKey { scope: response.cache_key_type.key(repository), account: holder };
+                    cache.insert(key, CacheEntry { expires_at, logins: response.auth.clone() });
                 }
                 response.auth
             }
@@ -267,8 +274,9 @@ impl CredentialProviders {
 fn cached(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
     let cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
     let kinds = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
-    let mut responses = kinds.iter().filter_map(|kind| cache.get(&(kind.key(repository), holder.to_owned())));
-    responses.find(|(until, _)| *until > now).map(|(_, logins)| logins.clone())
+    let keys = kinds.iter().map(|kind| CacheKey { scope: kind.key(repository), account: holder.to_owned() });
+    let entry = keys.filter_map(|key| cache.get(&key)).find(|entry| entry.expires_at > now)?;
+    Some(entry.logins.clone())
 }
 
 #[cfg(test)]
@@ -292,23 +300,23 @@ mod tests {
         async fn output(&self, command: &Command) -> Result<Output, ProcessError> {
             assert_eq!(command.args, ["get", "-v"]);
             assert_eq!(command.env[std::ffi::OsStr::new("REGION")], "north");
-            let question: Value = serde_json::from_slice(&command.stdin).expect("JSON");
+            let request: Value = serde_json::from_slice(&command.stdin).expect("JSON");
             // `TOKEN` in the response stands for the request's token.
-            let token = question["serviceAccountToken"].as_str().unwrap_or_default().to_owned();
-            self.requested.lock().expect("no panic").push(question);
+            let token = request["serviceAccountToken"].as_str().unwrap_or_default().to_owned();
+            self.requested.lock().expect("no panic").push(request);
             let stdout = self.reply.to_string().replace("TOKEN", &token).into_bytes();
             Ok(Output { status: 0, stdout, stderr: Vec::new() })
         }
     }
 
-    fn reported(change: &Value) -> Result<Vec<Provider>, String> {
+    fn reported(change: &Value) -> anyhow::Result<Vec<Provider>> {
         let directory = tempfile::tempdir().expect("a directory");
         host::files::write_atomic(&directory.path().join("ecr"), b"", 0o755).expect("a program");
         host::files::write_atomic(&directory.path().join("notes"), b"", 0o644).expect("a file");
         let item = json!({"name": "ecr", "matchImages": ["*.example"], "defaultCacheDuration": "10m",
             "apiVersion": VERSIONS[0], "args": ["get", "-v"], "env": [{"name": "REGION", "value": "north"}]});
         let item = api_machinery::patch::merge::apply(&item, change);
-        let item: ProviderConfiguration = serde_json::from_value(item).map_err(|error| error.to_string())?;
+        let item: ProviderConfiguration = serde_json::from_value(item)?;
         Provider::all(&[item], directory.path())
     }
 
@@ -337,7 +345,7 @@ mod tests {
         /// This field of every request.
         fn requested(&self, field: &str) -> Vec<String> {
             let requested = self.programs.requested.lock().expect("no panic");
-            requested.iter().map(|question| question[field].as_str().unwrap_or("-").to_owned()).collect()
+            requested.iter().map(|request| request[field].as_str().unwrap_or("-").to_owned()).collect()
         }
     }
 
@@ -351,16 +359,16 @@ mod tests {
             (json!({"matchImages": [], "apiVersion": "v1"}), "[providers[0].apiVersion: Unsupported value"),
             (json!({"colour": "red"}), "unknown field `colour`"),
         ] {
-            let error = reported(&change).expect_err(detail);
+            let error = reported(&change).expect_err(detail).to_string();
             assert!(error.starts_with(detail), "{error}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn responses_are_cached_by_their_key_type_and_duration() {
-        let reply = |kind: &str, holds: Value| {
+        let reply = |kind: &str, cache_duration: Value| {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": kind,
-                "cacheDuration": holds,
+                "cacheDuration": cache_duration,
                 "auth": {"*.example": {"username": "u", "password": "p"}, "https://b.example/x": {"username": "x"}}})
         };
         // The response's cache settings, and the requests that reach the plugin.
@@ -370,8 +378,8 @@ mod tests {
             ("Global", json!("1m"), "a.example/x a.example/x"),
             ("Global", json!("0s"), "a.example/x a.example/x a.example/y b.example/x a.example/x"),
         ];
-        for (kind, holds, expected) in cases {
-            let node = Node::new(&json!({}), reply(kind, holds));
+        for (kind, cache_duration, expected) in cases {
+            let node = Node::new(&json!({}), reply(kind, cache_duration));
             let mut users = Vec::new();
             for (wait, image) in [
                 (0, "a.example/x"),
@@ -423,8 +431,8 @@ mod tests {
             let again = node.credentials(&pod("p", Some("sa")), "a.example/x").await;
             assert_eq!(again.into_iter().map(|found| found.auth.password).collect::<String>(), shown);
             assert_eq!(node.requested("serviceAccountToken"), expected, "{kind} {password}");
-            let question = node.programs.requested.lock().expect("no panic")[0].clone();
-            assert_eq!(question["serviceAccountAnnotations"], json!({"a": "1"}));
+            let request = node.programs.requested.lock().expect("no panic")[0].clone();
+            assert_eq!(request["serviceAccountAnnotations"], json!({"a": "1"}));
             let [sa, other] = ["serviceaccount n/sa/u1", "serviceaccount n/other/u2"];
             assert_eq!(holders, if shown.is_empty() { vec![""] } else { vec![sa, sa, other, ""] });
         }

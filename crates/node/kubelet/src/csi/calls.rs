@@ -28,16 +28,16 @@ impl CsiManager {
 
     /// Calls the driver. If the caller is dropped, as when its pod is deleted, the call goes on and keeps the lock: otherwise
     /// NodeUnpublishVolume could overtake NodePublishVolume, and the volume would stay mounted.
-    pub(super) async fn call_locked<Q, A>(
+    pub(super) async fn call_locked<Request, Response>(
         &self,
         lock: &VolumeLock,
         driver: &Driver,
         method: &'static str,
-        request: Q,
-    ) -> Result<A, Error>
+        request: Request,
+    ) -> Result<Response, Error>
     where
-        Q: prost::Message + 'static,
-        A: prost::Message + Default + 'static,
+        Request: prost::Message + 'static,
+        Response: prost::Message + Default + 'static,
     {
         let held = lock.0.clone();
         let driver = driver.clone();

@@ -71,11 +71,11 @@ enum Cause {
     OtherNode,
 }
 
-/// The size to expand to, if any. `expanded` is the size in bytes that this node last gave the volume.
+/// The size to expand to, if any. `expanded_bytes` is the size in bytes that this node last gave the volume.
 fn plan(
     claim: &PersistentVolumeClaim,
     volume_capacity: Option<Quantity>,
-    expanded: i64,
+    expanded_bytes: i64,
 ) -> Option<(Cause, Quantity)> {
     let reported = reported_capacity(claim)?;
     let allocated = allocated(claim);
@@ -89,7 +89,8 @@ fn plan(
         return Some((Cause::LargerVolume, size));
     }
     let required = volumes::annotation(&claim.metadata, NOT_REQUIRED_ANNOTATION).is_none();
-    (is_shared(claim) && required && expanded < reported.units()).then_some((Cause::OtherNode, reported))
+    (is_shared(claim) && required && expanded_bytes < reported.units())
+        .then_some((Cause::OtherNode, reported))
 }
 
 /// The size to which the node must expand a volume that only it has.
@@ -126,14 +127,14 @@ fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Val
     };
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let known =
-        conditions.any(|known| known.type_ == ERROR_CONDITION && known.message.as_ref() == Some(&message));
+    let is_reported = conditions
+        .any(|condition| condition.type_ == ERROR_CONDITION && condition.message.as_ref() == Some(&message));
     let condition =
         json!({"type": ERROR_CONDITION, "status": "True", "lastTransitionTime": now, "message": message});
     if infeasible {
         Some(json!({"conditions": [condition], "allocatedResourceStatuses": {"storage": INFEASIBLE}}))
     } else {
-        (!known).then(|| json!({"conditions": [condition]}))
+        (!is_reported).then(|| json!({"conditions": [condition]}))
     }
 }
 
@@ -145,9 +146,9 @@ impl CsiManager {
 
     /// Expands the volume that is published at `target`, if its PVC waits for that. A failure is reported in events, and
     /// leaves the volume usable at its old size.
-    pub async fn expand(&self, pod: &Pod, wanted: &CsiVolume, claim: &PersistentVolumeClaim, target: &Path) {
-        let outcome = self.try_expand(pod, wanted, claim, target).await;
-        self.record_expansion(pod, &wanted.name, claim, outcome);
+    pub async fn expand(&self, pod: &Pod, source: &CsiVolume, claim: &PersistentVolumeClaim, target: &Path) {
+        let outcome = self.try_expand(pod, source, claim, target).await;
+        self.record_expansion(pod, &source.name, claim, outcome);
     }
 
     /// Completes the PVC's status after an attempt to grow a volume that has no CSI driver, and records the events.
@@ -173,16 +174,17 @@ impl CsiManager {
         claim: &PersistentVolumeClaim,
         outcome: anyhow::Result<bool>,
     ) {
-        let about = |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {volume:?}");
+        let describe =
+            |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {volume:?}");
         let (kind, reason, note) = match outcome {
             Ok(false) => return,
             Ok(true) => (
                 EventType::Normal,
                 "FileSystemResizeSuccessful",
-                format!("{} {}", about("succeeded"), self.node),
+                format!("{} {}", describe("succeeded"), self.node),
             ),
-            Err(detail) => {
-                (EventType::Warning, "VolumeResizeFailed", format!("{} : {detail}", about("failed")))
+            Err(error) => {
+                (EventType::Warning, "VolumeResizeFailed", format!("{} : {error}", describe("failed")))
             }
         };
         self.events.object_event(&reference(claim), kind, reason, &note);
@@ -193,28 +195,30 @@ impl CsiManager {
     async fn try_expand(
         &self,
         pod: &Pod,
-        wanted: &CsiVolume,
+        source: &CsiVolume,
         claim: &PersistentVolumeClaim,
         target: &Path,
     ) -> anyhow::Result<bool> {
         let Some(mut volume) = PodVolume::at(&self.paths, target) else { return Ok(false) };
         // Earlier versions recorded no size.
-        if volume.record.capacity_bytes.is_none() && wanted.record.capacity_bytes.is_some() {
-            volume.record.capacity_bytes = wanted.record.capacity_bytes;
+        if volume.record.capacity_bytes.is_none() && source.record.capacity_bytes.is_some() {
+            volume.record.capacity_bytes = source.record.capacity_bytes;
             volume.write(&self.paths)?;
         }
-        let expanded = volume.record.capacity_bytes.unwrap_or(0);
-        let Some((cause, size)) = plan(claim, wanted.capacity, expanded) else { return Ok(false) };
+        let expanded_bytes = volume.record.capacity_bytes.unwrap_or(0);
+        let Some((cause, size)) = plan(claim, source.capacity, expanded_bytes) else { return Ok(false) };
         let driver = self.driver(&volume.record.driver_name)?;
-        match (driver.capabilities.contains(&EXPAND_VOLUME), wanted.read_only, cause) {
-            (true, false, _) => {}
-            (false, _, Cause::Status) => {
+        if !driver.capabilities.contains(&EXPAND_VOLUME) {
+            if cause == Cause::Status {
                 bail!("NodeExpand is not supported by the CSI driver {}", driver.name);
             }
-            (true, true, Cause::Status | Cause::LargerVolume) => {
+            return Ok(false);
+        }
+        if source.read_only {
+            if cause != Cause::OtherNode {
                 bail!("requested read-only file system");
             }
-            _ => return Ok(false),
+            return Ok(false);
         }
         let lock = self.lock_volume(&volume.record).await;
         let mut claim = claim.clone();
@@ -228,8 +232,8 @@ impl CsiManager {
             volume_path: self.seen_by(&driver, target),
             capacity_range: Some(CapacityRange { required_bytes: size.units() }),
             staging_target_path: self.staging_path(&driver, &volume),
-            volume_capability: Some(wanted.capability(&driver, pod)),
-            secrets: self.secret(wanted.expand_secret.as_ref()).await?,
+            volume_capability: Some(source.capability(&driver, pod)),
+            secrets: self.secret(source.expand_secret.as_ref()).await?,
         };
         let method = "/csi.v1.Node/NodeExpandVolume";
         if let Err(error) =
@@ -302,8 +306,8 @@ mod tests {
             ("ReadWriteMany", allocated.clone(), "2", 1, Some((Cause::OtherNode, 2))),
             ("ReadWriteMany", allocated, "2", 2, None),
         ];
-        for (mode, status, capacity, expanded, expected) in cases {
-            let found = plan(&claim(mode, status.clone()), Quantity::parse(capacity).ok(), expanded);
+        for (mode, status, capacity, expanded_bytes, expected) in cases {
+            let found = plan(&claim(mode, status.clone()), Quantity::parse(capacity).ok(), expanded_bytes);
             assert_eq!(found.map(|(cause, size)| (cause, size.units())), expected, "{mode} {status}");
         }
         let mut opted_out = claim("ReadWriteMany", json!({}));

@@ -62,19 +62,24 @@ struct Driver {
     connection: Connection,
     capabilities: BTreeSet<i32>,
     /// The driver sees the kubelet's files below upstream's root directory.
-    sees_upstream: bool,
+    uses_upstream_root: bool,
     /// The number of this registration. One that was superseded does not deregister the driver.
-    number: u64,
+    registration_id: u64,
 }
 
 impl Driver {
-    async fn call<Q, A>(&self, path: &'static str, request: Q, limit: Duration) -> Result<A, Error>
+    async fn call<Request, Response>(
+        &self,
+        path: &'static str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, Error>
     where
-        Q: prost::Message + 'static,
-        A: prost::Message + Default + 'static,
+        Request: prost::Message + 'static,
+        Response: prost::Message + Default + 'static,
     {
         let started = Instant::now();
-        let result = self.connection.unary(path, request, limit).await;
+        let result = self.connection.unary(path, request, timeout).await;
         self.record(path, result.as_ref().err(), started.elapsed());
         result
     }
@@ -116,9 +121,9 @@ pub(crate) struct CsiManager {
     state: Mutex<State>,
     volume_locks: KeyedLock<String>,
     /// The drivers that are known to need no attachments. Receivers are also notified when the volumes in use change.
-    changed: watch::Sender<BTreeSet<String>>,
+    drivers_without_attachments: watch::Sender<BTreeSet<String>>,
     /// Serializes updates of the CSINode and the Node.
-    writer: tokio::sync::Mutex<()>,
+    csi_node_lock: tokio::sync::Mutex<()>,
 }
 
 impl CsiManager {
@@ -138,13 +143,18 @@ impl CsiManager {
             mounts,
             state: Mutex::default(),
             volume_locks: KeyedLock::default(),
-            changed: watch::Sender::default(),
-            writer: tokio::sync::Mutex::default(),
+            drivers_without_attachments: watch::Sender::default(),
+            csi_node_lock: tokio::sync::Mutex::default(),
         })
     }
 
     pub fn changes(&self) -> watch::Receiver<BTreeSet<String>> {
-        self.changed.subscribe()
+        self.drivers_without_attachments.subscribe()
+    }
+
+    /// Wakes the node status manager, which reads the volumes in use from their records.
+    fn notify_volumes_in_use_changed(&self) {
+        self.drivers_without_attachments.send_modify(|_| ());
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -158,7 +168,7 @@ impl CsiManager {
 
     /// Translates one of the kubelet's paths to the driver's view.
     fn seen_by(&self, driver: &Driver, path: &Path) -> String {
-        let root = if driver.sees_upstream {
+        let root = if driver.uses_upstream_root {
             UPSTREAM_ROOT.into()
         } else {
             agent_dir_in(&self.paths.configured_data_dir)

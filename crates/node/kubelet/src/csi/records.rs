@@ -88,11 +88,16 @@ impl PodVolume {
     /// The volume that is published at `target`. Never touches `target` itself, which may be a hung mount.
     pub fn at(paths: &Paths, target: &Path) -> Option<Self> {
         let below = |directory: PathBuf| target.strip_prefix(directory).ok()?.to_str();
-        let (uid, name) = match below(paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR)) {
-            Some(below) => below.split_once('/').map(|(name, uid)| (uid, name))?,
-            None => (below(paths.pods_dir())?.split_once('/')?.0, target.parent()?.file_name()?.to_str()?),
+        let volume = if let Some(relative) = below(paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR))
+        {
+            let (name, uid) = relative.split_once('/')?;
+            Self::read(paths, uid, name)
+        } else {
+            let (uid, _) = below(paths.pods_dir())?.split_once('/')?;
+            let name = target.parent()?.file_name()?.to_str()?;
+            Self::read(paths, uid, name)
         };
-        Self::read(paths, uid, name).ok()?.filter(|volume| volume.target(paths) == target)
+        volume.ok()?.filter(|volume| volume.target(paths) == target)
     }
 
     /// `None` without a record: the driver was not called yet.
@@ -199,16 +204,16 @@ pub(super) fn of_pod(paths: &Paths, uid: &str) -> io::Result<Vec<PodVolume>> {
 
 /// The persistent CSI volumes of all pods.
 fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
-    let mut found = Vec::new();
+    let mut volumes = Vec::new();
     for uid in entries(&paths.pods_dir())? {
-        found.extend(of_pod(paths, &uid)?.into_iter().filter(|volume| !volume.record.ephemeral));
+        volumes.extend(of_pod(paths, &uid)?.into_iter().filter(|volume| !volume.record.ephemeral));
     }
-    Ok(found)
+    Ok(volumes)
 }
 
 /// The volumes that wait to be unstaged. They belong to no pod.
 pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
-    let mut found = Vec::new();
+    let mut volumes = Vec::new();
     for file in files::list(&paths.agent_dir().join(UNSTAGING_DIR))? {
         // Otherwise it is the temporary file of a write.
         if file.extension().is_none_or(|extension| extension != "json") {
@@ -221,9 +226,9 @@ pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
         if record.version != UNSTAGE_RECORD_VERSION {
             return Err(io::Error::other(format!("{} was written by a newer release", file.display())));
         }
-        found.push(PodVolume { uid: String::new(), name: record.name, record: record.volume });
+        volumes.push(PodVolume { uid: String::new(), name: record.name, record: record.volume });
     }
-    Ok(found)
+    Ok(volumes)
 }
 
 /// The volumes for the Node's `volumesInUse`, which must not be detached. As upstream, those of drivers without attachments are
@@ -233,10 +238,10 @@ pub(crate) fn in_use(paths: &Paths, without_attachments: &BTreeSet<String>) -> i
     let mut volumes = persistent(paths)?;
     volumes.extend(unstaging(paths)?);
     volumes.retain(|volume| !without_attachments.contains(&volume.record.driver_name));
-    let mut found: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
-    found.stable_sort();
-    found.dedup();
-    Ok(found)
+    let mut names: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
+    names.stable_sort();
+    names.dedup();
+    Ok(names)
 }
 
 /// Whether CSI drivers publish volumes at such a path.

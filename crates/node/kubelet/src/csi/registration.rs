@@ -27,19 +27,22 @@ const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// Removes a driver from the CSINode, unless it has registered again.
-pub(crate) async fn deregister(csi: &CsiManager, name: &str, number: u64) {
+pub(crate) async fn deregister(csi: &CsiManager, name: &str, registration_id: u64) {
     tracing::info!(driver = name, "deregistering CSI driver");
     let mut backoff = RETRY;
     loop {
-        let alone = csi.writer.lock().await;
-        if csi.lock().drivers.get(name).is_none_or(|now| now.number != number) {
+        let write_lock = csi.csi_node_lock.lock().await;
+        if csi.lock().drivers.get(name).is_none_or(|current| current.registration_id != registration_id) {
             return;
         }
         match write(csi, name, None).await {
-            Ok(()) => return drop(csi.lock().drivers.remove(name)),
+            Ok(()) => {
+                csi.lock().drivers.remove(name);
+                return;
+            }
             Err(error) => tracing::warn!(%error, "failed to update the CSINode; retrying"),
         }
-        drop(alone);
+        drop(write_lock);
         backoff.wait().await;
     }
 }
@@ -60,15 +63,18 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
         name: name.clone(),
         connection,
         capabilities: BTreeSet::new(),
-        sees_upstream: socket.is_some(),
-        number: 0,
+        uses_upstream_root: socket.is_some(),
+        registration_id: 0,
     };
     let capabilities: NodeGetCapabilitiesResponse =
         driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, INFO_TIMEOUT).await?;
-    driver.capabilities =
-        capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect_btree();
+    driver.capabilities = capabilities
+        .capabilities
+        .iter()
+        .filter_map(|capability| Some(capability.rpc?.r#type))
+        .collect_btree();
     let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
-    let _alone = csi.writer.lock().await;
+    let _write_lock = csi.csi_node_lock.lock().await;
     let own_node = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await?;
     check_topology(&own_node, &node)?;
     let mut written = write(csi, name, Some(&node)).await;
@@ -80,11 +86,11 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
     written?;
     let mut state = csi.lock();
     state.registrations += 1;
-    driver.number = state.registrations;
-    let number = driver.number;
+    driver.registration_id = state.registrations;
+    let registration_id = driver.registration_id;
     state.drivers.insert(name.clone(), driver);
     tracing::info!(driver = name, "registered CSI driver");
-    Ok(number)
+    Ok(registration_id)
 }
 
 /// A driver may add topology labels to its node, but not change existing ones.
@@ -114,10 +120,10 @@ pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>
         let mut backoff = RETRY;
         replaced.mark_unchanged();
         while let Some(node) = own_node.get(&key) {
-            let alone = csi.writer.lock().await;
+            let write_lock = csi.csi_node_lock.lock().await;
             let Err(error) = request(adopt_csi_node(&csi, &node)).await else { break };
             tracing::warn!(error = error.to_string(), "failed to create the CSINode; retrying");
-            drop(alone);
+            drop(write_lock);
             backoff.wait().await;
         }
         if replaced.changed().await.is_err() {
@@ -129,14 +135,14 @@ pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>
 /// Creates the CSINode, or takes over that of an earlier Node of this name before it is garbage collected.
 async fn adopt_csi_node(csi: &CsiManager, node: &Node) -> kube::Result<()> {
     let api = Api::<CSINode>::all(csi.context.client.clone());
-    let wanted = new_csi_node(node, Vec::new());
-    let Some(known) = api.get_opt(&csi.node).await? else {
-        return api.create(&PostParams::default(), &wanted).await.map(drop);
+    let desired = new_csi_node(node, Vec::new());
+    let Some(existing) = api.get_opt(&csi.node).await? else {
+        return api.create(&PostParams::default(), &desired).await.map(drop);
     };
-    if known.metadata.owner_references == wanted.metadata.owner_references {
+    if existing.metadata.owner_references == desired.metadata.owner_references {
         return Ok(());
     }
-    let change = json!({"metadata": {"ownerReferences": wanted.metadata.owner_references}});
+    let change = json!({"metadata": {"ownerReferences": desired.metadata.owner_references}});
     api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)
 }
 
@@ -156,49 +162,51 @@ fn new_csi_node(node: &Node, drivers: Vec<CSINodeDriver>) -> CSINode {
     CSINode { metadata, spec: CSINodeSpec { drivers }, status: None }
 }
 
-/// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `writer`.
-async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
+/// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `csi_node_lock`.
+async fn write(csi: &CsiManager, name: &str, node_info: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
     let client = &csi.context.client;
     let nodes = Api::<Node>::all(client.clone());
     let node = nodes.get(&csi.node).await?;
-    let segments = found.and_then(|found| found.accessible_topology.as_ref()).map(|found| &found.segments);
+    let topology_labels = node_info
+        .and_then(|node_info| node_info.accessible_topology.as_ref())
+        .map(|topology| &topology.segments);
     let annotations = node.metadata.annotations.as_ref();
-    let ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_ID_ANNOTATION)?).ok());
-    let mut ids: BTreeMap<String, String> = ids.unwrap_or_default();
-    match found {
-        Some(found) => {
-            ids.insert(name.to_owned(), found.node_id.clone());
+    let node_ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_ID_ANNOTATION)?).ok());
+    let mut node_ids: BTreeMap<String, String> = node_ids.unwrap_or_default();
+    match node_info {
+        Some(node_info) => {
+            node_ids.insert(name.to_owned(), node_info.node_id.clone());
         }
         None => {
-            ids.remove(name);
+            node_ids.remove(name);
         }
     }
-    let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
+    let node_ids = (!node_ids.is_empty()).then(|| json!(node_ids).to_string());
     // In a merge patch, `labels: null` would delete every label.
-    let labels = segments.cloned().unwrap_or_default();
-    let change = json!({"metadata": {"annotations": {NODE_ID_ANNOTATION: ids}, "labels": labels}});
-    nodes.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await?;
+    let labels = topology_labels.cloned().unwrap_or_default();
+    let patch = json!({"metadata": {"annotations": {NODE_ID_ANNOTATION: node_ids}, "labels": labels}});
+    nodes.patch(&csi.node, &PatchParams::default(), &Patch::Merge(patch)).await?;
 
     let api = Api::<CSINode>::all(client.clone());
-    let known = api.get_opt(&csi.node).await?;
-    let mut drivers = known.as_ref().map(|known| known.spec.drivers.clone()).unwrap_or_default();
+    let existing = api.get_opt(&csi.node).await?;
+    let mut drivers = existing.as_ref().map(|existing| existing.spec.drivers.clone()).unwrap_or_default();
     drivers.retain(|driver| driver.name != name);
-    drivers.extend(found.map(|found| {
+    drivers.extend(node_info.map(|node_info| {
         CSINodeDriver {
             name: name.to_owned(),
-            node_id: found.node_id.clone(),
-            topology_keys: segments.map(|segments| segments.keys().cloned().collect()),
-            allocatable: i32::try_from(found.max_volumes_per_node)
+            node_id: node_info.node_id.clone(),
+            topology_keys: topology_labels.map(|topology_labels| topology_labels.keys().cloned().collect()),
+            allocatable: i32::try_from(node_info.max_volumes_per_node)
                 .ok()
                 .filter(|count| *count > 0)
                 .map(|count| VolumeNodeResources { count: Some(count) }),
         }
     }));
-    let Some(known) = known else {
+    let Some(existing) = existing else {
         return api.create(&PostParams::default(), &new_csi_node(&node, drivers)).await.map(drop);
     };
-    let change = json!({"metadata": {"resourceVersion": known.metadata.resource_version}, "spec": {"drivers": drivers}});
-    api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)
+    let patch = json!({"metadata": {"resourceVersion": existing.metadata.resource_version}, "spec": {"drivers": drivers}});
+    api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
 }
 
 #[cfg(test)]

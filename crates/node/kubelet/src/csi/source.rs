@@ -19,8 +19,12 @@ const ACCESS_SINGLE_NODE_SINGLE_WRITER: i32 = 6;
 const ACCESS_SINGLE_NODE_MULTI_WRITER: i32 = 7;
 
 pub(super) type Map = BTreeMap<String, String>;
-/// A Secret's namespace and name.
-pub(super) type SecretName = (String, String);
+
+#[derive(Clone, Debug)]
+pub(super) struct SecretName {
+    pub namespace: String,
+    pub name: String,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CsiVolume {
@@ -30,8 +34,8 @@ pub(crate) struct CsiVolume {
     fs_type: String,
     pub(super) read_only: bool,
     pub(super) attributes: Map,
-    options: Vec<String>,
-    modes: Vec<String>,
+    mount_options: Vec<String>,
+    access_modes: Vec<String>,
     pub(super) stage_secret: Option<SecretName>,
     pub(super) publish_secret: Option<SecretName>,
     pub(super) expand_secret: Option<SecretName>,
@@ -47,7 +51,8 @@ pub(crate) fn of_volume(
     let spec = volume.spec.clone()?;
     let source = spec.csi?;
     let secret = |reference: Option<k8s_openapi::api::core::v1::SecretReference>| {
-        reference.and_then(|reference| reference.namespace.zip(reference.name))
+        let reference = reference?;
+        Some(SecretName { namespace: reference.namespace?, name: reference.name? })
     };
     Some(CsiVolume {
         name: volume.metadata.name.clone().unwrap_or_default(),
@@ -61,8 +66,8 @@ pub(crate) fn of_volume(
         fs_type: source.fs_type.unwrap_or_default(),
         read_only: read_only || source.read_only == Some(true),
         attributes: source.volume_attributes.unwrap_or_default(),
-        options: spec.mount_options.unwrap_or_default(),
-        modes: spec.access_modes.unwrap_or_default(),
+        mount_options: spec.mount_options.unwrap_or_default(),
+        access_modes: spec.access_modes.unwrap_or_default(),
         stage_secret: secret(source.node_stage_secret_ref),
         publish_secret: secret(source.node_publish_secret_ref),
         expand_secret: secret(source.node_expand_secret_ref),
@@ -72,7 +77,9 @@ pub(crate) fn of_volume(
 
 pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let source = volume.csi.clone()?;
-    let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
+    let secret = source
+        .node_publish_secret_ref
+        .map(|secret| SecretName { namespace: namespace(pod).to_owned(), name: secret.name });
     Some(CsiVolume {
         name: volume.name.clone(),
         record: VolumeRecord {
@@ -93,7 +100,7 @@ impl CsiVolume {
     /// As upstream, only the first of a PersistentVolume's access modes counts, and an inline volume is ReadWriteOnce.
     fn access_mode(&self, driver: &Driver) -> i32 {
         let counts_writers = driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER);
-        match self.modes.first().map(String::as_str) {
+        match self.access_modes.first().map(String::as_str) {
             Some("ReadWriteMany") => ACCESS_MULTI_NODE_MULTI_WRITER,
             Some("ReadOnlyMany") => ACCESS_MULTI_NODE_READER_ONLY,
             _ if !counts_writers => ACCESS_SINGLE_NODE_WRITER,
@@ -106,7 +113,7 @@ impl CsiVolume {
         let group = group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
         let mount = MountVolume {
             fs_type: self.fs_type.clone(),
-            mount_flags: self.options.clone(),
+            mount_flags: self.mount_options.clone(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
         VolumeCapability {
@@ -119,14 +126,18 @@ impl CsiVolume {
 
     /// Whether the kubelet applies `fsGroup`.
     pub(super) fn needs_fs_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
-        let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
-        let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
-        let wanted = match policy {
+        let single_node =
+            self.access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
+        let default_policy_allows = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
+        let policy_allows = match policy {
             Some("None") => false,
             Some("File") => true,
-            _ => by_type(),
+            _ => default_policy_allows(),
         };
-        wanted && !self.read_only && !self.record.block && !driver.capabilities.contains(&VOLUME_MOUNT_GROUP)
+        policy_allows
+            && !self.read_only
+            && !self.record.block
+            && !driver.capabilities.contains(&VOLUME_MOUNT_GROUP)
     }
 }
 
@@ -146,8 +157,8 @@ mod tests {
             name: String::new(),
             connection: grpc::Connection::new(Path::new("/nobody")),
             capabilities: capabilities.iter().copied().collect(),
-            sees_upstream: false,
-            number: 1,
+            uses_upstream_root: false,
+            registration_id: 1,
         };
         let plain = driver(&[]);
         let newer = driver(&[SINGLE_NODE_MULTI_WRITER]);
@@ -159,15 +170,20 @@ mod tests {
             (&["ReadOnlyMany", "ReadWriteOnce"], 3, 3),
             (&[], 1, 7),
         ];
-        for (modes, old, new) in cases {
-            let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
-            let wanted = CsiVolume { modes, fs_type: "ext4".to_owned(), ..CsiVolume::default() };
-            assert_eq!((wanted.access_mode(&plain), wanted.access_mode(&newer)), (old, new), "{wanted:?}");
-            let once = wanted.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
-            assert_eq!(wanted.needs_fs_group(None, &plain), once);
-            assert!(wanted.needs_fs_group(Some("File"), &plain));
-            assert!(!wanted.needs_fs_group(Some("None"), &plain));
-            assert!(!wanted.needs_fs_group(Some("File"), &driver(&[VOLUME_MOUNT_GROUP])));
+        for (access_modes, old, new) in cases {
+            let access_modes = access_modes.iter().map(|mode| (*mode).to_owned()).collect();
+            let policy_allows =
+                CsiVolume { access_modes, fs_type: "ext4".to_owned(), ..CsiVolume::default() };
+            assert_eq!(
+                (policy_allows.access_mode(&plain), policy_allows.access_mode(&newer)),
+                (old, new),
+                "{policy_allows:?}"
+            );
+            let once = policy_allows.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+            assert_eq!(policy_allows.needs_fs_group(None, &plain), once);
+            assert!(policy_allows.needs_fs_group(Some("File"), &plain));
+            assert!(!policy_allows.needs_fs_group(Some("None"), &plain));
+            assert!(!policy_allows.needs_fs_group(Some("File"), &driver(&[VOLUME_MOUNT_GROUP])));
         }
     }
 }

@@ -84,7 +84,11 @@ impl CsiManager {
     /// Continues the unstaging that an earlier kubelet left unfinished.
     pub fn resume_unstaging(self: &Arc<Self>) {
         match records::unstaging(&self.paths) {
-            Ok(volumes) => volumes.into_iter().for_each(|volume| self.unstage_in_background(volume)),
+            Ok(volumes) => {
+                for volume in volumes {
+                    self.unstage_in_background(volume);
+                }
+            }
             Err(error) => tracing::error!(%error, "failed to read which CSI volumes must be unstaged"),
         }
     }
@@ -121,7 +125,7 @@ impl CsiManager {
             unmount_and_remove(self.mounts.as_ref(), &volume.staging_dir(paths))?;
         }
         files::remove_file(&file)?;
-        self.changed.send_modify(|_| ());
+        self.notify_volumes_in_use_changed();
         Ok(())
     }
 }

@@ -52,14 +52,16 @@ impl CsiManager {
 
 /// `None` without a count of bytes. Inodes are optional.
 fn usage(reported: &[VolumeUsage]) -> Option<(Disk, DiskUsage)> {
-    let of = |unit| {
-        let usage = reported.iter().find(|usage| usage.unit == unit)?;
-        Some([usage.total, usage.available, usage.used].map(|number| u64::try_from(number).unwrap_or(0)))
+    let in_unit = |unit| reported.iter().find(|usage| usage.unit == unit).copied();
+    let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
+    let bytes = in_unit(UNIT_BYTES)?;
+    let inodes = in_unit(UNIT_INODES).unwrap_or_default();
+    let disk = Disk {
+        total: unsigned(bytes.total),
+        available: unsigned(bytes.available),
+        reserved: 0,
+        inodes: unsigned(inodes.total),
+        inodes_free: unsigned(inodes.available),
     };
-    let [total, available, bytes] = of(UNIT_BYTES)?;
-    let [inodes, inodes_free, inodes_used] = of(UNIT_INODES).unwrap_or_default();
-    Some((
-        Disk { total, available, reserved: 0, inodes, inodes_free },
-        DiskUsage { bytes, inodes: inodes_used },
-    ))
+    Some((disk, DiskUsage { bytes: unsigned(bytes.used), inodes: unsigned(inodes.used) }))
 }

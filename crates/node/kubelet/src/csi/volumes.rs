@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use pod_rules::attachments;
 use serde_json::json;
-use small_code::CollectBTree;
+
 use tokio::time::Instant;
 
 use super::calls::{VolumeLock, is_final};
@@ -58,13 +58,14 @@ async fn get<K: Object>(api: Api<K>, name: &str) -> anyhow::Result<Option<K>> {
 
 impl CsiManager {
     pub(super) async fn secret(&self, reference: Option<&SecretName>) -> anyhow::Result<Map> {
-        let Some((namespace, name)) = reference else { return Ok(Map::new()) };
+        let Some(SecretName { namespace, name }) = reference else { return Ok(Map::new()) };
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
-        let found =
-            get(api, name).await.and_then(|found| found.ok_or_else(|| anyhow!("secrets {name:?} not found")));
-        let found = found.map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
+        let secret = get(api, name)
+            .await
+            .and_then(|secret| secret.ok_or_else(|| anyhow!("secrets {name:?} not found")));
+        let secret = secret.map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
         let mut data = Map::new();
-        for (key, value) in found.data.unwrap_or_default() {
+        for (key, value) in secret.data.unwrap_or_default() {
             data.insert(key, String::from_utf8(value.0)?);
         }
         Ok(data)
@@ -73,13 +74,13 @@ impl CsiManager {
     /// A driver's CSIDriver, read at most `max_age` ago. Without the object, upstream's defaults apply.
     async fn driver_spec(&self, driver: &str, max_age: Duration) -> anyhow::Result<CSIDriverSpec> {
         let cached = self.lock().specs.get(driver).cloned();
-        if let Some((_, spec)) = cached.filter(|(read, _)| read.elapsed() < max_age) {
+        if let Some((_, spec)) = cached.filter(|(read_at, _)| read_at.elapsed() < max_age) {
             return Ok(spec);
         }
-        let found = get(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
-        let spec = found.map(|found| found.spec).unwrap_or_default();
+        let csi_driver = get(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
+        let spec = csi_driver.map(|csi_driver| csi_driver.spec).unwrap_or_default();
         self.lock().specs.insert(driver.to_owned(), (Instant::now(), spec.clone()));
-        self.changed.send_if_modified(|without_attachments| match spec.attach_required {
+        self.drivers_without_attachments.send_if_modified(|without_attachments| match spec.attach_required {
             Some(false) => without_attachments.insert(driver.to_owned()),
             _ => without_attachments.remove(driver),
         });
@@ -93,20 +94,20 @@ impl CsiManager {
         let api = Api::<VolumeAttachment>::all(self.context.client.clone());
         let deadline = Instant::now() + ATTACH_WAIT;
         loop {
-            let found = request(async {
+            let attachment = request(async {
                 match api.get_opt(&name).await {
                     // The Node authorizer refuses a VolumeAttachment that does not exist.
                     Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
-                    found => found,
+                    attachment => attachment,
                 }
             });
-            let waiting = match found.await? {
+            let timeout_message = match attachment.await? {
                 None => format!("waiting for VolumeAttachment {name} of volume {handle} to be created"),
-                Some(found) if found.metadata.deletion_timestamp.is_some() => {
+                Some(attachment) if attachment.metadata.deletion_timestamp.is_some() => {
                     bail!("volume attachment {name} is being deleted");
                 }
-                Some(found) => {
-                    let status = found.status.unwrap_or_default();
+                Some(attachment) => {
+                    let status = attachment.status.unwrap_or_default();
                     if status.attached {
                         return Ok(status.attachment_metadata.unwrap_or_default());
                     }
@@ -118,7 +119,7 @@ impl CsiManager {
                 }
             };
             if Instant::now() >= deadline {
-                bail!(waiting);
+                bail!(timeout_message);
             }
             tokio::time::sleep(ATTACH_POLL_INTERVAL).await;
         }
@@ -128,32 +129,33 @@ impl CsiManager {
     async fn volume_context(
         &self,
         pod: &Pod,
-        wanted: &CsiVolume,
-        about: &CSIDriverSpec,
+        source: &CsiVolume,
+        driver_spec: &CSIDriverSpec,
     ) -> anyhow::Result<Map> {
-        let mut context = wanted.attributes.clone();
-        let mut add =
-            |key: &str, value: String| drop(context.insert(format!("csi.storage.k8s.io/{key}"), value));
-        if about.pod_info_on_mount == Some(true) {
+        let mut context = source.attributes.clone();
+        let mut add = |key: &str, value: String| {
+            context.insert(format!("csi.storage.k8s.io/{key}"), value);
+        };
+        if driver_spec.pod_info_on_mount == Some(true) {
             add("pod.name", name(pod).to_owned());
             add("pod.namespace", namespace(pod).to_owned());
             add("pod.uid", uid(pod).to_owned());
             add("serviceAccount.name", spec(pod).service_account_name.clone().unwrap_or_default());
-            add("ephemeral", wanted.record.ephemeral.to_string());
+            add("ephemeral", source.record.ephemeral.to_string());
         }
-        let mut issued = BTreeMap::new();
-        for requested in about.token_requests.iter().flatten() {
+        let mut tokens_by_audience = BTreeMap::new();
+        for requested in driver_spec.token_requests.iter().flatten() {
             let audience = requested.audience.as_str();
             let lifetime = requested.expiration_seconds;
             let token = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
             let token = self.tokens.get(&self.context, pod, token).await?;
-            issued.insert(
+            tokens_by_audience.insert(
                 audience,
                 json!({"token": token.text, "expirationTimestamp": token.expires.to_string()}),
             );
         }
-        if !issued.is_empty() {
-            add("serviceAccount.tokens", json!(issued).to_string());
+        if !tokens_by_audience.is_empty() {
+            add("serviceAccount.tokens", json!(tokens_by_audience).to_string());
         }
         Ok(context)
     }
@@ -161,9 +163,9 @@ impl CsiManager {
     /// Waits until the Node's `volumesInUse` lists the volume, which keeps the attach/detach controller from detaching
     /// it.
     async fn wait_until_reported_in_use(&self, volume: &String) -> anyhow::Result<()> {
-        self.changed.send_modify(|_| ());
+        self.notify_volumes_in_use_changed();
         let api = Api::<Node>::all(self.context.client.clone());
-        let shown = async {
+        let listed = async {
             while get(api.clone(), &self.node)
                 .await?
                 .is_none_or(|node| !attachments::in_use(&node).contains(volume))
@@ -172,27 +174,27 @@ impl CsiManager {
             }
             Ok(())
         };
-        let shown = tokio::time::timeout(REQUEST_TIMEOUT, shown).await;
-        shown.unwrap_or_else(|_| {
+        let listed = tokio::time::timeout(REQUEST_TIMEOUT, listed).await;
+        listed.unwrap_or_else(|_| {
             Err(anyhow!("volume {volume} is not yet listed in the node's status.volumesInUse"))
         })
     }
 
     /// Stages and publishes a volume for the pod. Returns its mount point, or the device of a block volume.
-    pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, PublishError> {
+    pub async fn publish(&self, pod: &Pod, source: &CsiVolume) -> Result<PathBuf, PublishError> {
         use PublishError::NotReady;
-        let record = &wanted.record;
+        let record = &source.record;
         let driver = self.driver(&record.driver_name)?;
         let lock = self.lock_volume(record).await;
-        let about = self.driver_spec(&record.driver_name, Duration::ZERO).await.map_err(NotReady)?;
-        check_lifecycle_mode(record, &about).map_err(NotReady)?;
-        let mut volume = pod_volume(pod, wanted);
+        let driver_spec = self.driver_spec(&record.driver_name, Duration::ZERO).await.map_err(NotReady)?;
+        check_lifecycle_mode(record, &driver_spec).map_err(NotReady)?;
+        let mut volume = pod_volume(pod, source);
         let earlier = PodVolume::read(&self.paths, &volume.uid, &volume.name)?;
         volume.record.publication = earlier.map_or(Publication::Absent, |earlier| earlier.record.publication);
         volume.write(&self.paths)?;
 
         let mut publish_context = Map::new();
-        if is_attached(record, &about) {
+        if is_attached(record, &driver_spec) {
             // In this order, so that the attachment cannot be detached after it was checked.
             self.wait_until_reported_in_use(&record.unique_name()).await.map_err(NotReady)?;
             publish_context = self.attachment_metadata(record).await.map_err(NotReady)?;
@@ -202,18 +204,20 @@ impl CsiManager {
                 volume_id: record.volume_handle.clone(),
                 publish_context: publish_context.clone(),
                 staging_target_path: self.staging_path(&driver, &volume),
-                volume_capability: Some(wanted.capability(&driver, pod)),
-                secrets: self.secret(wanted.stage_secret.as_ref()).await.map_err(NotReady)?,
-                volume_context: wanted.attributes.clone(),
+                volume_capability: Some(source.capability(&driver, pod)),
+                secrets: self.secret(source.stage_secret.as_ref()).await.map_err(NotReady)?,
+                volume_context: source.attributes.clone(),
             };
             self.stage(&lock, &driver, &volume, request).await?;
         }
-        let request =
-            self.publish_request(pod, wanted, &driver, &about, publish_context).await.map_err(NotReady)?;
+        let request = self
+            .publish_request(pod, source, &driver, &driver_spec, publish_context)
+            .await
+            .map_err(NotReady)?;
         self.call_publish(&lock, &driver, &mut volume, request).await?;
         let target = volume.target(&self.paths);
-        if wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
-            apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
+        if source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
+            apply_fs_group(&self.context, &self.events, pod, &source.name, &target).await;
         }
         volume.record.publication = Publication::Complete;
         volume.write(&self.paths)?;
@@ -250,13 +254,16 @@ impl CsiManager {
     }
 
     /// Publishes a mounted volume again, with current tokens and Secrets. A failure leaves it mounted.
-    pub async fn republish(&self, pod: &Pod, wanted: &CsiVolume) -> anyhow::Result<()> {
-        let record = &wanted.record;
+    pub async fn republish(&self, pod: &Pod, source: &CsiVolume) -> anyhow::Result<()> {
+        let record = &source.record;
         let driver = self.driver(&record.driver_name)?;
-        let about = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
-        let publish_context =
-            if is_attached(record, &about) { self.attachment_metadata(record).await? } else { Map::new() };
-        let request = self.publish_request(pod, wanted, &driver, &about, publish_context).await?;
+        let driver_spec = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
+        let publish_context = if is_attached(record, &driver_spec) {
+            self.attachment_metadata(record).await?
+        } else {
+            Map::new()
+        };
+        let request = self.publish_request(pod, source, &driver, &driver_spec, publish_context).await?;
         let publish = async {
             let lock = self.lock_volume(record).await;
             self.call_locked::<_, Empty>(&lock, &driver, PUBLISH_METHOD, request).await
@@ -265,9 +272,9 @@ impl CsiManager {
             .await
             .map_err(|_| anyhow!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))??;
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
-        if record.ephemeral && wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
-            let target = pod_volume(pod, wanted).target(&self.paths);
-            apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
+        if record.ephemeral && source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
+            let target = pod_volume(pod, source).target(&self.paths);
+            apply_fs_group(&self.context, &self.events, pod, &source.name, &target).await;
         }
         Ok(())
     }
@@ -275,23 +282,23 @@ impl CsiManager {
     async fn publish_request(
         &self,
         pod: &Pod,
-        wanted: &CsiVolume,
+        source: &CsiVolume,
         driver: &Driver,
-        about: &CSIDriverSpec,
+        driver_spec: &CSIDriverSpec,
         publish_context: Map,
     ) -> anyhow::Result<NodePublishVolumeRequest> {
-        let volume = pod_volume(pod, wanted);
+        let volume = pod_volume(pod, source);
         let mut request = NodePublishVolumeRequest {
-            volume_id: wanted.record.volume_handle.clone(),
+            volume_id: source.record.volume_handle.clone(),
             publish_context,
             staging_target_path: self.staging_path(driver, &volume),
             target_path: self.seen_by(driver, &volume.target(&self.paths)),
-            volume_capability: Some(wanted.capability(driver, pod)),
-            readonly: wanted.read_only,
-            secrets: self.secret(wanted.publish_secret.as_ref()).await?,
-            volume_context: self.volume_context(pod, wanted, about).await?,
+            volume_capability: Some(source.capability(driver, pod)),
+            readonly: source.read_only,
+            secrets: self.secret(source.publish_secret.as_ref()).await?,
+            volume_context: self.volume_context(pod, source, driver_spec).await?,
         };
-        move_tokens_to_secrets(&mut request, about);
+        move_tokens_to_secrets(&mut request, driver_spec);
         Ok(request)
     }
 
@@ -315,9 +322,9 @@ impl CsiManager {
     }
 
     /// Whether the pod's volume at `path` is this one.
-    pub fn is_published_at(&self, pod: &Pod, wanted: &CsiVolume, path: &Path) -> bool {
+    pub fn is_published_at(&self, pod: &Pod, source: &CsiVolume, path: &Path) -> bool {
         let published = PodVolume::at(&self.paths, path).map(|volume| volume.record.unique_name());
-        published == Some(wanted.record.unique_name()) && pod_volume(pod, wanted).target(&self.paths) == path
+        published == Some(source.record.unique_name()) && pod_volume(pod, source).target(&self.paths) == path
     }
 
     /// Unpublishes the pod's volumes, and starts unstaging those that no other pod uses. Its containers must have stopped.
@@ -361,13 +368,13 @@ impl CsiManager {
         }
         // Last: until the record is gone, the volume counts as in use and the calls are retried.
         volume.remove(paths)?;
-        self.changed.send_modify(|_| ());
+        self.notify_volumes_in_use_changed();
         Ok(())
     }
 }
 
-fn pod_volume(pod: &Pod, wanted: &CsiVolume) -> PodVolume {
-    PodVolume { uid: uid(pod).to_owned(), name: wanted.name.clone(), record: wanted.record.clone() }
+fn pod_volume(pod: &Pod, source: &CsiVolume) -> PodVolume {
+    PodVolume { uid: uid(pod).to_owned(), name: source.name.clone(), record: source.record.clone() }
 }
 
 /// Whether the volume needs a VolumeAttachment.

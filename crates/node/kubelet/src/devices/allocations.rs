@@ -34,8 +34,9 @@ pub(crate) enum AllocationError {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allocation {
     pub ids: Ids,
-    /// The plugin's response to `Allocate`.
-    pub with: ContainerAllocateResponse,
+    /// The plugin's response to `Allocate`. Its stored name is in the annotations of running containers.
+    #[serde(rename = "with")]
+    pub response: ContainerAllocateResponse,
 }
 
 /// A pod's allocations, by container and resource.
@@ -56,7 +57,7 @@ pub(crate) type Amounts = BTreeMap<String, Amount>;
 struct Resource {
     devices: BTreeMap<String, Device>,
     /// The number of the current plugin registration. Updates from earlier ones are ignored.
-    plugin: u64,
+    registration_id: u64,
     is_served: bool,
 }
 
@@ -73,14 +74,14 @@ pub(super) struct DeviceRequest<'a> {
     pub resource: &'a str,
     pub count: usize,
     /// Devices of earlier init containers that can be reused.
-    pub left: &'a Ids,
+    pub reusable: &'a Ids,
 }
 
 /// The devices from which a request can be satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Offer {
     /// Already allocated to the pod.
-    pub kept: Ids,
+    pub reused: Ids,
     pub free: Ids,
 }
 
@@ -107,32 +108,32 @@ impl DeviceAllocations {
     /// Registers a new plugin for a resource and returns its number. The previous devices stay until it lists its own.
     pub fn succeed(&mut self, resource: &str) -> u64 {
         let resource = self.resources.entry(resource.to_owned()).or_default();
-        resource.plugin += 1;
-        resource.plugin
+        resource.registration_id += 1;
+        resource.registration_id
     }
 
-    fn of(&mut self, resource: &str, plugin: u64) -> Option<&mut Resource> {
-        self.resources.get_mut(resource).filter(|resource| resource.plugin == plugin)
+    fn of(&mut self, resource: &str, registration_id: u64) -> Option<&mut Resource> {
+        self.resources.get_mut(resource).filter(|resource| resource.registration_id == registration_id)
     }
 
     /// Replaces the devices of a resource.
-    pub fn list(&mut self, resource: &str, plugin: u64, devices: Vec<Device>) {
-        if let Some(resource) = self.of(resource, plugin) {
+    pub fn list(&mut self, resource: &str, registration_id: u64, devices: Vec<Device>) {
+        if let Some(resource) = self.of(resource, registration_id) {
             resource.devices = devices.into_iter().map(|device| (device.id.clone(), device)).collect_btree();
             resource.is_served = true;
         }
     }
 
     /// Marks the devices of a disconnected plugin as unusable.
-    pub fn lose(&mut self, resource: &str, plugin: u64) {
-        if let Some(resource) = self.of(resource, plugin) {
+    pub fn lose(&mut self, resource: &str, registration_id: u64) {
+        if let Some(resource) = self.of(resource, registration_id) {
             resource.is_served = false;
         }
     }
 
     /// Drops the devices of a plugin whose grace period is over.
-    pub fn forget(&mut self, resource: &str, plugin: u64) {
-        if let Some(resource) = self.of(resource, plugin).filter(|resource| !resource.is_served) {
+    pub fn forget(&mut self, resource: &str, registration_id: u64) {
+        if let Some(resource) = self.of(resource, registration_id).filter(|resource| !resource.is_served) {
             resource.devices.clear();
         }
     }
@@ -148,19 +149,20 @@ impl DeviceAllocations {
 
     /// The candidates for a request, or why it cannot be satisfied.
     pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
-        let DeviceRequest { resource: name, count, left, .. } = *request;
+        let DeviceRequest { resource: name, count, reusable, .. } = *request;
         let Some(resource) = self.resources.get(name) else {
             return Err(AllocationError::Unregistered { resource: name.to_owned() });
         };
         if resource.usable().next().is_none() {
             return Err(AllocationError::NoHealthyDevices { resource: name.to_owned() });
         }
-        let kept: Ids = left.iter().take(count).cloned().collect_btree();
-        let held = self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
-        let held: BTreeSet<&String> = held.flat_map(|given| &given.ids).collect_btree();
-        let free = resource.usable().map(|device| &device.id).filter(|id| !held.contains(id));
+        let reused: Ids = reusable.iter().take(count).cloned().collect_btree();
+        let in_use =
+            self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
+        let in_use: BTreeSet<&String> = in_use.flat_map(|allocation| &allocation.ids).collect_btree();
+        let free = resource.usable().map(|device| &device.id).filter(|id| !in_use.contains(id));
         let free: Ids = free.cloned().collect_btree();
-        let needed = count - kept.len();
+        let needed = count - reused.len();
         if free.len() < needed {
             return Err(AllocationError::NotEnoughDevices {
                 resource: name.to_owned(),
@@ -168,7 +170,7 @@ impl DeviceAllocations {
                 available: free.len(),
             });
         }
-        Ok(Offer { kept, free })
+        Ok(Offer { reused, free })
     }
 
     /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
@@ -177,27 +179,27 @@ impl DeviceAllocations {
         request: &DeviceRequest<'_>,
         preferred: &[String],
     ) -> Result<Ids, AllocationError> {
-        let Offer { kept, free } = self.offer(request)?;
+        let Offer { reused, free } = self.offer(request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
-        let mut ids = kept;
+        let mut ids = reused;
         for id in preferred.chain(&free) {
             if ids.len() == request.count {
                 break;
             }
             ids.insert(id.clone());
         }
-        let given = Allocation { ids: ids.clone(), with: ContainerAllocateResponse::default() };
+        let allocation = Allocation { ids: ids.clone(), response: ContainerAllocateResponse::default() };
         let container =
             self.pods.entry(request.uid.to_owned()).or_default().entry(request.container.to_owned());
-        container.or_default().insert(request.resource.to_owned(), given);
+        container.or_default().insert(request.resource.to_owned(), allocation);
         Ok(ids)
     }
 
     /// Records the plugin's response to `Allocate`.
-    pub fn equip(&mut self, request: &DeviceRequest<'_>, with: ContainerAllocateResponse) {
+    pub fn equip(&mut self, request: &DeviceRequest<'_>, response: ContainerAllocateResponse) {
         let container = self.pods.get_mut(request.uid).and_then(|pod| pod.get_mut(request.container));
-        if let Some(given) = container.and_then(|container| container.get_mut(request.resource)) {
-            given.with = with;
+        if let Some(allocation) = container.and_then(|container| container.get_mut(request.resource)) {
+            allocation.response = response;
         }
     }
 
@@ -211,8 +213,8 @@ impl DeviceAllocations {
         self.pods.entry(uid.to_owned()).or_default();
     }
 
-    pub fn hold(&mut self, uid: String, holdings: PodAllocations) {
-        self.pods.insert(uid, holdings);
+    pub fn hold(&mut self, uid: String, pod_allocations: PodAllocations) {
+        self.pods.insert(uid, pod_allocations);
     }
 
     pub fn retain(&mut self, keep: &dyn Fn(&str) -> bool) {
@@ -224,8 +226,8 @@ impl DeviceAllocations {
     }
 
     pub fn devices_of(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
-        let given = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
-        let each = given.flat_map(|(name, given)| given.ids.iter().map(move |id| (name, id)));
+        let allocation = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
+        let each = allocation.flat_map(|(name, allocation)| allocation.ids.iter().map(move |id| (name, id)));
         each.map(|(name, id)| {
             let known = self.resources.get(name).and_then(|resource| resource.devices.get(id));
             reported(name, id, known)
@@ -235,11 +237,11 @@ impl DeviceAllocations {
 
     /// The health of a container's devices; unknown if their plugin is gone.
     pub fn health_of(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
-        let given = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
-        let reported = given.map(|(name, given)| {
-            let plugin = self.resources.get(name).filter(|resource| resource.is_served);
+        let allocation = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
+        let reported = allocation.map(|(name, allocation)| {
+            let served_resource = self.resources.get(name).filter(|resource| resource.is_served);
             let health = |id: &String| {
-                let device = plugin.and_then(|resource| resource.devices.get(id));
+                let device = served_resource.and_then(|resource| resource.devices.get(id));
                 let known = device.map(|device| if device.health == HEALTHY { HEALTHY } else { "Unhealthy" });
                 ResourceHealth {
                     resource_id: id.clone(),
@@ -247,7 +249,10 @@ impl DeviceAllocations {
                     message: None,
                 }
             };
-            ResourceStatus { name: name.clone(), resources: Some(given.ids.iter().map(health).collect()) }
+            ResourceStatus {
+                name: name.clone(),
+                resources: Some(allocation.ids.iter().map(health).collect()),
+            }
         });
         reported.collect()
     }
@@ -291,13 +296,13 @@ mod tests {
 
     fn allocations(text: &str) -> DeviceAllocations {
         let mut allocations = DeviceAllocations::default();
-        let plugin = allocations.succeed(GPU);
-        allocations.list(GPU, plugin, devices(text));
+        let registration_id = allocations.succeed(GPU);
+        allocations.list(GPU, registration_id, devices(text));
         allocations
     }
 
-    fn request<'a>(uid: &'a str, count: usize, left: &'a Ids) -> DeviceRequest<'a> {
-        DeviceRequest { uid, container: "c", resource: GPU, count, left }
+    fn request<'a>(uid: &'a str, count: usize, reusable: &'a Ids) -> DeviceRequest<'a> {
+        DeviceRequest { uid, container: "c", resource: GPU, count, reusable }
     }
 
     fn figures(allocations: &DeviceAllocations) -> (usize, usize) {
@@ -319,17 +324,19 @@ mod tests {
             ("a b c", "", 2, "", Err("Requested: 2, Available: 1")),
             ("a b c d", "d", 3, "", Err("Requested: 2, Available: 0")),
         ];
-        for (held, left, count, preferred, expected) in cases {
+        for (in_use, reusable, count, preferred, expected) in cases {
             let mut allocations = allocations("a b c d e!");
-            let given = Allocation { ids: ids(held), ..Allocation::default() };
-            allocations.hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), given)].into())].into());
-            let left = ids(left);
+            let allocation = Allocation { ids: ids(in_use), ..Allocation::default() };
+            allocations
+                .hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), allocation)].into())].into());
+            let reusable = ids(reusable);
             let preferred: Vec<_> = preferred.split_whitespace().map(str::to_owned).collect();
-            let found = allocations.take(&request("u", count, &left), &preferred);
+            let found = allocations.take(&request("u", count, &reusable), &preferred);
             let expected = expected
                 .map(ids)
                 .map_err(|figures| format!("requested number of devices unavailable for {GPU}. {figures}"));
-            assert_eq!(found, expected, "{held:?} {left:?} {count} {preferred:?}");
+            let found = found.map_err(|error| error.to_string());
+            assert_eq!(found, expected, "{in_use:?} {reusable:?} {count} {preferred:?}");
         }
     }
 

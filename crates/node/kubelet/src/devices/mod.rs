@@ -57,11 +57,11 @@ pub(crate) struct DeviceManager {
     context: Context,
     directory: PathBuf,
     /// The checkpoint of resource names.
-    names: PathBuf,
+    checkpoint_path: PathBuf,
     state: Mutex<State>,
     amounts: watch::Sender<Amounts>,
     /// Notified on every update from a plugin.
-    news: watch::Sender<()>,
+    health_updates: watch::Sender<()>,
     registration_deadline: Instant,
 }
 
@@ -80,10 +80,14 @@ fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
 impl DeviceManager {
     /// Resources in the checkpoint are known from the start, without devices.
     pub fn new(context: Context, config: &Config) -> Arc<Self> {
-        let names = config.paths().agent_dir().join("device-resources");
+        let checkpoint_path = config.paths().agent_dir().join("device-resources");
         let mut state = State::default();
-        match std::fs::read_to_string(&names) {
-            Ok(text) => text.lines().for_each(|name| state.allocations.add(name)),
+        match std::fs::read_to_string(&checkpoint_path) {
+            Ok(text) => {
+                for name in text.lines() {
+                    state.allocations.add(name);
+                }
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity")
@@ -92,9 +96,9 @@ impl DeviceManager {
         Arc::new(Self {
             context,
             directory: config.data_dir.join(DEVICE_PLUGINS_DIR),
-            names,
+            checkpoint_path,
             amounts: watch::Sender::new(state.allocations.amounts()),
-            news: watch::Sender::new(()),
+            health_updates: watch::Sender::new(()),
             state: Mutex::new(state),
             registration_deadline: Instant::now() + REGISTRATION_TIMEOUT,
         })
@@ -111,15 +115,15 @@ impl DeviceManager {
     fn change(&self, change: impl FnOnce(&mut DeviceAllocations)) {
         let mut state = self.lock();
         change(&mut state.allocations);
-        let now = state.allocations.amounts();
-        self.amounts.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+        let current = state.allocations.amounts();
+        self.amounts.send_if_modified(|previous| std::mem::replace(previous, current.clone()) != current);
         drop(state);
-        self.news.send_replace(());
+        self.health_updates.send_replace(());
     }
 
     /// Notifies when device health may have changed.
     pub fn updates(&self) -> watch::Receiver<()> {
-        self.news.subscribe()
+        self.health_updates.subscribe()
     }
 
     pub fn set_health_status(&self, uid: &str, status: &mut PodStatus) {
@@ -132,7 +136,7 @@ impl DeviceManager {
 
     fn write_checkpoint(&self) {
         let text: String = self.lock().allocations.names().flat_map(|name| [name, "\n"]).collect();
-        if let Err(error) = host::files::write_atomic(&self.names, text.as_bytes(), 0o600) {
+        if let Err(error) = host::files::write_atomic(&self.checkpoint_path, text.as_bytes(), 0o600) {
             tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity");
         }
     }
@@ -154,11 +158,12 @@ impl DeviceManager {
         let mut backoff = RETRY;
         loop {
             match held(runtime).await {
-                Ok(held) => {
+                Ok(by_pod) => {
                     let mut state = self.lock();
-                    return held
-                        .into_iter()
-                        .for_each(|(uid, holdings)| state.allocations.hold(uid, holdings));
+                    for (uid, pod_allocations) in by_pod {
+                        state.allocations.hold(uid, pod_allocations);
+                    }
+                    return;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to restore device allocations from the runtime; retrying")
@@ -176,22 +181,22 @@ impl DeviceManager {
             return Ok(());
         }
         let mut attempt = Attempt { devices: self, uid, failed: true };
-        let passing = spec(pod).init_containers.as_ref().map_or(0, Vec::len);
-        let mut left: BTreeMap<String, Ids> = BTreeMap::new();
+        let init_container_count = spec(pod).init_containers.as_ref().map_or(0, Vec::len);
+        let mut reusable: BTreeMap<String, Ids> = BTreeMap::new();
         for (position, container) in all_containers(pod).enumerate() {
             for (resource, count) in wanted(container) {
                 if !self.lock().allocations.knows(&resource) {
                     continue;
                 }
-                let left = left.entry(resource.clone()).or_default();
+                let reusable = reusable.entry(resource.clone()).or_default();
                 let request =
-                    DeviceRequest { uid, container: &container.name, resource: &resource, count, left };
-                let given = self.give(&request).await?;
+                    DeviceRequest { uid, container: &container.name, resource: &resource, count, reusable };
+                let allocated = self.give(&request).await?;
                 // Later containers may reuse the devices of an init container, unless it is a sidecar.
-                if position < passing && !is_sidecar(container) {
-                    left.extend(given);
+                if position < init_container_count && !is_sidecar(container) {
+                    reusable.extend(allocated);
                 } else {
-                    left.retain(|id| !given.contains(id));
+                    reusable.retain(|id| !allocated.contains(id));
                 }
             }
         }
@@ -230,21 +235,22 @@ impl DeviceManager {
 
     /// The settings that a container's devices need. Also calls `PreStartContainer`.
     pub async fn run_options(&self, pod: &Pod, container: &str) -> Result<DeviceRunOptions, ConfigError> {
-        let holdings = self.lock().allocations.holdings(uid(pod)).cloned().unwrap_or_default();
-        let given = holdings.get(container);
-        for (resource, given) in given.into_iter().flatten() {
+        let pod_allocations = self.lock().allocations.holdings(uid(pod)).cloned().unwrap_or_default();
+        let by_resource = pod_allocations.get(container);
+        for (resource, allocation) in by_resource.into_iter().flatten() {
             let plugin = self.lock().plugins.get(resource).map(|(plugin, _)| plugin.clone());
             // The plugin has not registered again yet.
             let Some(plugin) = plugin else { continue };
-            plugin.before_start(&given.ids).await.map_err(|error| {
+            plugin.before_start(&allocation.ids).await.map_err(|error| {
                 ConfigError::new(format!("device plugin PreStartContainer rpc failed with err: {error}"))
             })?;
         }
-        let record = (!holdings.is_empty()).then(|| serde_json::to_string(&holdings)).transpose();
-        let record = record.map_err(ConfigError::caused_by)?;
+        let checkpoint =
+            (!pod_allocations.is_empty()).then(|| serde_json::to_string(&pod_allocations)).transpose();
+        let checkpoint = checkpoint.map_err(ConfigError::caused_by)?;
         Ok(DeviceRunOptions::new(
-            given.into_iter().flat_map(BTreeMap::values).map(|given| &given.with),
-            record,
+            by_resource.into_iter().flat_map(BTreeMap::values).map(|allocation| &allocation.response),
+            checkpoint,
         ))
     }
 
@@ -277,9 +283,8 @@ impl Drop for Attempt<'_> {
 pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service) {
     match listen(directory) {
         Ok(listener) => {
-            drop(context.tasks.spawn_boxed(
-                context.shutdown.clone().run_until_cancelled_owned(grpc::serve(listener, service)),
-            ))
+            let server = grpc::serve(listener, service);
+            context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(server));
         }
         Err(error) => {
             tracing::error!(%error, directory = %directory.display(), "failed to listen on kubelet.sock")
@@ -302,22 +307,22 @@ fn listen(directory: &Path) -> std::io::Result<UnixListener> {
 
 /// The allocations of pods with a ready sandbox. Other pods run nothing, and are admitted again.
 async fn held(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodAllocations>, cri::Error> {
-    let mut held: BTreeMap<String, PodAllocations> = BTreeMap::new();
+    let mut by_pod: BTreeMap<String, PodAllocations> = BTreeMap::new();
     let mut sandboxes = runtime.sandboxes(None).await?;
     sandboxes.retain(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
     for container in runtime.containers(None).await? {
-        let is_up = sandboxes.iter().any(|sandbox| sandbox.id == container.pod_sandbox_id);
-        let Some(uid) = container.labels.get(POD_UID).filter(|_| is_up) else { continue };
-        let holdings = held.entry(uid.clone()).or_default();
-        let Some(record) = container.annotations.get(run_options::DEVICES_ANNOTATION) else { continue };
-        match serde_json::from_str(record) {
-            Ok(found) => *holdings = found,
+        let is_sandbox_ready = sandboxes.iter().any(|sandbox| sandbox.id == container.pod_sandbox_id);
+        let Some(uid) = container.labels.get(POD_UID).filter(|_| is_sandbox_ready) else { continue };
+        let pod_allocations = by_pod.entry(uid.clone()).or_default();
+        let Some(checkpoint) = container.annotations.get(run_options::DEVICES_ANNOTATION) else { continue };
+        match serde_json::from_str(checkpoint) {
+            Ok(restored) => *pod_allocations = restored,
             Err(error) => {
                 tracing::warn!(%error, uid, "failed to decode the pod's device allocation annotation")
             }
         }
     }
-    Ok(held)
+    Ok(by_pod)
 }
 
 #[cfg(test)]

@@ -23,8 +23,8 @@ pub(super) struct Plugin {
 impl Plugin {
     pub async fn reach(socket: &Path) -> Result<Self, Error> {
         let connection = Connection::new(socket);
-        let path = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
-        let options = connection.unary(path, Empty {}, OPTIONS_TIMEOUT).await?;
+        let method = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
+        let options = connection.unary(method, Empty {}, OPTIONS_TIMEOUT).await?;
         Ok(Self { connection, options })
     }
 
@@ -35,25 +35,25 @@ impl Plugin {
 
     /// Calls `GetPreferredAllocation`, if the plugin supports it.
     pub async fn preferred(&self, offer: &Offer, count: usize) -> Result<Vec<String>, Error> {
-        if !self.options.get_preferred_allocation_available || offer.kept.len() == count {
+        if !self.options.get_preferred_allocation_available || offer.reused.len() == count {
             return Ok(Vec::new());
         }
-        let request = ContainerPreferredAllocationRequest {
-            available: offer.free.union(&offer.kept).cloned().collect(),
-            must_include: offer.kept.iter().cloned().collect(),
+        let container_request = ContainerPreferredAllocationRequest {
+            available: offer.free.union(&offer.reused).cloned().collect(),
+            must_include: offer.reused.iter().cloned().collect(),
             allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
         };
-        let question = PreferredAllocationRequest { container_requests: vec![request] };
-        let path = "/v1beta1.DevicePlugin/GetPreferredAllocation";
-        let reply: PreferredAllocationResponse =
-            self.connection.unary(path, question, OPTIONS_TIMEOUT).await?;
-        Ok(reply.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
+        let request = PreferredAllocationRequest { container_requests: vec![container_request] };
+        let method = "/v1beta1.DevicePlugin/GetPreferredAllocation";
+        let response: PreferredAllocationResponse =
+            self.connection.unary(method, request, OPTIONS_TIMEOUT).await?;
+        Ok(response.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
     pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
-        let question = AllocateRequest { container_requests: vec![request(ids)] };
-        let path = "/v1beta1.DevicePlugin/Allocate";
-        let response: AllocateResponse = self.connection.unary(path, question, ALLOCATE_TIMEOUT).await?;
+        let request = AllocateRequest { container_requests: vec![request(ids)] };
+        let method = "/v1beta1.DevicePlugin/Allocate";
+        let response: AllocateResponse = self.connection.unary(method, request, ALLOCATE_TIMEOUT).await?;
         Ok(response.container_responses.into_iter().next())
     }
 
@@ -62,8 +62,8 @@ impl Plugin {
         if !self.options.pre_start_required {
             return Ok(());
         }
-        let path = "/v1beta1.DevicePlugin/PreStartContainer";
-        self.connection.unary::<_, Empty>(path, request(ids), PRE_START_TIMEOUT).await.map(drop)
+        let method = "/v1beta1.DevicePlugin/PreStartContainer";
+        self.connection.unary::<_, Empty>(method, request(ids), PRE_START_TIMEOUT).await.map(drop)
     }
 }
 

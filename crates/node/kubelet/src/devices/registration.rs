@@ -83,7 +83,7 @@ async fn connect(
     let plugin =
         plugin.map_err(|error| Status::unknown(format!("failed to get device plugin options: {error}")))?;
     let stop = devices.context.shutdown.child_token();
-    let number = {
+    let registration_id = {
         let mut state = devices.lock();
         if !state.allocations.knows(&name) && state.allocations.names().len() == MAX_RESOURCES {
             return Err(Status::resource_exhausted("too many resources"));
@@ -94,8 +94,8 @@ async fn connect(
     };
     tracing::info!(resource = name, "registered device plugin");
     devices.write_checkpoint();
-    let following = follow(devices.clone(), name, plugin, number, removed);
-    devices.context.tasks.spawn_boxed(stop.run_until_cancelled_owned(following));
+    let watch_task = follow(devices.clone(), name, plugin, registration_id, removed);
+    devices.context.tasks.spawn_boxed(stop.run_until_cancelled_owned(watch_task));
     Ok(())
 }
 
@@ -103,26 +103,28 @@ async fn follow(
     devices: Arc<DeviceManager>,
     resource: String,
     plugin: Plugin,
-    number: u64,
+    registration_id: u64,
     removed: CancellationToken,
 ) {
-    let detail = removed.run_until_cancelled(listen(&devices, &resource, &plugin, number)).await;
+    let detail = removed.run_until_cancelled(listen(&devices, &resource, &plugin, registration_id)).await;
     let detail = detail.unwrap_or_else(|| "its registration socket was removed".to_owned());
     tracing::warn!(resource, detail, "device plugin disconnected");
-    devices.change(|allocations| allocations.lose(&resource, number));
+    devices.change(|allocations| allocations.lose(&resource, registration_id));
     tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
-    devices.change(|allocations| allocations.forget(&resource, number));
+    devices.change(|allocations| allocations.forget(&resource, registration_id));
 }
 
 /// Applies device lists until the stream ends. Returns the reason.
-async fn listen(devices: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) -> String {
+async fn listen(devices: &DeviceManager, resource: &str, plugin: &Plugin, registration_id: u64) -> String {
     let mut lists = match plugin.devices().await {
         Ok(lists) => lists,
         Err(error) => return error.to_string(),
     };
     loop {
         match lists.next().await {
-            Ok(Some(list)) => devices.change(|allocations| allocations.list(resource, number, list.devices)),
+            Ok(Some(list)) => {
+                devices.change(|allocations| allocations.list(resource, registration_id, list.devices))
+            }
             Ok(None) => return "the plugin closed its ListAndWatch stream".to_owned(),
             Err(error) => return error.to_string(),
         }

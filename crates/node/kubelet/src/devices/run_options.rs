@@ -12,47 +12,49 @@ pub(super) const DEVICES_ANNOTATION: &str = "skiff.dev/devices";
 
 #[derive(Debug, Default)]
 pub(crate) struct DeviceRunOptions {
-    with: ContainerAllocateResponse,
-    record: Option<String>,
+    merged: ContainerAllocateResponse,
+    checkpoint: Option<String>,
 }
 
 impl DeviceRunOptions {
     /// Merges the responses of several plugins. On conflict the first wins.
     pub fn new<'a>(
-        parts: impl Iterator<Item = &'a ContainerAllocateResponse>,
-        record: Option<String>,
+        responses: impl Iterator<Item = &'a ContainerAllocateResponse>,
+        checkpoint: Option<String>,
     ) -> Self {
-        let mut with = ContainerAllocateResponse::default();
-        for part in parts {
-            add(&mut with.envs, &part.envs);
-            add(&mut with.annotations, &part.annotations);
-            for mount in &part.mounts {
-                if !with.mounts.iter().any(|known| known.container_path == mount.container_path) {
-                    with.mounts.push(mount.clone());
+        let mut merged = ContainerAllocateResponse::default();
+        for response in responses {
+            add(&mut merged.envs, &response.envs);
+            add(&mut merged.annotations, &response.annotations);
+            for mount in &response.mounts {
+                if !merged.mounts.iter().any(|existing| existing.container_path == mount.container_path) {
+                    merged.mounts.push(mount.clone());
                 }
             }
-            for device in &part.devices {
-                if !with.devices.iter().any(|known| known.container_path == device.container_path) {
-                    with.devices.push(device.clone());
+            for device in &response.devices {
+                if !merged.devices.iter().any(|existing| existing.container_path == device.container_path) {
+                    merged.devices.push(device.clone());
                 }
             }
-            let more = part.cdi_devices.iter().filter(|device| !with.cdi_devices.contains(device));
-            let more: Vec<_> = more.cloned().collect();
-            with.cdi_devices.extend(more);
+            let additional =
+                response.cdi_devices.iter().filter(|device| !merged.cdi_devices.contains(device));
+            let additional: Vec<_> = additional.cloned().collect();
+            merged.cdi_devices.extend(additional);
         }
-        Self { with, record }
+        Self { merged, checkpoint }
     }
 
     /// Adds the plugins' variables to an environment. The pod's own take precedence.
     pub fn environment(&self, own: Vec<(String, String)>) -> Vec<(String, String)> {
-        let more = self.with.envs.iter().filter(|(name, _)| !own.iter().any(|(known, _)| known == *name));
-        let more: Vec<_> = more.map(|(name, value)| (name.clone(), value.clone())).collect();
-        more.into_iter().chain(own).collect()
+        let additional =
+            self.merged.envs.iter().filter(|(name, _)| !own.iter().any(|(existing, _)| existing == *name));
+        let additional: Vec<_> = additional.map(|(name, value)| (name.clone(), value.clone())).collect();
+        additional.into_iter().chain(own).collect()
     }
 
     /// Adds mounts, devices and annotations.
     pub fn add_to(self, config: &mut ContainerConfig) {
-        let ContainerAllocateResponse { mounts, devices, annotations, cdi_devices, .. } = self.with;
+        let ContainerAllocateResponse { mounts, devices, annotations, cdi_devices, .. } = self.merged;
         let mounts = mounts.into_iter().map(|mount| Mount {
             container_path: mount.container_path,
             host_path: mount.host_path,
@@ -68,14 +70,14 @@ impl DeviceRunOptions {
         }));
         config.cdi_devices.extend(cdi_devices.into_iter().map(|device| CdiDevice { name: device.name }));
         add(&mut config.annotations, &annotations);
-        if let Some(record) = self.record {
-            config.annotations.insert(DEVICES_ANNOTATION.to_owned(), record);
+        if let Some(checkpoint) = self.checkpoint {
+            config.annotations.insert(DEVICES_ANNOTATION.to_owned(), checkpoint);
         }
     }
 }
 
-fn add(to: &mut BTreeMap<String, String>, more: &BTreeMap<String, String>) {
-    for (key, value) in more {
+fn add(to: &mut BTreeMap<String, String>, additional: &BTreeMap<String, String>) {
+    for (key, value) in additional {
         to.entry(key.clone()).or_insert_with(|| value.clone());
     }
 }
@@ -88,17 +90,17 @@ mod tests {
 
     #[test]
     fn the_first_plugin_and_the_pod_spec_take_precedence() {
-        let part = |value: serde_json::Value| -> ContainerAllocateResponse {
+        let response = |value: serde_json::Value| -> ContainerAllocateResponse {
             serde_json::from_value(value).expect("a response")
         };
-        let parts = [
-            part(json!({
+        let responses = [
+            response(json!({
                 "envs": {"A": "1", "B": "1"}, "annotations": {"a": "1", "known": "1"},
                 "mounts": [{"container_path": "/lib/a", "host_path": "/a", "read_only": true}],
                 "devices": [{"container_path": "/dev/a", "host_path": "/dev/x", "permissions": "rw"}],
                 "cdi_devices": [{"name": "example.com/gpu=1"}],
             })),
-            part(json!({
+            response(json!({
                 "envs": {"A": "2", "C": "2"},
                 "mounts": [{"container_path": "/lib/a", "host_path": "/b", "read_only": false}],
                 "devices": [
@@ -108,7 +110,7 @@ mod tests {
                 "cdi_devices": [{"name": "example.com/gpu=1"}, {"name": "example.com/gpu=2"}],
             })),
         ];
-        let run_options = DeviceRunOptions::new(parts.iter(), Some("{}".to_owned()));
+        let run_options = DeviceRunOptions::new(responses.iter(), Some("{}".to_owned()));
         let pairs = |text: &str| -> Vec<(String, String)> {
             let pair = |word: &str| word.split_once('=').map(|(a, b)| (a.to_owned(), b.to_owned()));
             text.split(' ').filter_map(pair).collect()

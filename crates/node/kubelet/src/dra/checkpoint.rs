@@ -47,9 +47,13 @@ impl ClaimState {
         let results = resource_claims::allocation(claim).map(resource_claims::results).unwrap_or_default();
         let driver = |name: &String| {
             let skips = |operation: &str| {
-                let mut own = results.iter().filter(|result| result.driver == *name);
-                own.all(|result| {
-                    result.skip_node_operations.iter().flatten().any(|one| one == operation || one == "*")
+                let mut driver_results = results.iter().filter(|result| result.driver == *name);
+                driver_results.all(|result| {
+                    result
+                        .skip_node_operations
+                        .iter()
+                        .flatten()
+                        .any(|skipped| skipped == operation || skipped == "*")
                 })
             };
             let skips_prepare = skips("NodePrepareResources");
@@ -71,7 +75,7 @@ impl ClaimState {
     }
 
     pub fn key(&self) -> ClaimKey {
-        (self.namespace.clone(), self.name.clone())
+        ClaimKey::new(&self.namespace, &self.name)
     }
 
     pub fn message(&self) -> Claim {
@@ -86,7 +90,17 @@ impl ClaimState {
     }
 }
 
-pub(super) type ClaimKey = (String, String);
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClaimKey {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl ClaimKey {
+    pub fn new(namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+}
 
 /// The claims, in memory and on disk.
 #[derive(Debug)]

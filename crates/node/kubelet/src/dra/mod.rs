@@ -75,8 +75,8 @@ impl DraManager {
         self.checkpoint().get(key).cloned()
     }
 
-    fn keys(&self, wanted: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
-        self.checkpoint().iter().filter(|claim| wanted(claim)).map(ClaimState::key).collect()
+    fn keys(&self, include: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
+        self.checkpoint().iter().filter(|claim| include(claim)).map(ClaimState::key).collect()
     }
 
     /// Prepares all of the pod's claims, whether or not a container uses them.
@@ -87,7 +87,7 @@ impl DraManager {
                 bail!("pod \"{}/{}\": ResourceClaim not created yet", namespace(pod), name(pod));
             }
             let Some(claim) = reference.name() else { continue };
-            let key = (namespace(pod).to_owned(), claim.to_owned());
+            let key = ClaimKey::new(namespace(pod), claim);
             let _lock = self.locks.lock(key.clone()).await;
             // A pod that has been admitted to a claim does not need the API server again.
             let mut state =
@@ -99,10 +99,13 @@ impl DraManager {
                 continue;
             }
             let message = state.message();
-            for (driver, part) in state.drivers.iter_mut().filter(|(_, part)| !part.skips_prepare) {
-                part.devices = self.plugins.prepare(driver, &message).await?;
+            for (driver, driver_state) in
+                state.drivers.iter_mut().filter(|(_, driver_state)| !driver_state.skips_prepare)
+            {
+                driver_state.devices = self.plugins.prepare(driver, &message).await?;
             }
-            (state.has_devices, state.is_prepared) = (true, true);
+            state.has_devices = true;
+            state.is_prepared = true;
             self.checkpoint().save(&state)?;
         }
         Ok(())
@@ -159,16 +162,18 @@ impl DraManager {
             }
             Some(mut old) => {
                 old.pods.insert(uid(pod).to_owned());
-                return self.checkpoint().save(&old).map(|()| old);
+                self.checkpoint().save(&old)?;
+                return Ok(old);
             }
             None => {}
         }
         // A recorded claim must be unprepared before its pod can be deleted, which takes the driver.
-        for (driver, _) in new.drivers.iter().filter(|(_, part)| !part.skips_prepare) {
+        for (driver, _) in new.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_prepare) {
             self.plugins.require(driver)?;
         }
         new.pods.insert(uid(pod).to_owned());
-        self.checkpoint().add(&new).map(|()| new)
+        self.checkpoint().add(&new)?;
+        Ok(new)
     }
 
     /// Unprepares the claims of a pod that has stopped, unless other pods use them.
@@ -196,10 +201,11 @@ impl DraManager {
             self.checkpoint().save(&state)?;
         }
         let mut result = Ok(());
-        for (driver, _) in state.drivers.iter().filter(|(_, part)| !part.skips_unprepare) {
+        for (driver, _) in state.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_unprepare) {
             result = result.and(self.plugins.unprepare(driver, &state.message()).await);
         }
-        result.and_then(|()| self.checkpoint().remove(&state))
+        result?;
+        self.checkpoint().remove(&state)
     }
 
     /// Retries released claims. A pod that disappeared while the kubelet was down has no worker that would.
@@ -213,8 +219,8 @@ impl DraManager {
                 {
                     tracing::warn!(
                         error = error.to_string(),
-                        namespace = key.0,
-                        claim = key.1,
+                        namespace = key.namespace,
+                        claim = key.name,
                         "failed to unprepare ResourceClaim"
                     );
                 }
@@ -231,7 +237,9 @@ impl DraManager {
             matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) && !is_terminal(pod);
         if becomes_terminal && self.checkpoint().iter().any(|claim| claim.pods.contains(uid(pod))) {
             let old = pod.status.clone().unwrap_or_default();
-            (status.phase, status.reason, status.message) = (old.phase, old.reason, old.message);
+            status.phase = old.phase;
+            status.reason = old.reason;
+            status.message = old.message;
         }
     }
 
@@ -251,15 +259,14 @@ impl DraManager {
             if requests.is_empty() || reference == ClaimReference::NotNeeded {
                 continue;
             }
-            let state =
-                reference.name().and_then(|claim| self.state(&(namespace(pod).to_owned(), claim.to_owned())));
+            let state = reference.name().and_then(|claim| self.state(&ClaimKey::new(namespace(pod), claim)));
             let state = state
                 .filter(|state| state.has_devices && !state.is_released && state.pods.contains(uid(pod)));
             let state =
                 state.ok_or_else(|| anyhow!("the ResourceClaim for {:?} is not prepared", entry.name))?;
             let mut claim_resources = Vec::new();
-            for (driver, part) in state.drivers {
-                let devices = part.devices.into_iter().filter(|device| is_for_any(device, &requests));
+            for (driver, driver_state) in state.drivers {
+                let devices = driver_state.devices.into_iter().filter(|device| is_for_any(device, &requests));
                 claim_resources.extend(devices.map(|device| ClaimResource {
                     cdi_devices: device.cdi_device_ids.into_iter().map(|name| CdiDevice { name }).collect(),
                     driver_name: driver.clone(),

@@ -60,7 +60,9 @@ fn not_registered(driver: &str) -> anyhow::Error {
 impl Plugins {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Weak<Plugin>>>> {
         let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
-        drivers.values_mut().for_each(|plugins| plugins.retain(|plugin| plugin.strong_count() > 0));
+        for plugins in drivers.values_mut() {
+            plugins.retain(|plugin| plugin.strong_count() > 0);
+        }
         drivers
     }
 
@@ -108,12 +110,12 @@ impl Plugins {
     }
 
     /// Calls the newest plugin of a driver that can be reached.
-    async fn call<A: prost::Message + Default + 'static>(
+    async fn call<Response: prost::Message + Default + 'static>(
         &self,
         driver: &str,
         method: fn(&Service) -> &'static str,
         claim: &Claim,
-    ) -> anyhow::Result<A> {
+    ) -> anyhow::Result<Response> {
         let plugins = self.lock().get(driver).cloned().unwrap_or_default();
         let mut failure = not_registered(driver);
         for plugin in plugins.into_iter().rev() {

@@ -24,7 +24,7 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
     let api = Api::<ResourceSlice>::all(client);
     let mut registrations = plugins.registrations();
     // Since when each driver has been away; `None` once its slices are deleted.
-    let mut away: BTreeMap<String, Option<Instant>> = drivers_at_start(&api, node)
+    let mut absent_since: BTreeMap<String, Option<Instant>> = drivers_at_start(&api, node)
         .await
         .into_iter()
         .map(|driver| (driver, Some(Instant::now())))
@@ -34,12 +34,12 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
         let drivers = plugins.sockets();
         for (driver, sockets) in &drivers {
             if any_accepts(sockets).await {
-                away.remove(driver);
+                absent_since.remove(driver);
             } else {
-                away.entry(driver.clone()).or_insert_with(|| Some(Instant::now()));
+                absent_since.entry(driver.clone()).or_insert_with(|| Some(Instant::now()));
             }
         }
-        for (driver, since) in &mut away {
+        for (driver, since) in &mut absent_since {
             if since.is_some_and(|since| since.elapsed() >= WIPING_DELAY) {
                 match timeout(REQUEST_TIMEOUT, wipe(&api, node, driver)).await {
                     Ok(Ok(())) => *since = None,
@@ -48,8 +48,8 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
                 }
             }
         }
-        away.retain(|driver, since| since.is_some() || drivers.contains_key(driver));
-        if !away.is_empty() || !drivers.is_empty() {
+        absent_since.retain(|driver, since| since.is_some() || drivers.contains_key(driver));
+        if !absent_since.is_empty() || !drivers.is_empty() {
             sleep(CHECK_INTERVAL).await;
         } else if registrations.changed().await.is_err() {
             return;

@@ -201,7 +201,7 @@ async fn a_claim_that_is_not_unprepared_blocks_its_name_and_its_devices() {
         error.contains("old ResourceClaim with same name c and different UID u1 still exists"),
         "{error}"
     );
-    let error = manager.prepare(&pod("new", "d")).await.unwrap_err();
+    let error = manager.prepare(&pod("new", "d")).await.unwrap_err().to_string();
     assert_eq!(error, "device gpu.example.com/p/d is still prepared for another ResourceClaim");
 
     // The next kubelet finishes the job when the driver registers, although the pod is gone.

@@ -82,6 +82,11 @@ pub(crate) struct EvictionManager {
     pub conditions: watch::Sender<Conditions>,
 }
 
+struct EvictedPod {
+    pod: Arc<Pod>,
+    grace: Duration,
+}
+
 impl EvictionManager {
     pub async fn run(self) {
         let mut history = ThresholdHistory::default();
@@ -96,13 +101,15 @@ impl EvictionManager {
             }
             // The next evaluation follows as soon as the pods' resources are free: earlier it would evict a bystander, and
             // later the node may have run out.
-            join_all(evicted.iter().map(|(pod, grace)| wait_for_release(&self.workers, pod, *grace))).await;
+            let releases =
+                evicted.iter().map(|evicted| wait_for_release(&self.workers, &evicted.pod, evicted.grace));
+            join_all(releases).await;
             self.images.wait_for_deletions().await;
         }
     }
 
-    /// One evaluation. Returns the pods that it evicted, and their grace periods.
-    async fn look(&self, history: &mut ThresholdHistory) -> Result<Vec<(Arc<Pod>, Duration)>, StatsError> {
+    /// One evaluation. Returns the pods that it evicted.
+    async fn look(&self, history: &mut ThresholdHistory) -> Result<Vec<EvictedPod>, StatsError> {
         let observations = self.observe().await?;
         let verdict = evaluate(&self.settings, &observations, history, self.clock.now());
         self.conditions.send_if_modified(|current| {
@@ -111,11 +118,12 @@ impl EvictionManager {
             changed
         });
         let over_limits = self.enforce_limits().await?;
+        // As upstream, an eviction for a storage limit ends this round: it may relieve the pressure too.
         match verdict.shortage {
             Some(shortage) if over_limits.is_empty() => {
                 Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
             }
-            _ => Ok(over_limits.into_iter().map(|pod| (pod, IMMEDIATE_GRACE)).collect()),
+            _ => Ok(over_limits),
         }
     }
 
@@ -158,7 +166,7 @@ impl EvictionManager {
     }
 
     /// Evicts the pods that exceed an ephemeral storage limit. Returns them.
-    async fn enforce_limits(&self) -> Result<Vec<Arc<Pod>>, StatsError> {
+    async fn enforce_limits(&self) -> Result<Vec<EvictedPod>, StatsError> {
         let mut evicted = Vec::new();
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
@@ -170,7 +178,7 @@ impl EvictionManager {
                 disruption_target: false,
             };
             if self.evict(&pod, eviction, exceeded.signal) {
-                evicted.push(pod);
+                evicted.push(EvictedPod { pod, grace: IMMEDIATE_GRACE });
             }
         }
         Ok(evicted)
@@ -181,7 +189,7 @@ impl EvictionManager {
         &self,
         shortage: &MetThreshold,
         history: &ThresholdHistory,
-    ) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
+    ) -> Result<Option<EvictedPod>, StatsError> {
         let signal = shortage.threshold.signal;
         let resource = signal.resource();
         let note = format!("Attempting to reclaim {resource}");
@@ -205,7 +213,7 @@ impl EvictionManager {
             let message = message(shortage, candidate);
             let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, disruption_target: true };
             if self.evict(&candidate.pod, eviction, signal.name()) {
-                return Ok(Some((candidate.pod.clone(), grace)));
+                return Ok(Some(EvictedPod { pod: candidate.pod.clone(), grace }));
             }
         }
         tracing::warn!(resource, "an eviction threshold is met, but no pod can be evicted");

@@ -32,7 +32,7 @@ pub(crate) enum Blank {
 /// The parameters for staging a volume.
 pub(crate) struct Desired<'a> {
     /// Empty for any supported type.
-    pub kind: &'a str,
+    pub fs_type: &'a str,
     pub options: &'a [String],
     pub blank: Blank,
     /// The UID of the VolumeAttachment; empty if there is none, or an earlier version attached it.
@@ -44,8 +44,8 @@ pub(crate) fn tool(program: &str, arguments: &[&str], path: &Path) -> Command {
     Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).limit(TOOL_TIMEOUT)
 }
 
-fn is_ext(kind: &str) -> bool {
-    kind.starts_with("ext")
+fn is_ext(fs_type: &str) -> bool {
+    fs_type.starts_with("ext")
 }
 
 /// The type of the file system or other content that has a known signature.
@@ -55,7 +55,8 @@ async fn probe(runner: &dyn Runner, device: &Path) -> Result<Option<String>> {
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     match (output.status, field("PTTYPE="), field("TYPE=")) {
         (0, Some(table), _) => Ok(Some(format!("a {table} partition table"))),
-        (0, None, Some(kind)) => Ok(Some(kind.to_owned())),
+        (0, None, Some(fs_type)) => Ok(Some(fs_type.to_owned())),
+        // blkid's exit code for a device in which it recognizes nothing.
         (2, ..) => Ok(None),
         (status, ..) => bail!(
             "blkid cannot tell what {} holds (exit code {status}); it was left untouched",
@@ -77,10 +78,10 @@ pub(crate) async fn mount(
     target: &Path,
 ) -> Result<()> {
     let name = device.display();
-    let wanted = desired.kind;
+    let desired_type = desired.fs_type;
     ensure!(
-        wanted.is_empty() || SUPPORTED.contains(&wanted),
-        "fsType {wanted:?} is not supported; use one of {}",
+        desired_type.is_empty() || SUPPORTED.contains(&desired_type),
+        "fsType {desired_type:?} is not supported; use one of {}",
         SUPPORTED.join(", ")
     );
     let is_read_only =
@@ -91,13 +92,13 @@ pub(crate) async fn mount(
     let was_interrupted = !desired.attachment.is_empty()
         && std::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
     let content = if was_interrupted { None } else { probe(runner, device).await? };
-    let kind = match content {
+    let fs_type = match content {
         Some(found) => {
             ensure!(
                 SUPPORTED.contains(&found.as_str())
-                    && (wanted.is_empty() || is_ext(wanted) == is_ext(&found)),
+                    && (desired_type.is_empty() || is_ext(desired_type) == is_ext(&found)),
                 "{name} already contains {found}, not {}; it was left untouched",
-                if wanted.is_empty() { "a supported file system" } else { wanted }
+                if desired_type.is_empty() { "a supported file system" } else { desired_type }
             );
             if is_ext(&found) && !is_read_only {
                 check(runner, device, size).await?;
@@ -109,12 +110,12 @@ pub(crate) async fn mount(
             if !was_interrupted && desired.blank != Blank::AnyContent {
                 require_blank(device, size, desired.blank == Blank::ZeroesOrNoise).await?;
             }
-            let kind = if wanted.is_empty() { SUPPORTED[0] } else { wanted };
+            let fs_type = if desired_type.is_empty() { SUPPORTED[0] } else { desired_type };
             host::files::write_atomic(&marker, desired.attachment.as_bytes(), 0o600)?;
-            tracing::info!(device = %name, kind, "formatting a blank disk");
-            let arguments: &[&str] = if is_ext(kind) { &["-F", "-m0"] } else { &["-f"] };
-            runner.run(&tool(&format!("mkfs.{kind}"), arguments, device)).await?;
-            kind.to_owned()
+            tracing::info!(device = %name, kind = fs_type, "formatting a blank disk");
+            let arguments: &[&str] = if is_ext(fs_type) { &["-F", "-m0"] } else { &["-f"] };
+            runner.run(&tool(&format!("mkfs.{fs_type}"), arguments, device)).await?;
+            fs_type.to_owned()
         }
     };
     if marker.exists() {
@@ -123,9 +124,10 @@ pub(crate) async fn mount(
     // A crash must not bring the marker back once there is data.
     File::open(marker.parent().unwrap_or(target))?.sync_all()?;
     // A disk that was restored from a snapshot has its origin's UUID.
-    let own = if is_ext(&kind) { "defaults" } else { "nouuid" };
-    let options: Vec<&str> = std::iter::once(own).chain(desired.options.iter().map(String::as_str)).collect();
-    runner.run(&tool("mount", &["-t", &kind, "-o", &options.join(",")], device).args([target])).await?;
+    let base_option = if is_ext(&fs_type) { "defaults" } else { "nouuid" };
+    let options: Vec<&str> =
+        std::iter::once(base_option).chain(desired.options.iter().map(String::as_str)).collect();
+    runner.run(&tool("mount", &["-t", &fs_type, "-o", &options.join(",")], device).args([target])).await?;
     Ok(())
 }
 
@@ -187,6 +189,7 @@ fn is_ext_smaller_than(device: &Path, size: u64) -> Result<bool> {
     let field = |at: usize| {
         superblock[at..at + 4].iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte))
     };
+    // The fields `s_blocks_count_hi`, `s_blocks_count_lo` and `s_log_block_size`, all little-endian.
     let blocks = (field(0x150) << 32) | field(0x4);
     let block_size = 1024_u64 << field(0x18).min(6);
     Ok(blocks.saturating_mul(block_size).saturating_add(SLACK) < size)

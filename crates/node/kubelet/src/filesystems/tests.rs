@@ -34,7 +34,7 @@ impl Runner for Programs {
 /// The programs that ran, and the error.
 async fn stage(directory: &Path, programs: Programs, attachment: &str, options: &[String]) -> String {
     let device = directory.join("disk");
-    let desired = Desired { kind: "xfs", options, blank: Blank::Zeroes, attachment };
+    let desired = Desired { fs_type: "xfs", options, blank: Blank::Zeroes, attachment };
     let result = mount(&programs, &device, SIZE, &desired, &directory.join("globalmount")).await;
     let run = programs.run.lock().expect("a lock").join(" ");
     format!("{run}: {}", result.map_or_else(|error| error.to_string(), |()| "mounted".to_owned()))

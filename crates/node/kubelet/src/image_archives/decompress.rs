@@ -36,7 +36,9 @@ impl Compression {
         let input = BufReader::with_capacity(1 << 16, input);
         let mut output = HoldBack { output, held: Vec::new() };
         match self {
-            Self::Gzip => drop(io::copy(&mut MultiGzDecoder::new(input), &mut output)?),
+            Self::Gzip => {
+                io::copy(&mut MultiGzDecoder::new(input), &mut output)?;
+            }
             Self::Zstd => zstd(input, &mut output)?,
         }
         output.output.write_all(&output.held)

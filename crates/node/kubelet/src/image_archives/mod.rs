@@ -34,9 +34,16 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
 const MAX_ATTEMPTS: u32 = 6;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImportScope {
+    All,
+    /// After an entry was created: a regular file is then still being written.
+    LinksOnly,
+}
+
 /// An archive that could not be imported.
 struct Failure {
-    mark: String,
+    fingerprint: String,
     attempts: u32,
     retry_at: Option<Instant>,
 }
@@ -48,7 +55,7 @@ pub(crate) type ImportedNames = watch::Sender<BTreeSet<String>>;
 pub(crate) struct ArchiveImporter {
     loader: ImageLoader,
     directory: PathBuf,
-    /// The imported archives, each with its mark.
+    /// The imported archives, each with its fingerprint.
     imported: BTreeMap<PathBuf, String>,
     /// The file that keeps `imported` between starts.
     record: Option<PathBuf>,
@@ -81,7 +88,7 @@ impl ArchiveImporter {
 
     /// Imports the existing archives, sets `ready`, and then imports new ones. Never returns.
     pub async fn run(mut self, ready: &watch::Sender<bool>, workers: &WorkerRegistry) {
-        self.import(false).await;
+        self.import(ImportScope::All).await;
         ready.send_replace(true);
         loop {
             if self.import_next().await {
@@ -96,17 +103,18 @@ impl ArchiveImporter {
         let changed = async {
             let Some((written, created)) = &mut self.watches else { return std::future::pending().await };
             tokio::select! {
-                result = written.changed() => result.map(|()| false),
-                result = created.changed() => result.map(|()| true),
+                result = written.changed() => result.map(|()| ImportScope::All),
+                result = created.changed() => result.map(|()| ImportScope::LinksOnly),
             }
         };
         let woken = match retry_at {
-            Some(deadline) => tokio::time::timeout_at(deadline, changed).await.unwrap_or(Ok(false)),
+            Some(deadline) => {
+                tokio::time::timeout_at(deadline, changed).await.unwrap_or(Ok(ImportScope::All))
+            }
             None => changed.await,
         };
         match woken {
-            // A regular file that was just created is still being written.
-            Ok(only_links) => self.import(only_links).await,
+            Ok(scope) => self.import(scope).await,
             Err(error) => {
                 warn_not_watching(&error);
                 self.watches = None;
@@ -116,21 +124,21 @@ impl ArchiveImporter {
     }
 
     /// Imports new and changed archives. Returns whether there were any.
-    async fn import(&mut self, only_links: bool) -> bool {
-        let found = files::list(&self.directory).unwrap_or_else(|error| {
+    async fn import(&mut self, scope: ImportScope) -> bool {
+        let paths = files::list(&self.directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read the images directory");
             Vec::new()
         });
-        self.failures.retain(|path, _| found.contains(path));
-        let mut any = false;
-        for path in found {
+        self.failures.retain(|path, _| paths.contains(path));
+        let mut imported_any = false;
+        for path in paths {
             let is_archive = has_suffix(&path, &SUPPORTED) || has_suffix(&path, &UNSUPPORTED);
-            if !is_archive || (only_links && !is_link(&path)) {
+            if !is_archive || (scope == ImportScope::LinksOnly && !is_link(&path)) {
                 continue;
             }
-            let mark = mark_of(&path);
-            let previous = self.failures.remove(&path).filter(|failure| failure.mark == mark);
-            if self.imported.get(&path) == Some(&mark) {
+            let fingerprint = mark_of(&path);
+            let previous = self.failures.remove(&path).filter(|failure| failure.fingerprint == fingerprint);
+            if self.imported.get(&path) == Some(&fingerprint) {
                 continue;
             }
             let attempts = match previous {
@@ -144,23 +152,23 @@ impl ArchiveImporter {
                 Ok(output) => {
                     self.names.send_modify(|names| names.extend(loader::loaded_names(&output.stdout)));
                     tracing::info!(archive = ?path, "imported an image archive");
-                    self.imported.insert(path, mark);
-                    any = true;
+                    self.imported.insert(path, fingerprint);
+                    imported_any = true;
                 }
-                Err(error) => self.report(path, mark, attempts + 1, &error),
+                Err(error) => self.report(path, fingerprint, attempts + 1, &error),
             }
         }
-        if any
+        if imported_any
             && let Some(record) = &self.record
             && let Err(error) = write_marks(record, &self.imported)
         {
             tracing::warn!(%error, "failed to record imported archives; they are imported again at the next start");
         }
-        any
+        imported_any
     }
 
-    fn report(&mut self, path: PathBuf, mark: String, attempts: u32, error: &anyhow::Error) {
-        if mark_of(&path) == mark {
+    fn report(&mut self, path: PathBuf, fingerprint: String, attempts: u32, error: &anyhow::Error) {
+        if mark_of(&path) == fingerprint {
             let error = format!("{error:#}");
             tracing::error!(error, archive = ?path, "failed to import an image archive");
             let note = format!("Failed to import the image archive {path:?}: {error}");
@@ -170,7 +178,7 @@ impl ArchiveImporter {
         }
         let is_retried = attempts < MAX_ATTEMPTS && has_suffix(&path, &SUPPORTED);
         let retry_at = is_retried.then(|| Instant::now() + RETRY.delay(attempts - 1));
-        self.failures.insert(path, Failure { mark, attempts, retry_at });
+        self.failures.insert(path, Failure { fingerprint, attempts, retry_at });
     }
 }
 
@@ -184,13 +192,14 @@ fn has_suffix(path: &Path, suffixes: &[&str]) -> bool {
 }
 
 fn is_link(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_symlink() || found.nlink() > 1)
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink() || metadata.nlink() > 1)
 }
 
 /// Changes whenever the file does.
 fn mark_of(path: &Path) -> String {
-    let mark = path.metadata().and_then(|found| Ok(format!("{} {:?}", found.len(), found.modified()?)));
-    mark.unwrap_or_else(|error| error.to_string())
+    let fingerprint =
+        path.metadata().and_then(|metadata| Ok(format!("{} {:?}", metadata.len(), metadata.modified()?)));
+    fingerprint.unwrap_or_else(|error| error.to_string())
 }
 
 async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
@@ -243,8 +252,8 @@ fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-fn write_marks(path: &Path, marks: &BTreeMap<PathBuf, String>) -> io::Result<()> {
-    host::files::write_atomic(path, &serde_json::to_vec(marks).map_err(io::Error::other)?, 0o600)
+fn write_marks(path: &Path, fingerprints: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+    host::files::write_atomic(path, &serde_json::to_vec(fingerprints).map_err(io::Error::other)?, 0o600)
 }
 
 #[cfg(test)]

@@ -65,19 +65,19 @@ fn candidates<'a>(
     used: &BTreeSet<String>,
     now: Timestamp,
 ) -> Vec<(&'a Image, bool)> {
-    let mut idle: Vec<_> = images
+    let mut unused: Vec<_> = images
         .iter()
         .filter(|image| is_removable(settings, image) && !is_used(image, used))
         .filter_map(|image| Some((records.get(&image.id)?, image)))
         // A new image may be one whose container is about to be created.
         .filter(|(record, _)| record.first_seen + settings.minimum_age <= now)
         .collect();
-    idle.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
+    unused.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
     let is_too_old = |record: &Record| {
         !settings.maximum_age.is_zero()
             && record.last_used.unwrap_or(record.first_seen) + settings.maximum_age <= now
     };
-    idle.into_iter().map(|(record, image)| (image, is_too_old(record))).collect()
+    unused.into_iter().map(|(record, image)| (image, is_too_old(record))).collect()
 }
 
 /// How many bytes must be freed, if any.
@@ -99,7 +99,7 @@ pub(crate) struct ImageGcManager {
     clock: Clock,
     /// A path on nodefs.
     data_dir: PathBuf,
-    place: Mutex<Option<PathBuf>>,
+    mount_point: Mutex<Option<PathBuf>>,
     records: Mutex<Records>,
 }
 
@@ -118,7 +118,7 @@ impl ImageGcManager {
             events,
             clock,
             data_dir: config.data_dir.clone(),
-            place: Mutex::default(),
+            mount_point: Mutex::default(),
             records: Mutex::default(),
         }
     }
@@ -133,11 +133,11 @@ impl ImageGcManager {
     }
 
     async fn look(&self) -> Result<(), cri::Error> {
-        let wanted = self.disk().await.map_or(0, |disk| excess(&self.settings, &disk));
-        let freed = self.remove(wanted).await?;
-        if freed < wanted {
+        let bytes_to_free = self.disk().await.map_or(0, |disk| excess(&self.settings, &disk));
+        let freed = self.remove(bytes_to_free).await?;
+        if freed < bytes_to_free {
             let note = format!(
-                "Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, but only found \
+                "Failed to garbage collect required amount of images. Attempted to free {bytes_to_free} bytes, but only found \
                  {freed} bytes eligible to free."
             );
             self.events.node_event(EventType::Warning, "FreeDiskSpaceFailed", note);
@@ -146,7 +146,7 @@ impl ImageGcManager {
     }
 
     /// Removes images, and returns their total size.
-    async fn remove(&self, wanted: u64) -> Result<u64, cri::Error> {
+    async fn remove(&self, bytes_to_free: u64) -> Result<u64, cri::Error> {
         let mut used = self.used_images().await?;
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
@@ -156,7 +156,7 @@ impl ImageGcManager {
         let mut freed = 0;
         for (image, is_too_old) in candidates(&self.settings, &records, &images, &used, now) {
             // Only what is really removed counts, so an image that cannot be removed does not shield the next.
-            if freed >= wanted && !is_too_old {
+            if freed >= bytes_to_free && !is_too_old {
                 continue;
             }
             match self.runtime.remove_image(&image.id).await {
@@ -211,13 +211,13 @@ impl ImageGcManager {
 
     /// The mount point of imagefs, once the runtime has reported it.
     async fn place(&self) -> Option<PathBuf> {
-        let mut place = self.place.lock().await;
-        if place.is_none() {
+        let mut mount_point = self.mount_point.lock().await;
+        if mount_point.is_none() {
             let reported = self.runtime.filesystems().await.ok()?;
             let first = reported.image_filesystems.into_iter().next()?;
-            *place = Some(PathBuf::from(first.fs_id?.mountpoint));
+            *mount_point = Some(PathBuf::from(first.fs_id?.mountpoint));
         }
-        place.clone()
+        mount_point.clone()
     }
 
     /// The usage of imagefs, if it is known.
@@ -228,9 +228,9 @@ impl ImageGcManager {
     /// Whether imagefs is separate from nodefs.
     pub async fn is_apart(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
-        let Some(place) = self.place().await else { return false };
+        let Some(mount_point) = self.place().await else { return false };
         let device = |path: &PathBuf| std::fs::metadata(path).map(|found| found.dev()).ok();
-        device(&place) != device(&self.data_dir)
+        device(&mount_point) != device(&self.data_dir)
     }
 }
 

@@ -41,13 +41,13 @@ const BACKOFF_EXPIRY: SignedDuration = SignedDuration::from_mins(10);
 #[derive(Debug, Clone, Default)]
 struct PullBackoff {
     backoff: Backoff,
-    at: Option<Timestamp>,
+    failed_at: Option<Timestamp>,
     error: String,
 }
 
 impl PullBackoff {
     fn until(&self) -> Option<Timestamp> {
-        self.backoff.until(self.at?)
+        self.backoff.until(self.failed_at?)
     }
 }
 
@@ -68,9 +68,9 @@ pub(crate) struct ImageManager {
     docker_config: NodeDockerConfig,
     pull_slots: Semaphore,
     pull_rate: RateLimiter,
-    pulled: PullRecords,
+    pull_records: PullRecords,
     rewritten: RewrittenPulls,
-    failed: Mutex<BTreeMap<Key, PullBackoff>>,
+    backoffs: Mutex<BTreeMap<Key, PullBackoff>>,
     /// Held while an image is pulled.
     locks: KeyedLock<String>,
 }
@@ -117,28 +117,34 @@ pub(crate) fn with_tag(image: &str) -> String {
 fn is_reference(name: &str) -> bool {
     let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
     let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let digest_fits = digest.is_none_or(|digest| digest.split_once(':').is_some_and(|(_, hex)| is_hex(hex)));
+    let is_valid_digest =
+        digest.is_none_or(|digest| digest.split_once(':').is_some_and(|(_, hex)| is_hex(hex)));
     let (host, path) = match rest.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
         _ => ("", rest),
     };
     let (path, tag) = path.split_once(':').map_or((path, None), |(path, tag)| (path, Some(tag)));
-    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    let tag_fits = tag.is_none_or(|tag| {
+    let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    let is_valid_tag = tag.is_none_or(|tag| {
         tag.len() <= 128
-            && tag.bytes().next().is_some_and(word)
-            && tag.bytes().all(|byte| word(byte) || b".-".contains(&byte))
+            && tag.bytes().next().is_some_and(is_word_byte)
+            && tag.bytes().all(|byte| is_word_byte(byte) || b".-".contains(&byte))
     });
-    let small = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let part_fits = |part: &str| {
-        let ends = part.bytes().next().is_some_and(small) && part.bytes().last().is_some_and(small);
-        ends && part.bytes().all(|byte| small(byte) || b"._-".contains(&byte))
+    let is_lower_or_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_component = |part: &str| {
+        let ends = part.bytes().next().is_some_and(is_lower_or_digit)
+            && part.bytes().last().is_some_and(is_lower_or_digit);
+        ends && part.bytes().all(|byte| is_lower_or_digit(byte) || b"._-".contains(&byte))
     };
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
-    let host_fits = port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']');
-    let host_fits =
-        host_fits && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
-    digest_fits && tag_fits && host_fits && rest.len() <= 512 && path.split('/').all(part_fits)
+    let is_valid_host = port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']');
+    let is_valid_host =
+        is_valid_host && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
+    is_valid_digest
+        && is_valid_tag
+        && is_valid_host
+        && rest.len() <= 512
+        && path.split('/').all(is_valid_component)
 }
 
 impl ImageManager {
@@ -161,46 +167,48 @@ impl ImageManager {
             docker_config: NodeDockerConfig::of_node(&config.data_dir),
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pull_rate: RateLimiter::new(config.timing.pull_rate),
-            pulled: PullRecords::open(config.paths().pulled_images())?,
+            pull_records: PullRecords::open(config.paths().pulled_images())?,
             rewritten: RewrittenPulls::new(config),
-            failed: Mutex::default(),
+            backoffs: Mutex::default(),
             locks: KeyedLock::default(),
         })
     }
 
     fn backoff_error(&self, key: &Key, now: Timestamp) -> Option<String> {
-        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        let failed = failed.get(key)?;
-        (failed.until()? > now).then(|| failed.error.clone())
+        let backoffs = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
+        let backoff = backoffs.get(key)?;
+        (backoff.until()? > now).then(|| backoff.error.clone())
     }
 
     pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
+        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
     }
 
     fn failed(&self, key: Key, error: String, now: Timestamp) {
-        let mut table = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
         // Expire the entries of deleted pods.
-        table.retain(|_, failed| failed.at.is_some_and(|at| now.duration_since(at) < BACKOFF_EXPIRY));
+        table.retain(|_, backoff| {
+            backoff.failed_at.is_some_and(|failed_at| now.duration_since(failed_at) < BACKOFF_EXPIRY)
+        });
         let entry = table.entry(key).or_default();
         entry.backoff = entry.backoff.next(now, now);
-        entry.at = Some(now);
+        entry.failed_at = Some(now);
         entry.error = error;
     }
 
     fn succeeded(&self, key: &Key) {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
     }
 
     /// Pulls the image if its pull policy requires that, and returns the runtime's record of it.
     pub async fn ensure(
         &self,
         pod: &Pod,
-        wanted: &ImageRequest<'_>,
+        request: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> Result<Image, Waiting> {
-        let name = wanted.name;
-        let event = |kind, reason: &str, note: String| wanted.event(&self.events, pod, kind, reason, &note);
+        let name = request.name;
+        let event = |kind, reason: &str, note: String| request.event(&self.events, pod, kind, reason, &note);
         // Under a mirror's alias, a pod could use an image that another pod's credentials are pulling.
         if !is_reference(name) || Rewrites::is_alias(name) {
             let message = format!(
@@ -211,12 +219,12 @@ impl ImageManager {
         }
         let started_at = Instant::now();
         // Before the lock: an image that is present does not wait for another pod's pull of its name.
-        if let Some(image) = self.usable_without_pull(pod, wanted).await? {
+        if let Some(image) = self.usable_without_pull(pod, request).await? {
             return Ok(image);
         }
         let _lock = self.locks.lock(with_tag(name)).await;
         // The pull that held the lock may have brought it.
-        if let Some(image) = self.usable_without_pull(pod, wanted).await? {
+        if let Some(image) = self.usable_without_pull(pod, request).await? {
             return Ok(image);
         }
         let key = key(pod, name);
@@ -227,7 +235,7 @@ impl ImageManager {
             return Err(Waiting::new("ImagePullBackOff", message));
         }
         event(EventType::Normal, "Pulling", format!("Pulling image {name:?}"));
-        match self.pull(pod, wanted, sandbox).await {
+        match self.pull(pod, request, sandbox).await {
             Ok((image, took)) => {
                 self.succeeded(&key);
                 let took = go_duration(took);
@@ -252,39 +260,42 @@ impl ImageManager {
     async fn usable_without_pull(
         &self,
         pod: &Pod,
-        wanted: &ImageRequest<'_>,
+        request: &ImageRequest<'_>,
     ) -> Result<Option<Image>, Waiting> {
-        if wanted.is_always_pulled() {
+        if request.is_always_pulled() {
             return Ok(None);
         }
-        let name = wanted.name;
-        let full = with_tag(name);
-        let found = self.runtime.image(&full).await.map_err(|error| {
+        let name = request.name;
+        let tagged_name = with_tag(name);
+        let found = self.runtime.image(&tagged_name).await.map_err(|error| {
             let message = format!("Failed to inspect image {name:?}: {error}");
             Waiting::new("ImageInspectError", message)
         })?;
         if let Some(image) = found
-            && self.may_use(pod, &full, &image).await
+            && self.may_use(pod, &tagged_name, &image).await
         {
             let note =
                 format!("Container image {name:?} already present on machine and can be accessed by the pod");
-            wanted.event(&self.events, pod, EventType::Normal, "Pulled", &note);
+            request.event(&self.events, pod, EventType::Normal, "Pulled", &note);
             return Ok(Some(image));
         }
-        if wanted.policy == Some("Never") {
+        if request.policy == Some("Never") {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
-            wanted.event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
+            request.event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
             return Err(Waiting::new("ErrImageNeverPull", message));
         }
         Ok(None)
     }
 
     async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
-        match self.pulled.access(name, &image.id) {
+        match self.pull_records.access(name, &image.id) {
             Access::Everybody => true,
             Access::Holders(holders) => {
-                let held = self.credentials(pod, name).await;
-                held.iter().filter_map(|held| held.holder.as_ref()).any(|holder| holders.contains(holder))
+                let candidates = self.credentials(pod, name).await;
+                candidates
+                    .iter()
+                    .filter_map(|credentials| credentials.holder.as_ref())
+                    .any(|holder| holders.contains(holder))
             }
         }
     }
@@ -293,33 +304,33 @@ impl ImageManager {
     async fn pull(
         &self,
         pod: &Pod,
-        wanted: &ImageRequest<'_>,
+        request: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> anyhow::Result<(Image, Duration)> {
-        let name = with_tag(wanted.name);
-        let pulled = &self.pulled;
-        let _place = self.pull_slots.acquire().await?;
+        let name = with_tag(request.name);
+        let pull_records = &self.pull_records;
+        let _permit = self.pull_slots.acquire().await?;
         self.pull_rate.acquire().await;
-        let begun = Instant::now();
-        let held = self.credentials(pod, &name).await;
-        if held.iter().any(|held| held.holder.is_some()) {
+        let started_at = Instant::now();
+        let candidates = self.credentials(pod, &name).await;
+        if candidates.iter().any(|credentials| credentials.holder.is_some()) {
             let present = self.runtime.image(&name).await?;
-            pulled.begin(&name, present.as_ref()).map_err(|error| {
-                anyhow!("Failed to record image pull intent for container image {:?}: {error}", wanted.name)
+            pull_records.begin(&name, present.as_ref()).map_err(|error| {
+                anyhow!("Failed to record image pull intent for container image {:?}: {error}", request.name)
             })?;
         }
-        match self.try_each(pod, wanted, sandbox, held).await {
-            Ok(with) => {
-                let found = self.runtime.image(&name).await?;
-                let found = found.context("the runtime does not list the image that it pulled")?;
-                let took = begun.elapsed();
+        match self.try_each(pod, request, sandbox, candidates).await {
+            Ok(accepted) => {
+                let image = self.runtime.image(&name).await?;
+                let image = image.context("the runtime does not list the image that it pulled")?;
+                let took = started_at.elapsed();
                 let present = self.runtime.images().await?;
-                let holder = with.and_then(|with| with.holder);
-                pulled.succeed(&name, &found, holder, &present)?;
-                Ok((found, took))
+                let holder = accepted.and_then(|accepted| accepted.holder);
+                pull_records.succeed(&name, &image, holder, &present)?;
+                Ok((image, took))
             }
             Err(error) => {
-                pulled.fail(&name)?;
+                pull_records.fail(&name)?;
                 Err(error)
             }
         }
@@ -329,31 +340,31 @@ impl ImageManager {
     async fn try_each(
         &self,
         pod: &Pod,
-        wanted: &ImageRequest<'_>,
+        request: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
-        held: Vec<Credentials>,
+        all_credentials: Vec<Credentials>,
     ) -> anyhow::Result<Option<Credentials>> {
-        let name = with_tag(wanted.name);
+        let name = with_tag(request.name);
         // Runtimes pass the pod's annotations on to snapshotters that pull lazily.
         let annotations = pod.metadata.annotations.clone().unwrap_or_default();
         let image = ImageSpec { image: name.clone(), annotations, ..ImageSpec::default() };
-        let mut candidates: Vec<_> = held.into_iter().map(Some).collect();
+        let mut candidates: Vec<_> = all_credentials.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
         }
         let report = |progress| {
-            let note = format!("Pulling image {:?}: {progress}", wanted.name);
-            wanted.event(&self.events, pod, EventType::Normal, "Pulling", &note);
+            let note = format!("Pulling image {:?}: {progress}", request.name);
+            request.event(&self.events, pod, EventType::Normal, "Pulling", &note);
         };
         let mut errors = Vec::new();
-        for with in candidates {
-            let request = PullImageRequest {
+        for credentials in candidates {
+            let cri_request = PullImageRequest {
                 image: Some(image.clone()),
-                auth: with.as_ref().map(|with| with.auth.clone()),
+                auth: credentials.as_ref().map(|credentials| credentials.auth.clone()),
                 sandbox_config: Some(sandbox.clone()),
             };
-            match self.pull_with_rewrites(&name, request, report).await {
-                Ok(()) => return Ok(with),
+            match self.pull_with_rewrites(&name, cri_request, report).await {
+                Ok(()) => return Ok(credentials),
                 // Upstream omits this code, which says nothing.
                 Err(cri::Error::Failed { code: "Unknown", message }) => errors.push(message),
                 Err(error) => errors.push(error.to_string()),
@@ -374,15 +385,16 @@ impl ImageManager {
         request: PullImageRequest,
         report: impl Fn(Progress),
     ) -> Result<(), cri::Error> {
-        let mut pulled = self.runtime.pull(request);
-        let mut pause = FIRST_PROGRESS_DELAY;
+        let mut pull = self.runtime.pull(request);
+        let mut delay = FIRST_PROGRESS_DELAY;
         loop {
-            if let Ok(response) = tokio::time::timeout(pause, &mut pulled).await {
+            if let Ok(response) = tokio::time::timeout(delay, &mut pull).await {
                 return response.map(drop);
             }
-            pause *= 2;
+            delay *= 2;
             match self.runtime.progress(&repository(name)).await {
-                Ok(progress) => progress.into_iter().for_each(&report),
+                Ok(Some(progress)) => report(progress),
+                Ok(None) => {}
                 // The pull continues regardless.
                 Err(error) => tracing::debug!(%error, name, "failed to get image pull progress"),
             }
@@ -402,8 +414,8 @@ mod tests {
             ("host:5000/nginx", "host:5000/nginx:latest"),
             ("a/b@sha256:00", "a/b@sha256:00"),
         ];
-        for (image, full) in cases {
-            assert_eq!(with_tag(image), full);
+        for (image, tagged_name) in cases {
+            assert_eq!(with_tag(image), tagged_name);
         }
     }
 

@@ -15,10 +15,10 @@ impl ImageManager {
     /// Credentials for an image in the order in which they are tried: the pod's own come first.
     pub(super) async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Credentials> {
         let repository = repository(image);
-        let mut found = Vec::new();
+        let mut secret_auths = Vec::new();
         for reference in spec(pod).image_pull_secrets.iter().flatten() {
             match self.objects.secret(namespace(pod), &reference.name).await {
-                Cached::Found(secret) => found.extend(of_secret(&secret, &repository)),
+                Cached::Found(secret) => secret_auths.extend(of_secret(&secret, &repository)),
                 Cached::Missing | Cached::Unread => {
                     let note = format!(
                         "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
@@ -30,10 +30,11 @@ impl ImageManager {
         }
         // Secrets themselves are not kept.
         let holder = |auth: &AuthConfig| format!("{:x}", Sha256::digest(auth.encode_to_vec()));
-        let own = found.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
-        let known = self.providers.credentials(&self.context, &self.tokens, pod, &repository).await;
-        let of_node = self.docker_config.credentials(&repository);
-        let of_node = of_node.into_iter().map(|auth| Credentials { holder: None, auth });
-        own.chain(known).chain(of_node).collect()
+        let from_secrets =
+            secret_auths.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
+        let from_providers = self.providers.credentials(&self.context, &self.tokens, pod, &repository).await;
+        let from_node = self.docker_config.credentials(&repository);
+        let from_node = from_node.into_iter().map(|auth| Credentials { holder: None, auth });
+        from_secrets.chain(from_providers).chain(from_node).collect()
     }
 }

@@ -113,26 +113,25 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
 
+fn node_addresses(config: &Config) -> Vec<IpAddr> {
+    match config.node_ips.as_slice() {
+        [] => vec![host::system::primary_address()],
+        configured => configured.to_vec(),
+    }
+}
+
 impl Kubelet {
     async fn run(self, containerd: Option<Containerd>, bound: Option<BoundServer>) -> Result<(), Error> {
         let Self { context, config, runtime, workers, .. } = &self;
         crate::metrics::create_series();
-        let addresses = match config.node_ips.as_slice() {
-            [] => vec![host::system::primary_address()],
-            given => given.to_vec(),
-        };
+        let addresses = node_addresses(config);
         let (pod_cidr, pod_cidr_updates) = watch::channel(config.pod_cidr.clone());
         let own_node = node::informer(context, &config.node_name);
         let paths = config.paths();
         if config.pod_cidr.is_none() {
             network::follow(&own_node, pod_cidr.clone());
         }
-        self.spawn(local_path::run(
-            context.clone(),
-            own_node.clone(),
-            config.node_name.clone(),
-            paths.clone(),
-        ));
+        self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
         let mut imported = match containerd {
             Some(containerd) => self.start_containerd(containerd, pod_cidr_updates),
@@ -190,6 +189,11 @@ impl Kubelet {
     pub(crate) fn start_cpu_manager(&self) {
         let period = self.config.cpu_manager.reconcile_period;
         self.spawn(self.cpus.clone().reconcile(self.runtime.clone(), self.workers.clone(), period));
+    }
+
+    fn start_local_path_volumes(&self, own_node: &Informer<Node>) {
+        let node_name = self.config.node_name.clone();
+        self.spawn(local_path::run(self.context.clone(), own_node.clone(), node_name, self.config.paths()));
     }
 
     fn start_log_rotation(&self) {

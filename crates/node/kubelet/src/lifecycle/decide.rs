@@ -63,7 +63,7 @@ fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
 /// being removed is then deleted from the API, and last from the runtime.
 fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
     for op in inputs.worker_state.in_flight.keys() {
-        if matches!(op, Op::AllocateDevices | Op::Start(_) | Op::Volumes) {
+        if matches!(op, Op::Admit | Op::Start(_) | Op::Volumes) {
             decision.actions.push(Action::Cancel(op.clone()));
         }
     }
@@ -71,7 +71,7 @@ fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
         inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
     kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
     let is_blocking =
-        |op: &Op| matches!(op, Op::AllocateDevices | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
+        |op: &Op| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
     if !living(inputs.runtime).is_empty() || inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
@@ -238,7 +238,7 @@ pub(super) fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decisi
 /// The counterpart of upstream's `computePodActions`, for a pod that should be running.
 fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.worker_state.awaits_devices {
-        return propose(inputs, Action::AllocateDevices, decision);
+        return propose(inputs, Action::Admit, decision);
     }
     if !inputs.worker_state.volumes_ready {
         propose(inputs, Action::PrepareVolumes, decision);

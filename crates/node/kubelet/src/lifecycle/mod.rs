@@ -186,7 +186,8 @@ pub struct ResizeState {
 /// An asynchronous operation on a pod. At most one of each runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    AllocateDevices,
+    /// The part of admission that calls device plugins.
+    Admit,
     Volumes,
     Sandbox,
     Start(String),
@@ -200,7 +201,7 @@ pub enum Op {
 impl std::fmt::Display for Op {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::AllocateDevices => f.write_str("allocate devices"),
+            Self::Admit => f.write_str("allocate devices"),
             Self::Volumes => f.write_str("set up volumes"),
             Self::Sandbox => f.write_str("create or stop the sandbox"),
             Self::Start(name) => write!(f, "start container {name}"),
@@ -299,7 +300,7 @@ pub struct NodeFacts {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    AllocateDevices,
+    Admit,
     PrepareVolumes,
     CreateSandbox {
         /// The number of earlier sandboxes.
@@ -355,7 +356,7 @@ impl Action {
     /// The operation that it runs as; `None` if it completes immediately.
     pub fn op(&self) -> Option<Op> {
         Some(match self {
-            Self::AllocateDevices => Op::AllocateDevices,
+            Self::Admit => Op::Admit,
             Self::PrepareVolumes => Op::Volumes,
             Self::CreateSandbox { .. } | Self::StopSandboxes { .. } => Op::Sandbox,
             Self::Start { name, .. } => Op::Start(name.clone()),

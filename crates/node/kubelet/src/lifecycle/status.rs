@@ -42,16 +42,18 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     }
     let statuses = container_statuses(inputs);
     let mut phase = phase(inputs, &statuses);
-    let mut failure = old.reason.clone().zip(Some(old.message.clone().unwrap_or_default()));
+    let mut reason = old.reason.clone();
+    let mut message = old.message.clone().filter(|_| reason.is_some());
     if is_terminal(inputs.pod) {
         phase = old.phase.as_deref().map_or(phase, terminal_word);
     } else if deadline(inputs).is_some_and(|time| time <= inputs.now) && !is_deleted(inputs.pod) {
         phase = "Failed";
-        let message = "Pod was active on the node longer than the specified deadline";
-        failure = Some(("DeadlineExceeded".to_owned(), message.to_owned()));
+        reason = Some("DeadlineExceeded".to_owned());
+        message = Some("Pod was active on the node longer than the specified deadline".to_owned());
     } else if let Some(refusal) = refusal(inputs.pod, inputs.node) {
         phase = "Failed";
-        failure = Some((SYSCTL_FORBIDDEN.to_owned(), format!("{REJECTED}{refusal}")));
+        reason = Some(SYSCTL_FORBIDDEN.to_owned());
+        message = Some(format!("{REJECTED}{refusal}"));
     } else if is_torn_down(inputs) && phase != "Succeeded" {
         // Controllers wait for a deleted pod's terminal phase, however far it got.
         phase = "Failed";
@@ -80,8 +82,8 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         observed_generation: inputs.pod.metadata.generation,
         resources: pod_level.cloned(),
         allocated_resources: pod_level.and_then(|pod_level| pod_level.requests.clone()),
-        reason: failure.as_ref().map(|(reason, _)| reason.clone()),
-        message: failure.map(|(_, message)| message).filter(|message| !message.is_empty()),
+        reason,
+        message: message.filter(|message| !message.is_empty()),
         ..old
     }
 }
@@ -580,10 +582,10 @@ fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
         |kind, reason, message: &str| Verdict { kind, is_true: true, reason, message: message.to_owned() };
     let pending = resizing.pending.as_ref();
     let pending =
-        pending.map(|pending| matches_status("PodResizePending", &pending.reason, &pending.message));
+        pending.map(|pending| true_condition("PodResizePending", &pending.reason, &pending.message));
     let progress = resizing.in_progress.then(|| match &resizing.error {
-        Some(error) => matches_status("PodResizeInProgress", "Error", error),
-        None => matches_status("PodResizeInProgress", "", ""),
+        Some(error) => true_condition("PodResizeInProgress", "Error", error),
+        None => true_condition("PodResizeInProgress", "", ""),
     });
     pending.into_iter().chain(progress)
 }
@@ -604,11 +606,8 @@ fn initialized(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict
         .iter()
         .zip(&statuses.init)
         .filter(|(container, status)| {
-            if is_sidecar(container) {
-                !has_regular_begun && status.started != Some(true)
-            } else {
-                !has_regular_begun && !status.ready
-            }
+            let is_complete = if is_sidecar(container) { status.started == Some(true) } else { status.ready };
+            !has_regular_begun && !is_complete
         })
         .map(|(container, _)| container.name.as_str())
         .collect();

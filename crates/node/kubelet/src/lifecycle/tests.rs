@@ -74,7 +74,7 @@ fn runtime(text: &str) -> RuntimePod {
 
 fn op(detail: &[&str]) -> Op {
     match detail {
-        ["admit", ..] => Op::AllocateDevices,
+        ["admit", ..] => Op::Admit,
         ["volumes", ..] => Op::Volumes,
         ["sandbox", ..] => Op::Sandbox,
         ["start", name, ..] => Op::Start((*name).to_owned()),
@@ -187,7 +187,7 @@ fn reported_container(text: &str) -> Value {
 
 fn action(action: &Action) -> String {
     match action {
-        Action::AllocateDevices => "admit".to_owned(),
+        Action::Admit => "admit".to_owned(),
         Action::PrepareVolumes => "volumes".to_owned(),
         Action::CreateSandbox { attempt } => format!("sandbox {attempt}"),
         Action::StopSandboxes { ids } => format!("stop {}", ids.join(",")),

@@ -27,8 +27,10 @@ pub(super) fn taints(config: &Config) -> Vec<Taint> {
 
 pub(super) fn annotations(config: &Config) -> Option<BTreeMap<String, String>> {
     let addresses: Vec<_> = config.node_ips.iter().map(ToString::to_string).collect();
-    (config.external_cloud && !addresses.is_empty())
-        .then(|| [(PROVIDED_IP_ANNOTATION.to_owned(), addresses.join(","))].into())
+    if !config.external_cloud || addresses.is_empty() {
+        return None;
+    }
+    Some(BTreeMap::from([(PROVIDED_IP_ANNOTATION.to_owned(), addresses.join(","))]))
 }
 
 /// The addresses to write; `None` once a cloud provider's node has some. Until then only `--node-ip` is reported, which

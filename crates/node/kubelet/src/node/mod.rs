@@ -119,10 +119,8 @@ impl NodeStatusManager {
         let mut backoff = FAST_UPDATE_BACKOFF;
         loop {
             let facts = self.facts(&mut images).await;
-            if self.written.ready(&(), self.own_node.revision())
-                && let Some(cached) = self.own_node.get(&ObjectKey::new("", &self.config.node_name))
-            {
-                known = (*cached).clone();
+            if let Some(cached) = self.cached_node_if_fresh() {
+                known = cached;
             }
             node_uid.send_replace(known.metadata.uid.clone().filter(|_| !self.is_deleted(&known)));
             self.record_cordon(&known, &mut was_unschedulable);
@@ -147,11 +145,8 @@ impl NodeStatusManager {
                 }
             }
             let settled = status::is_ready(&desired) || facts.runtime.is_err();
-            let interval = if settled && reported_at.is_some() {
-                timing.node_status_update
-            } else {
-                backoff.next_delay()
-            };
+            let is_steady = settled && reported_at.is_some();
+            let interval = if is_steady { timing.node_status_update } else { backoff.next_delay() };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
                     return;
@@ -173,6 +168,14 @@ impl NodeStatusManager {
                 () = tokio::time::sleep(interval) => {}
             }
         }
+    }
+
+    /// The informer's copy of the Node, unless it is from before our last write.
+    fn cached_node_if_fresh(&self) -> Option<Node> {
+        if !self.written.ready(&(), self.own_node.revision()) {
+            return None;
+        }
+        self.own_node.get(&ObjectKey::new("", &self.config.node_name)).as_deref().cloned()
     }
 
     fn start_lease_renewal(&self, node_uid: watch::Receiver<Option<String>>) {

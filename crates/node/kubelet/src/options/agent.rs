@@ -21,7 +21,9 @@ impl KubeletArgs {
         let mut apply = || -> Result<()> {
             let (flags, warnings) =
                 PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
-            warnings.iter().for_each(|warning| tracing::warn!("--kubelet-arg: {warning}"));
+            for warning in &warnings {
+                tracing::warn!("--kubelet-arg: {warning}");
+            }
             api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
             let file = flags.configuration()?;
             file.apply_inside(config)?;

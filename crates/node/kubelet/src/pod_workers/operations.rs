@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::events::EventType;
-use host::cgroup::Limits;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use small_code::SpawnBoxedInSet;
@@ -149,17 +149,12 @@ impl PodWorker {
         let ips = deps.node.pod_ips(&pod, runtime);
         let mut kill_deadline = None;
         match action {
-            Action::AllocateDevices => self
+            Action::Admit => self
                 .operations
                 .start(op.clone(), async move { Outcome::DevicesAllocated(deps.devices.admit(&pod).await) }),
             Action::PrepareVolumes => self.prepare(ips),
             Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
-            Action::StopSandboxes { ids } => {
-                self.operations.start(op.clone(), async move {
-                    let result = deps.runtime_manager.stop_sandboxes(&ids).await;
-                    Outcome::SandboxesStopped { ids, result }
-                });
-            }
+            Action::StopSandboxes { ids } => self.start_stopping_sandboxes(ids),
             Action::Start { name, restart_count, sandbox, restart_backoff } => {
                 let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
                 self.operations.start_guards.insert(op.clone(), start.guard.clone());
@@ -227,6 +222,14 @@ impl PodWorker {
         self.plain(op, async move {
             deps.runtime_manager.announce_stop(&pod, &kill, &ip).await;
             Ok(())
+        });
+    }
+
+    fn start_stopping_sandboxes(&mut self, ids: Vec<String>) {
+        let deps = self.deps.clone();
+        self.operations.start(Op::Sandbox, async move {
+            let result = deps.runtime_manager.stop_sandboxes(&ids).await;
+            Outcome::SandboxesStopped { ids, result }
         });
     }
 

@@ -32,7 +32,7 @@ pub(super) fn remember(worker_state: &mut WorkerState, status: Option<&PodStatus
 }
 
 impl PodWorker {
-    /// Requests a pending resize, and updates `self.granted`.
+    /// Requests a pending resize, and updates `self.granted_pod`.
     pub(super) fn grant(&mut self, runtime: &RuntimePod, terminating: bool) {
         let desired = requested(&self.pod);
         let mut grants = match self.grants.take() {

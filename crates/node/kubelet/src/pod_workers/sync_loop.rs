@@ -337,7 +337,9 @@ impl SyncLoop {
         match verdict {
             Verdict::Admit => self.start(update, None),
             Verdict::Preempt(victims) => {
-                victims.iter().for_each(|victim| self.preempt(victim));
+                for victim in &victims {
+                    self.preempt(victim);
+                }
                 self.start_after(victims, update, None);
             }
             Verdict::Reject { reason, message } => {

@@ -149,9 +149,12 @@ impl Node {
             self.cpu_hierarchy.clone().map(|root| Hierarchy::V1([("cpu".to_owned(), root)].into()));
         let cgroups = hierarchy.map(|hierarchy| Groups::new(hierarchy, Driver::Cgroupfs));
         let deps = kubelet.worker_deps(node, cgroups).expect("there are no pull records yet");
-        let counts = deps.containers.user_namespaced.clone();
+        let counts = deps.runtime_manager.user_namespaced.clone();
         let nodes = crate::node::informer(context, "node-1");
-        let state = (self.pressure.subscribe(), self.shutting_down.subscribe());
+        let state = super::NodeConditions {
+            pressure: self.pressure.subscribe(),
+            shutting_down: self.shutting_down.subscribe(),
+        };
         let pods = SyncLoop::new(context, config, deps, informer(context, "node-1"), nodes, workers, state);
         context.tasks.spawn(pods.run());
         counts

@@ -37,16 +37,16 @@ pub fn container_config(
 ) -> ContainerConfig {
     let lookup =
         |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-    let expanded = |detail: &Option<Vec<String>>| -> Vec<String> {
-        detail.iter().flatten().map(|word| expand(word, lookup)).collect()
+    let expanded = |arguments: &Option<Vec<String>>| -> Vec<String> {
+        arguments.iter().flatten().map(|argument| expand(argument, lookup)).collect()
     };
     let mut context = security_context(pod, container);
     if cluster.seccomp_default && !has_seccomp_profile(pod, container) {
         let profile_type = ProfileType::RuntimeDefault.into();
         context.seccomp = Some(SecurityProfile { profile_type, localhost_ref: String::new() });
     }
-    let local = context.seccomp.as_mut().filter(|profile| !profile.localhost_ref.is_empty());
-    if let Some(profile) = local {
+    let localhost_profile = context.seccomp.as_mut().filter(|profile| !profile.localhost_ref.is_empty());
+    if let Some(profile) = localhost_profile {
         profile.localhost_ref = format!("{}/{}", cluster.seccomp_root, profile.localhost_ref);
     }
     // With a shared process namespace the target makes no difference.

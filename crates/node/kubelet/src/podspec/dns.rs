@@ -65,9 +65,9 @@ pub fn wants_cluster_dns(pod: &Pod) -> bool {
 }
 
 fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
-    let found = spec(pod);
-    let on_host = found.host_network.unwrap_or(false);
-    let policy = found.dns_policy.as_deref().unwrap_or("ClusterFirst");
+    let pod_spec = spec(pod);
+    let host_network = pod_spec.host_network.unwrap_or(false);
+    let policy = pod_spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let mut config = match policy {
         "None" => DnsConfig::default(),
         _ if wants_cluster_dns(pod) && !cluster.dns_servers.is_empty() => of_cluster(pod, cluster, node),
@@ -78,15 +78,15 @@ fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
             options: Vec::new(),
         },
         _ => DnsConfig {
-            servers: if on_host { node.servers.clone() } else { node.reachable_servers.clone() },
+            servers: if host_network { node.servers.clone() } else { node.reachable_servers.clone() },
             searches: node.searches.clone(),
             options: node.options.clone(),
         },
     };
-    if let Some(own) = &found.dns_config {
-        add_new(&mut config.servers, own.nameservers.iter().flatten());
-        add_new(&mut config.searches, own.searches.iter().flatten());
-        for option in own.options.iter().flatten() {
+    if let Some(dns_config) = &pod_spec.dns_config {
+        add_new(&mut config.servers, dns_config.nameservers.iter().flatten());
+        add_new(&mut config.searches, dns_config.searches.iter().flatten());
+        for option in dns_config.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or_default();
             match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => set_option(&mut config.options, &format!("{name}:{value}")),
@@ -94,7 +94,7 @@ fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
             }
         }
     }
-    if config.servers.is_empty() && node.is_host_only && !on_host {
+    if config.servers.is_empty() && node.is_host_only && !host_network {
         // The cluster DNS runs in the host's network namespace, and so can forward to the host's own server.
         config.servers.clone_from(if cluster.dns_servers.is_empty() {
             &node.servers

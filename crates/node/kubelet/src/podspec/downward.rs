@@ -78,20 +78,22 @@ fn go_quote(text: &str) -> String {
     quoted
 }
 
-/// The value of a `resourceFieldRef`; `own` is the default container.
+/// The value of a `resourceFieldRef`; `default_container` is the default container.
 /// Errors: the container or the resource does not exist.
 pub fn resource_field(
     source: &Downward<'_>,
-    own: &str,
+    default_container: &str,
     selector: &ResourceFieldSelector,
 ) -> Result<String, ConfigError> {
-    let wanted = selector.container_name.as_deref().filter(|name| !name.is_empty()).unwrap_or(own);
-    let container = all_containers(source.pod).find(|container| container.name == wanted);
-    let container = container.ok_or_else(|| ConfigError::new(format!("container {wanted} not found")))?;
+    let container_name =
+        selector.container_name.as_deref().filter(|name| !name.is_empty()).unwrap_or(default_container);
+    let container = all_containers(source.pod).find(|container| container.name == container_name);
+    let container =
+        container.ok_or_else(|| ConfigError::new(format!("container {container_name} not found")))?;
     let unsupported = || ConfigError::new(format!("unsupported container resource : {}", selector.resource));
     let (list, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
-    let found = match list {
+    let amount = match list {
         "limits" => quantity(resources.limits.as_ref(), resource)
             .or_else(|| quantity(spec(source.pod).resources.as_ref()?.limits.as_ref(), resource))
             .or_else(|| node_has(source.node, resource)),
@@ -100,12 +102,12 @@ pub fn resource_field(
         }
         _ => None,
     };
-    let found = found.ok_or_else(unsupported)?;
+    let amount = amount.ok_or_else(unsupported)?;
     let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
     let divisor = divisor.map_or(0, Quantity::nanos);
     let divisor = if divisor == 0 { Quantity::from_millis(1000).nanos() } else { divisor };
     // Rounded up: a limit of 100m CPU is one CPU.
-    Ok(((found.nanos() + divisor - 1) / divisor).to_string())
+    Ok(((amount.nanos() + divisor - 1) / divisor).to_string())
 }
 
 /// A missing limit defaults to the node's allocatable amount.

@@ -81,7 +81,7 @@ fn referenced(
     source: &EnvVarSource,
 ) -> Result<Option<String>, ConfigError> {
     let pod = sources.downward.pod;
-    let place = namespace(pod);
+    let pod_namespace = namespace(pod);
     if let Some(reference) = &source.field_ref {
         return field(&sources.downward, &reference.field_path).map(Some);
     }
@@ -90,27 +90,27 @@ fn referenced(
     }
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
-        let Some(found) = sources.config_maps.get(&reference.name) else {
+        let Some(object) = sources.config_maps.get(&reference.name) else {
             return missing(optional, || format!("configmap {:?} not found", reference.name));
         };
-        let value = found.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
+        let value = object.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
         return match value {
             Some(value) => Ok(Some(value)),
             None => missing(optional, || {
-                format!("couldn't find key {} in ConfigMap {place}/{}", reference.key, reference.name)
+                format!("couldn't find key {} in ConfigMap {pod_namespace}/{}", reference.key, reference.name)
             }),
         };
     }
     if let Some(reference) = &source.secret_key_ref {
         let optional = reference.optional.unwrap_or(false);
-        let Some(found) = sources.secrets.get(&reference.name) else {
+        let Some(object) = sources.secrets.get(&reference.name) else {
             return missing(optional, || format!("secret {:?} not found", reference.name));
         };
-        let value = found.data.as_ref().and_then(|data| data.get(&reference.key));
+        let value = object.data.as_ref().and_then(|data| data.get(&reference.key));
         return match value {
             Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
             None => missing(optional, || {
-                format!("couldn't find key {} in Secret {place}/{}", reference.key, reference.name)
+                format!("couldn't find key {} in Secret {pod_namespace}/{}", reference.key, reference.name)
             }),
         };
     }
@@ -140,10 +140,10 @@ fn from_source(
     sources: &EnvSources<'_>,
     source: &k8s_openapi::api::core::v1::EnvFromSource,
 ) -> Result<BTreeMap<String, String>, ConfigError> {
-    let mut found = BTreeMap::new();
+    let mut variables = BTreeMap::new();
     if let Some(reference) = &source.config_map_ref {
         match sources.config_maps.get(&reference.name) {
-            Some(map) => found.extend(map.data.clone().unwrap_or_default()),
+            Some(map) => variables.extend(map.data.clone().unwrap_or_default()),
             None if reference.optional.unwrap_or(false) => {}
             None => return Err(ConfigError::new(format!("configmap {:?} not found", reference.name))),
         }
@@ -152,7 +152,7 @@ fn from_source(
         match sources.secrets.get(&reference.name) {
             Some(secret) => {
                 let data = secret.data.iter().flatten();
-                found.extend(
+                variables.extend(
                     data.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned())),
                 );
             }
@@ -160,24 +160,25 @@ fn from_source(
             None => return Err(ConfigError::new(format!("secret {:?} not found", reference.name))),
         }
     }
-    Ok(found)
+    Ok(variables)
 }
 
 pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
     let pod = sources.downward.pod;
-    let links = spec(pod).enable_service_links.unwrap_or(true);
+    let enables_service_links = spec(pod).enable_service_links.unwrap_or(true);
     let mut variables = BTreeMap::new();
-    let is_own = |service: &&Arc<Service>| service.metadata.namespace.as_deref() == Some(namespace(pod));
-    let is_master = |service: &&Arc<Service>| {
+    let is_in_pod_namespace =
+        |service: &&Arc<Service>| service.metadata.namespace.as_deref() == Some(namespace(pod));
+    let is_api_server = |service: &&Arc<Service>| {
         service.metadata.namespace.as_deref() == Some("default")
             && service.metadata.name.as_deref() == Some("kubernetes")
     };
     // The pod's own namespace comes last, so that it wins.
-    for service in sources.services.iter().filter(is_master) {
+    for service in sources.services.iter().filter(is_api_server) {
         add_service(service, &mut variables);
     }
-    if links {
-        for service in sources.services.iter().filter(is_own) {
+    if enables_service_links {
+        for service in sources.services.iter().filter(is_in_pod_namespace) {
             add_service(service, &mut variables);
         }
     }
@@ -185,19 +186,20 @@ pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
 }
 
 fn add_service(service: &Service, variables: &mut BTreeMap<String, String>) {
-    let Some(found) = &service.spec else { return };
-    let address = found.cluster_ip.as_deref().unwrap_or_default();
-    let ports = found.ports.as_deref().unwrap_or_default();
+    let Some(service_spec) = &service.spec else { return };
+    let address = service_spec.cluster_ip.as_deref().unwrap_or_default();
+    let ports = service_spec.ports.as_deref().unwrap_or_default();
     let Some(first) = ports.first().filter(|_| !address.is_empty() && address != "None") else { return };
     let name = variable_name(service.metadata.name.as_deref().unwrap_or_default());
-    let joined = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+    let url_host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
     let protocol = |port: &k8s_openapi::api::core::v1::ServicePort| {
         port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())
     };
     let mut add = |name: String, value: String| variables.insert(name, value);
     add(format!("{name}_SERVICE_HOST"), address.to_owned());
     add(format!("{name}_SERVICE_PORT"), first.port.to_string());
-    let url = format!("{}://{joined}:{}", protocol(first).to_lowercase(), first.port);
+    // The rest imitates the variables of Docker links, as upstream does.
+    let url = format!("{}://{url_host}:{}", protocol(first).to_lowercase(), first.port);
     add(format!("{name}_PORT"), url);
     for port in ports {
         if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
@@ -205,7 +207,7 @@ fn add_service(service: &Service, variables: &mut BTreeMap<String, String>) {
         }
         let protocol = protocol(port);
         let prefix = format!("{name}_PORT_{}_{protocol}", port.port);
-        add(prefix.clone(), format!("{}://{joined}:{}", protocol.to_lowercase(), port.port));
+        add(prefix.clone(), format!("{}://{url_host}:{}", protocol.to_lowercase(), port.port));
         add(format!("{prefix}_PROTO"), protocol.to_lowercase());
         add(format!("{prefix}_PORT"), port.port.to_string());
         add(format!("{prefix}_ADDR"), address.to_owned());

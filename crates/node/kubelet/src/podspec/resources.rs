@@ -14,6 +14,8 @@ use crate::pod::{all_containers, init_containers, is_critical, is_sidecar, spec}
 const CFS_PERIOD: u64 = 100_000;
 const MIN_CFS_QUOTA: i64 = 1000;
 const MIN_CPU_SHARES: i64 = 2;
+const MAX_CPU_SHARES: i64 = 262_144;
+const GUARANTEED_OOM_SCORE: i64 = -997;
 
 /// The node's resources, for OOM scores and for `resourceFieldRef` without limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,54 +66,60 @@ pub fn qos_class(pod: &Pod) -> &'static str {
 /// The limits of the pod's cgroup: the pod-level limits, or else the peak sum of its containers' limits if all have
 /// one, plus the overhead. Init containers run one at a time, and sidecars alongside everything after them.
 pub fn pod_limits(pod: &Pod) -> Limits {
-    let whole = spec(pod).resources.as_ref();
-    let of_whole = |list: Option<&BTreeMap<String, ApiQuantity>>, name: &str| {
+    let pod_level = spec(pod).resources.as_ref();
+    let non_zero = |list: Option<&BTreeMap<String, ApiQuantity>>, name: &str| {
         quantity(list, name).filter(|quantity| !quantity.is_zero())
     };
     let overhead = |name: &str, amount: fn(Quantity) -> i64| {
         quantity(spec(pod).overhead.as_ref(), name).map_or(0, amount)
     };
-    let limited = |name: &str| all_containers(pod).all(|container| limit(container, name).is_some());
-    let most = |name: &str, amount: fn(Quantity) -> i64| {
-        let whole = of_whole(whole.and_then(|whole| whole.limits.as_ref()), name).map(amount);
-        let found = whole.or_else(|| {
-            let found = most_at_once(pod, |container| limit(container, name).map_or(0, amount));
-            Some(found).filter(|found| *found > 0 && limited(name))
-        });
-        found.map(|found| found.saturating_add(overhead(name, amount)))
+    let all_have_limit = |name: &str| all_containers(pod).all(|container| limit(container, name).is_some());
+    let cgroup_limit = |name: &str, amount: fn(Quantity) -> i64| {
+        let total = match non_zero(pod_level.and_then(|pod_level| pod_level.limits.as_ref()), name) {
+            Some(pod_limit) => amount(pod_limit),
+            None => {
+                let peak = most_at_once(pod, |container| limit(container, name).map_or(0, amount));
+                if peak <= 0 || !all_have_limit(name) {
+                    return None;
+                }
+                peak
+            }
+        };
+        Some(total.saturating_add(overhead(name, amount)))
     };
-    let cpu = of_whole(whole.and_then(|whole| whole.requests.as_ref()), "cpu").map(Quantity::millis);
-    let cpu = cpu.unwrap_or_else(|| {
+    let cpu_request =
+        non_zero(pod_level.and_then(|pod_level| pod_level.requests.as_ref()), "cpu").map(Quantity::millis);
+    let cpu_request = cpu_request.unwrap_or_else(|| {
         most_at_once(pod, |container| request(container, "cpu").map_or(0, Quantity::millis))
     });
     Limits {
-        cpu_shares: u64::try_from(shares(cpu.saturating_add(overhead("cpu", Quantity::millis)))).ok(),
-        cpu_quota: most("cpu", Quantity::millis).map(quota),
+        cpu_shares: u64::try_from(shares(cpu_request.saturating_add(overhead("cpu", Quantity::millis)))).ok(),
+        cpu_quota: cgroup_limit("cpu", Quantity::millis).map(quota),
         cpu_period: CFS_PERIOD,
-        memory: most("memory", Quantity::units),
+        memory: cgroup_limit("memory", Quantity::units),
         pids: None,
     }
 }
 
 /// The pod's total limit of a resource that at least one container has a limit for.
 pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
-    let found = most_at_once(pod, |container| limit(container, name).map_or(0, Quantity::units));
-    Some(found).filter(|found| *found > 0)
+    let peak = most_at_once(pod, |container| limit(container, name).map_or(0, Quantity::units));
+    Some(peak).filter(|peak| *peak > 0)
 }
 
 fn most_at_once(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
-    let mut beside = 0_i64;
-    let mut most = 0_i64;
+    let mut sidecars = 0_i64;
+    let mut peak = 0_i64;
     for container in spec(pod).init_containers.iter().flatten() {
         let own = amount(container);
-        most = most.max(beside.saturating_add(own));
-        if container.restart_policy.as_deref() == Some("Always") {
-            beside = beside.saturating_add(own);
+        peak = peak.max(sidecars.saturating_add(own));
+        if is_sidecar(container) {
+            sidecars = sidecars.saturating_add(own);
         }
     }
     let regular =
-        spec(pod).containers.iter().fold(beside, |sum, container| sum.saturating_add(amount(container)));
-    most.max(regular)
+        spec(pod).containers.iter().fold(sidecars, |sum, container| sum.saturating_add(amount(container)));
+    peak.max(regular)
 }
 
 /// One container's limits in the kernel's units. Where it has none, the pod-level limit applies.
@@ -121,7 +129,7 @@ pub fn container_resources(
     node: &NodeResources,
     scope: OomScope,
 ) -> LinuxContainerResources {
-    let pod_level = spec(pod).resources.as_ref().and_then(|whole| whole.limits.as_ref());
+    let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let limit = |name: &str| limit(container, name).or_else(|| quantity(pod_level, name));
     let cpu = limit("cpu").map_or(0, Quantity::millis);
     // As upstream, a container without a request is weighted by its limit, even if that is the pod's.
@@ -188,7 +196,7 @@ pub fn cpu_shares(millis: i64) -> u64 {
 }
 
 fn shares(millis: i64) -> i64 {
-    (millis.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, 262_144)
+    (millis.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, MAX_CPU_SHARES)
 }
 
 fn quota(millis: i64) -> i64 {
@@ -199,14 +207,15 @@ fn quota(millis: i64) -> i64 {
 fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
     // A cluster-critical pod can run elsewhere, so it gets no protection.
     if is_critical(pod) && spec(pod).priority_class_name.as_deref() == Some("system-node-critical") {
-        return -997;
+        return GUARANTEED_OOM_SCORE;
     }
     match qos_class(pod) {
-        "Guaranteed" => -997,
+        "Guaranteed" => GUARANTEED_OOM_SCORE,
         "BestEffort" => 1000,
         _ => {
             let requested = protected_memory(pod, container);
             let share = i128::from(requested) * 1000 / i128::from(node.memory_capacity.max(1));
+            // As upstream: killed after BestEffort containers, and before a Guaranteed one that uses all memory.
             i64::try_from(1000 - share).unwrap_or(3).clamp(3, 999)
         }
     }

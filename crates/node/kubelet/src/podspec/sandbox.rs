@@ -15,12 +15,15 @@ const MAX_HOSTNAME: usize = 63;
 const MAX_KERNEL_HOSTNAME: usize = 64;
 
 pub(super) fn hostname(pod: &Pod) -> String {
-    let found = spec(pod);
-    let requested =
-        found.hostname_override.as_deref().or(found.hostname.as_deref()).filter(|name| !name.is_empty());
+    let pod_spec = spec(pod);
+    let requested = pod_spec
+        .hostname_override
+        .as_deref()
+        .or(pod_spec.hostname.as_deref())
+        .filter(|name| !name.is_empty());
     let text = requested.unwrap_or_else(|| name(pod));
-    let cut: String = text.chars().take(MAX_HOSTNAME).collect();
-    cut.trim_end_matches(['-', '.']).to_owned()
+    let truncated: String = text.chars().take(MAX_HOSTNAME).collect();
+    truncated.trim_end_matches(['-', '.']).to_owned()
 }
 
 /// The pod's fully qualified name, if it has a subdomain. `hostnameOverride` replaces the whole name.
@@ -57,8 +60,8 @@ pub fn sandbox_config(
     log_directory: &str,
 ) -> PodSandboxConfig {
     let uid = uid(pod).to_owned();
-    let found = spec(pod);
-    let on_host = found.host_network.unwrap_or(false);
+    let pod_spec = spec(pod);
+    let host_network = pod_spec.host_network.unwrap_or(false);
     let mut labels: StringMap = pod.metadata.labels.clone().unwrap_or_default();
     labels.insert("io.kubernetes.pod.name".to_owned(), name(pod).to_owned());
     labels.insert("io.kubernetes.pod.namespace".to_owned(), namespace(pod).to_owned());
@@ -70,7 +73,7 @@ pub fn sandbox_config(
             namespace: namespace(pod).to_owned(),
             attempt,
         }),
-        hostname: if on_host { String::new() } else { kernel_hostname(pod, cluster) },
+        hostname: if host_network { String::new() } else { kernel_hostname(pod, cluster) },
         log_directory: log_directory.to_owned(),
         dns_config: Some(sandbox_dns(pod, cluster, resolver)),
         port_mappings: port_mappings(pod),
@@ -83,12 +86,12 @@ pub fn sandbox_config(
 fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let context = spec(pod).security_context.clone().unwrap_or_default();
     // A privileged container needs a privileged sandbox. That includes ephemeral containers.
-    let later = ephemeral_containers(pod).iter().map(|added| &added.security_context);
+    let ephemeral = ephemeral_containers(pod).iter().map(|container| &container.security_context);
     let mut contexts =
-        all_containers(pod).map(|container| &container.security_context).chain(later).flatten();
+        all_containers(pod).map(|container| &container.security_context).chain(ephemeral).flatten();
     let privileged = contexts.any(|context| context.privileged.unwrap_or(false));
     let sysctls =
-        context.sysctls.iter().flatten().map(|found| (sysctl_name(&found.name), found.value.clone()));
+        context.sysctls.iter().flatten().map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()));
     LinuxPodSandboxConfig {
         cgroup_parent: cluster.groups.of(pod),
         security_context: Some(LinuxSandboxSecurityContext {

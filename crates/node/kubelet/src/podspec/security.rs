@@ -37,13 +37,13 @@ fn pod_context(pod: &Pod) -> PodSecurityContext {
 }
 
 pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
-    let found = spec(pod);
-    let node = |shared: Option<bool>| shared.unwrap_or(false);
-    let network = if node(found.host_network) { NamespaceMode::Node } else { NamespaceMode::Pod };
-    let ipc = if node(found.host_ipc) { NamespaceMode::Node } else { NamespaceMode::Pod };
-    let pid = if node(found.host_pid) {
+    let pod_spec = spec(pod);
+    let uses_host = |shared: Option<bool>| shared.unwrap_or(false);
+    let network = if uses_host(pod_spec.host_network) { NamespaceMode::Node } else { NamespaceMode::Pod };
+    let ipc = if uses_host(pod_spec.host_ipc) { NamespaceMode::Node } else { NamespaceMode::Pod };
+    let pid = if uses_host(pod_spec.host_pid) {
         NamespaceMode::Node
-    } else if found.share_process_namespace.unwrap_or(false) {
+    } else if pod_spec.share_process_namespace.unwrap_or(false) {
         NamespaceMode::Pod
     } else {
         NamespaceMode::Container
@@ -80,46 +80,48 @@ pub fn runs_as_root(
     image_user: &str,
 ) -> Result<(), ConfigError> {
     let context = pod_context(pod);
-    let own = container.security_context.clone().unwrap_or_default();
-    if !own.run_as_non_root.or(context.run_as_non_root).unwrap_or(false) {
+    let of_container = container.security_context.clone().unwrap_or_default();
+    if !of_container.run_as_non_root.or(context.run_as_non_root).unwrap_or(false) {
         return Ok(());
     }
-    let refuse = |detail: String| Err(ConfigError::new(detail));
-    let place = format!("(pod: {:?}, container: {})", full_name(pod), container.name);
-    match (own.run_as_user.or(context.run_as_user), image_uid) {
-        (Some(0), _) => refuse(format!("container's runAsUser breaks non-root policy {place}")),
+    let refuse = |message: String| Err(ConfigError::new(message));
+    let location = format!("(pod: {:?}, container: {})", full_name(pod), container.name);
+    match (of_container.run_as_user.or(context.run_as_user), image_uid) {
+        (Some(0), _) => refuse(format!("container's runAsUser breaks non-root policy {location}")),
         (Some(_), _) => Ok(()),
-        (None, Some(0)) => refuse(format!("container has runAsNonRoot and image will run as root {place}")),
+        (None, Some(0)) => {
+            refuse(format!("container has runAsNonRoot and image will run as root {location}"))
+        }
         (None, Some(_)) => Ok(()),
         (None, None) if !image_user.is_empty() => refuse(format!(
-            "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {place}"
+            "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {location}"
         )),
-        (None, None) => refuse(format!("container has runAsNonRoot and image will run as root {place}")),
+        (None, None) => refuse(format!("container has runAsNonRoot and image will run as root {location}")),
     }
 }
 
 pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecurityContext {
     let context = pod_context(pod);
-    let own = container.security_context.clone().unwrap_or_default();
-    let privileged = own.privileged.unwrap_or(false);
+    let of_container = container.security_context.clone().unwrap_or_default();
+    let privileged = of_container.privileged.unwrap_or(false);
     // It is the runtime that unmasks the paths for a privileged container.
-    let whole_proc = own.proc_mount.as_deref() == Some("Unmasked");
+    let is_unmasked = of_container.proc_mount.as_deref() == Some("Unmasked");
     let number = |value: Option<i64>| value.map(|value| Int64Value { value });
     let paths = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
     let apparmor = app_armor_profile(pod, container);
     LinuxContainerSecurityContext {
-        capabilities: Some(capabilities(&own)),
+        capabilities: Some(capabilities(&of_container)),
         privileged,
         namespace_options: Some(namespaces(pod)),
-        run_as_user: number(own.run_as_user.or(context.run_as_user)),
-        run_as_group: number(own.run_as_group.or(context.run_as_group)),
-        readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
+        run_as_user: number(of_container.run_as_user.or(context.run_as_user)),
+        run_as_group: number(of_container.run_as_group.or(context.run_as_group)),
+        readonly_rootfs: of_container.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: supplemental_groups(pod),
         supplemental_groups_policy: supplemental_groups_policy(pod).into(),
-        no_new_privs: own.allow_privilege_escalation == Some(false),
-        masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED_PATHS) },
-        readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY_PATHS) },
-        seccomp: Some(seccomp(own.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
+        no_new_privs: of_container.allow_privilege_escalation == Some(false),
+        masked_paths: if is_unmasked { Vec::new() } else { paths(&MASKED_PATHS) },
+        readonly_paths: if is_unmasked { Vec::new() } else { paths(&READ_ONLY_PATHS) },
+        seccomp: Some(seccomp(of_container.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
         apparmor_profile: apparmor.as_ref().map(app_armor_text).unwrap_or_default(),
         apparmor,
         selinux_options: selinux_options(pod, Some(container)),
@@ -127,8 +129,8 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
     }
 }
 
-fn capabilities(own: &SecurityContext) -> Capability {
-    let requested = own.capabilities.clone().unwrap_or_default();
+fn capabilities(of_container: &SecurityContext) -> Capability {
+    let requested = of_container.capabilities.clone().unwrap_or_default();
     Capability {
         add_capabilities: requested.add.unwrap_or_default(),
         drop_capabilities: requested.drop.unwrap_or_default(),
@@ -138,8 +140,9 @@ fn capabilities(own: &SecurityContext) -> Capability {
 
 /// Whether the container or its pod selects a seccomp profile.
 pub(super) fn has_seccomp_profile(pod: &Pod, container: &Container) -> bool {
-    let own = container.security_context.as_ref();
-    own.is_some_and(|own| own.seccomp_profile.is_some()) || pod_context(pod).seccomp_profile.is_some()
+    let of_container = container.security_context.as_ref();
+    of_container.is_some_and(|of_container| of_container.seccomp_profile.is_some())
+        || pod_context(pod).seccomp_profile.is_some()
 }
 
 /// Unset is unconfined, as upstream's kubelet has it by default.
@@ -158,8 +161,9 @@ fn seccomp(profile: Option<&SeccompProfile>) -> SecurityProfile {
 
 /// The SELinux label of a container, or with `None` of the sandbox. Empty options request no label.
 pub(crate) fn selinux_options(pod: &Pod, container: Option<&Container>) -> Option<SeLinuxOption> {
-    let own = container.and_then(|container| container.security_context.as_ref()?.se_linux_options.clone());
-    let options = own.or_else(|| pod_context(pod).se_linux_options)?;
+    let of_container =
+        container.and_then(|container| container.security_context.as_ref()?.se_linux_options.clone());
+    let options = of_container.or_else(|| pod_context(pod).se_linux_options)?;
     let label = SeLinuxOption {
         user: options.user.unwrap_or_default(),
         role: options.role.unwrap_or_default(),
@@ -182,8 +186,9 @@ pub(crate) fn app_armor_profile(pod: &Pod, container: &Container) -> Option<Secu
         };
         Some(AppArmorProfile { type_: kind.to_owned(), localhost_profile: name })
     };
-    let own = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
-    own.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
+    let of_container =
+        container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
+    of_container.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
 }
 
 /// A profile as the annotation writes it.

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use prost::Message as _;
 use tokio::net::TcpStream;
 
-use super::{Outcome, join, message};
+use super::{Outcome, join, words};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
 /// The response has only a few bytes.

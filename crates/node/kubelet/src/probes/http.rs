@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use transport::stream::Stream;
 
 use super::write_first::WriteFirst;
-use super::{Outcome, join, message};
+use super::{Outcome, join, words};
 
 /// A response's body is read up to here, for the event.
 const MAX_BODY_BYTES: usize = 10 << 10;

@@ -39,8 +39,8 @@ impl ThresholdCounter {
         let at_least_one =
             |value: Option<i32>, default| u32::try_from(value.unwrap_or(default)).unwrap_or(1).max(1);
         Self {
-            success_threshold: least_one(spec.success_threshold, 1),
-            failure_threshold: least_one(spec.failure_threshold, 3),
+            success_threshold: at_least_one(spec.success_threshold, 1),
+            failure_threshold: at_least_one(spec.failure_threshold, 3),
             last: None,
             consecutive: 0,
         }

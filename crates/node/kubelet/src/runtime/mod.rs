@@ -92,7 +92,7 @@ pub trait Runtime: Send + Sync {
     async fn reopen_log(&self, id: &str) -> Result<(), Error>;
     async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error>;
     /// A single-use streaming URL.
-    async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error>;
+    async fn open_stream(&self, request: StreamRequest) -> Result<String, Error>;
     /// While it is polled, ensures that exec clients with stdin receive the exit code. Not every runtime needs this.
     async fn release_commands(&self, _container: &str) -> Result<(), Error> {
         Ok(())
@@ -238,8 +238,8 @@ impl Runtime for cri::Client {
         self.exec_sync(request).await
     }
 
-    async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error> {
-        let opened = match wanted {
+    async fn open_stream(&self, request: StreamRequest) -> Result<String, Error> {
+        let opened = match request {
             StreamRequest::Exec(request) => self.open_exec(request).await,
             StreamRequest::Attach(request) => self.open_attach(request).await,
             StreamRequest::PortForward(request) => self.open_port_forward(request).await,
@@ -389,14 +389,14 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
 
 fn sandbox(status: &PodSandboxStatus) -> Sandbox {
     let network = status.network.clone().unwrap_or_default();
-    let more = network.additional_ips.into_iter().map(|ip| ip.ip);
+    let additional_ips = network.additional_ips.into_iter().map(|ip| ip.ip);
     let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
     Sandbox {
         id: status.id.clone(),
         ready: status.state() == PodSandboxState::SandboxReady,
         attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
         created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
-        ips: std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect(),
+        ips: std::iter::once(network.ip).chain(additional_ips).filter(|ip| !ip.is_empty()).collect(),
         host_users: options.is_some_and(|options| {
             options.userns_options.as_ref().is_none_or(|users| users.mode() != NamespaceMode::Pod)
         }),
@@ -405,7 +405,7 @@ fn sandbox(status: &PodSandboxStatus) -> Sandbox {
 
 fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Container {
     let image = status.image.as_ref().map(|image| image.image.clone()).unwrap_or_default();
-    let noted = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
+    let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
     let recursive = status.mounts.iter().filter(|mount| mount.recursive_read_only);
     Container {
@@ -418,7 +418,7 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
             ContainerState::ContainerExited => State::Exited,
             ContainerState::ContainerUnknown => State::Unknown,
         },
-        restart_count: noted(RESTART_COUNT).parse().unwrap_or(attempt),
+        restart_count: annotation(RESTART_COUNT).parse().unwrap_or(attempt),
         created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
         started_at: nanos(status.started_at),
         finished_at: nanos(status.finished_at),
@@ -427,7 +427,7 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
         message,
         image,
         image_id: status.image_ref.clone(),
-        hash: noted(HASH),
+        hash: annotation(HASH),
         resources: status.annotations.get(RESOURCES).and_then(|text| serde_json::from_str(text).ok()),
         log_path: status.log_path.clone(),
         recursive_read_only: recursive.map(|mount| mount.container_path.clone()).collect(),
@@ -436,5 +436,9 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
 }
 
 fn nanos(value: i64) -> Option<Timestamp> {
-    (value > 0).then(|| Timestamp::from_nanosecond(i128::from(value)).ok()).flatten()
+    // The CRI has zero for what has not happened yet.
+    if value <= 0 {
+        return None;
+    }
+    Timestamp::from_nanosecond(i128::from(value)).ok()
 }

@@ -14,14 +14,19 @@ const CONFIG_LABEL: &str = "containerd.io/gc.ref.content.config";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Downloaded.
-    pub here: u64,
+    pub downloaded: u64,
     /// Total.
-    pub all: u64,
+    pub total: u64,
 }
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}% of {} bytes", self.here.saturating_mul(100) / self.all.max(1), self.all)
+        write!(
+            formatter,
+            "{}% of {} bytes",
+            self.downloaded.saturating_mul(100) / self.total.max(1),
+            self.total
+        )
     }
 }
 
@@ -42,15 +47,15 @@ impl Manifest {
         self.layers.iter().any(|layer| ingests.iter().any(|ingest| is_of(ingest, layer)))
     }
 
-    fn progress(&self, known: &[ContentInfo], ingests: &[Ingest]) -> Progress {
-        let here = self.layers.iter().map(|layer| {
-            if known.iter().any(|info| info.digest == layer.digest) {
+    fn progress(&self, stored: &[ContentInfo], ingests: &[Ingest]) -> Progress {
+        let downloaded = self.layers.iter().map(|layer| {
+            if stored.iter().any(|info| info.digest == layer.digest) {
                 return layer.size;
             }
-            let begun = ingests.iter().find(|ingest| is_of(ingest, layer));
-            begun.and_then(|ingest| u64::try_from(ingest.offset).ok()).unwrap_or(0).min(layer.size)
+            let ingest = ingests.iter().find(|ingest| is_of(ingest, layer));
+            ingest.and_then(|ingest| u64::try_from(ingest.offset).ok()).unwrap_or(0).min(layer.size)
         });
-        Progress { here: here.sum(), all: self.layers.iter().map(|layer| layer.size).sum() }
+        Progress { downloaded: downloaded.sum(), total: self.layers.iter().map(|layer| layer.size).sum() }
     }
 }
 
@@ -77,19 +82,19 @@ pub(crate) async fn of(client: &cri::Client, repository: &str) -> Result<Option<
     }
     let source = format!("{SOURCE_LABEL_PREFIX}{}", host(registry));
     let found = client.list_content(vec![format!("labels.\"{source}\"")]).await?;
-    let is_from_there = |info: &ContentInfo| {
-        info.labels.get(&source).is_some_and(|paths| paths.split(',').any(|known| known == path))
+    let is_from_repository = |info: &ContentInfo| {
+        info.labels.get(&source).is_some_and(|paths| paths.split(',').any(|stored| stored == path))
     };
     for info in found {
-        if !info.labels.contains_key(CONFIG_LABEL) || !is_from_there(&info) {
+        if !info.labels.contains_key(CONFIG_LABEL) || !is_from_repository(&info) {
             continue;
         }
         let manifest = client.read_content(info.digest).await?;
         let Ok(manifest) = serde_json::from_slice::<Manifest>(&manifest) else { continue };
         if manifest.is_under_way(&ingests) {
             let layers = manifest.layers.iter().map(|layer| format!("digest==\"{}\"", layer.digest));
-            let known = client.list_content(layers.collect()).await?;
-            return Ok(Some(manifest.progress(&known, &ingests)));
+            let stored = client.list_content(layers.collect()).await?;
+            return Ok(Some(manifest.progress(&stored, &ingests)));
         }
     }
     Ok(None)
@@ -117,12 +122,12 @@ mod tests {
             br#"{"config": {"digest": "sha256:0", "size": 9}, "layers": [{"digest": "sha256:1", "size": 100},
             {"digest": "sha256:2", "size": 200}, {"digest": "sha256:3", "size": 100}]}"#;
         let manifest: Manifest = serde_json::from_slice(text).expect("a manifest");
-        let known = [ContentInfo { digest: "sha256:1".into(), size: 100, ..ContentInfo::default() }];
+        let stored = [ContentInfo { digest: "sha256:1".into(), size: 100, ..ContentInfo::default() }];
         let ingest = |digest: &str| Ingest { r#ref: format!("layer-{digest}"), offset: 60 };
         let ingests = [ingest("sha256:2"), ingest("sha256:4")];
         assert!(manifest.is_under_way(&ingests) && !manifest.is_under_way(&ingests[1..]));
-        let progress = manifest.progress(&known, &ingests);
-        assert_eq!(progress, Progress { here: 160, all: 400 });
+        let progress = manifest.progress(&stored, &ingests);
+        assert_eq!(progress, Progress { downloaded: 160, total: 400 });
         assert_eq!(progress.to_string(), "40% of 400 bytes");
     }
 }

@@ -21,8 +21,8 @@ pub(crate) async fn view(
     key: &str,
 ) -> Result<Option<Vec<PathBuf>>, Error> {
     let Some(snapshotter) = snapshotter_of(client).await? else { return Ok(None) };
-    let known = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
-    let response = match client.snapshot_mounts(known).await {
+    let existing = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
+    let response = match client.snapshot_mounts(existing).await {
         Err(error) if error.is_not_found() => {
             let parent = chain(client, image).await?;
             let labels = [(GC_ROOT_LABEL.to_owned(), "kubelet".to_owned())].into();
@@ -59,9 +59,9 @@ async fn snapshotter_of(client: &cri::Client) -> Result<Option<String>, Error> {
 
 /// The snapshotter of containerd's CRI plugin. `None` if the runtime is not containerd.
 pub(crate) fn snapshotter(filesystems: ImageFsInfoResponse) -> Option<String> {
-    let place = filesystems.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
-    let place = PathBuf::from(place.unwrap_or_default().mountpoint);
-    let name = place.file_name().and_then(|name| name.to_str()?.strip_prefix(SNAPSHOTTER_PREFIX));
+    let directory = filesystems.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
+    let directory = PathBuf::from(directory.unwrap_or_default().mountpoint);
+    let name = directory.file_name().and_then(|name| name.to_str()?.strip_prefix(SNAPSHOTTER_PREFIX));
     name.map(str::to_owned)
 }
 

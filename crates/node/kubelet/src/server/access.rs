@@ -15,6 +15,8 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
+use super::ErrorResponse;
+
 /// How long results are cached: of a TokenReview, an allowed request and a denied one.
 const AUTHENTICATED_TTL: Duration = Duration::from_secs(120);
 const ALLOWED_TTL: Duration = Duration::from_secs(300);
@@ -22,112 +24,115 @@ const DENIED_TTL: Duration = Duration::from_secs(30);
 const MAX_CACHE_ENTRIES: usize = 1024;
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-type ErrorResponse = (StatusCode, String);
-
 pub(crate) struct Authorizer {
     client: kube::Client,
     node: String,
     /// The names of clients that may do everything.
     trusted: Vec<String>,
-    owners: TtlCache<Option<UserInfo>>,
-    verdicts: TtlCache<bool>,
+    token_reviews: TtlCache<Option<UserInfo>>,
+    access_reviews: TtlCache<bool>,
 }
 
 struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 impl<T: Clone> TtlCache<T> {
     fn get(&self, key: &str) -> Option<T> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(key).filter(|(until, _)| *until > Instant::now()).map(|(_, response)| response.clone())
+        let cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.get(key).filter(|(until, _)| *until > Instant::now()).map(|(_, response)| response.clone())
     }
 
-    fn put(&self, key: String, response: T, holds: Duration) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MAX_CACHE_ENTRIES {
-            known.retain(|_, (until, _)| *until > Instant::now());
+    fn put(&self, key: String, response: T, ttl: Duration) {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached.len() >= MAX_CACHE_ENTRIES {
+            cached.retain(|_, (until, _)| *until > Instant::now());
         }
-        if known.len() >= MAX_CACHE_ENTRIES {
-            known.clear();
+        if cached.len() >= MAX_CACHE_ENTRIES {
+            cached.clear();
         }
-        known.insert(key, (Instant::now() + holds, response));
+        cached.insert(key, (Instant::now() + ttl, response));
     }
 }
 
 impl Authorizer {
     pub fn new(client: kube::Client, node: &str, trusted: Vec<String>) -> Self {
-        let owners = TtlCache(Mutex::default());
-        let verdicts = TtlCache(Mutex::default());
-        Self { client, node: node.to_owned(), trusted, owners, verdicts }
+        let token_reviews = TtlCache(Mutex::default());
+        let access_reviews = TtlCache(Mutex::default());
+        Self { client, node: node.to_owned(), trusted, token_reviews, access_reviews }
     }
 
     /// Allows a request, or returns the error response. `path` has the path's segments.
     pub async fn check(
         &self,
-        certified: Option<&UserInfo>,
+        certificate_user: Option<&UserInfo>,
         headers: &HeaderMap,
         method: &Method,
         path: &[&str],
     ) -> Result<(), ErrorResponse> {
-        let user = match certified {
+        let user = match certificate_user {
             Some(user) => user.clone(),
             None => self.owner(headers).await?,
         };
         let name = user.username.clone().unwrap_or_default();
-        if certified.is_some() && self.trusted.contains(&name) {
+        if certificate_user.is_some() && self.trusted.contains(&name) {
             return Ok(());
         }
         let verb = verb(method);
         let subresources = subresources(path);
         for subresource in subresources {
-            if self.may(&user, verb, subresource).await.map_err(|error| {
-                tracing::warn!(%error, "SubjectAccessReview failed");
-                let detail = format!(
-                    "Authorization error (user={name}, verb={verb}, resource=nodes, subresource={subresource})"
-                );
-                (StatusCode::INTERNAL_SERVER_ERROR, detail)
-            })? {
-                return Ok(());
+            match self.may(&user, verb, subresource).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "SubjectAccessReview failed");
+                    let message = format!(
+                        "Authorization error (user={name}, verb={verb}, resource=nodes, subresource={subresource})"
+                    );
+                    return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
+                }
             }
         }
-        let detail = format!(
+        let message = format!(
             "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{}])",
             subresources.join(" ")
         );
-        Err((StatusCode::FORBIDDEN, detail))
+        Err((StatusCode::FORBIDDEN, message))
     }
 
     async fn owner(&self, headers: &HeaderMap) -> Result<UserInfo, ErrorResponse> {
-        let nobody = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
+        let unauthorized = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
         let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
-        let (scheme, token) = header.and_then(|header| header.split_once(' ')).ok_or_else(nobody)?;
+        let (scheme, token) = header.and_then(|header| header.split_once(' ')).ok_or_else(unauthorized)?;
         if !scheme.eq_ignore_ascii_case("bearer") || token.trim().is_empty() {
-            return Err(nobody());
+            return Err(unauthorized());
         }
         let key = format!("{:x}", Sha256::digest(token.trim()));
-        if let Some(known) = self.owners.get(&key) {
-            return known.ok_or_else(nobody);
+        if let Some(cached) = self.token_reviews.get(&key) {
+            return cached.ok_or_else(unauthorized);
         }
-        let requested =
-            tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
-        let found = match requested {
-            Ok(Ok(found)) => found,
+        let review = tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
+        let user = match review {
+            Ok(Ok(user)) => user,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "TokenReview failed");
-                return Err(nobody());
+                return Err(unauthorized());
             }
-            Err(_) => return Err(nobody()),
+            Err(_) => return Err(unauthorized()),
         };
-        self.owners.put(key, found.clone(), if found.is_some() { AUTHENTICATED_TTL } else { DENIED_TTL });
-        found.ok_or_else(nobody)
+        self.token_reviews.put(
+            key,
+            user.clone(),
+            if user.is_some() { AUTHENTICATED_TTL } else { DENIED_TTL },
+        );
+        user.ok_or_else(unauthorized)
     }
 
     async fn may(&self, user: &UserInfo, verb: &str, subresource: &str) -> anyhow::Result<bool> {
         let user_text = serde_json::to_string(user)?;
         let key = format!("{verb} {subresource} {user_text}");
-        if let Some(known) = self.verdicts.get(&key) {
-            return Ok(known);
+        if let Some(cached) = self.access_reviews.get(&key) {
+            return Ok(cached);
         }
-        let wanted = Wanted::Resource(Box::new(ResourceAttributes {
+        let attributes = Wanted::Resource(Box::new(ResourceAttributes {
             verb: Some(verb.to_owned()),
             version: Some("v1".to_owned()),
             resource: Some("nodes".to_owned()),
@@ -135,9 +140,9 @@ impl Authorizer {
             name: Some(self.node.clone()),
             ..ResourceAttributes::default()
         }));
-        let requested = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, wanted)).await;
-        let allowed = requested.map_err(|_| crate::api::RequestError::TimedOut)??;
-        self.verdicts.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
+        let review = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, attributes)).await;
+        let allowed = review.map_err(|_| crate::api::RequestError::TimedOut)??;
+        self.access_reviews.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)
     }
 }
@@ -190,14 +195,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_review_cache_expires_and_is_bounded() {
-        let known = TtlCache(Mutex::default());
-        known.put("a".to_owned(), true, Duration::from_secs(1));
-        assert_eq!(known.get("a"), Some(true));
+        let cached = TtlCache(Mutex::default());
+        cached.put("a".to_owned(), true, Duration::from_secs(1));
+        assert_eq!(cached.get("a"), Some(true));
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert_eq!(known.get("a"), None);
+        assert_eq!(cached.get("a"), None);
         for number in 0..3 * MAX_CACHE_ENTRIES {
-            known.put(number.to_string(), true, ALLOWED_TTL);
+            cached.put(number.to_string(), true, ALLOWED_TTL);
         }
-        assert!(known.0.lock().expect("no panic").len() <= MAX_CACHE_ENTRIES);
+        assert!(cached.0.lock().expect("no panic").len() <= MAX_CACHE_ENTRIES);
     }
 }

@@ -10,67 +10,89 @@ use crate::metrics::{Kind, Page};
 use crate::pod::spec;
 use crate::stats::{Disks, is_external};
 
-pub(super) async fn page(source: &ServerState) -> String {
-    let mut page = Component::Kubelet.page(&source.version);
+pub(super) async fn page(server: &ServerState) -> String {
+    let mut page = Component::Kubelet.page(&server.version);
     let help = "[ALPHA] Always 0 while the kubelet runs: it does not start with an invalid configuration, and reloads none.";
     page.family("kubelet_node_config_error", Kind::Gauge, help).add(&[], 0.0, None);
     let help = "[ALPHA] The node's name. The count is always 1.";
-    page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", source.stats.node())], 1.0, None);
-    running(source, &mut page);
-    source.evictions.write(&mut page);
-    source.user_namespaced.write(&mut page);
-    let mut pods = source.pods.list().into_iter();
+    page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", server.stats.node())], 1.0, None);
+    running(server, &mut page);
+    server.evictions.write(&mut page);
+    server.user_namespaced.write(&mut page);
+    let mut pods = server.pods.list().into_iter();
     // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
-        match source.stats.disks().await {
-            Ok(disks) => volumes(source, &disks, &mut page),
+        match server.stats.disks().await {
+            Ok(disks) => volumes(server, &disks, &mut page),
             Err(error) => tracing::warn!(%error, "volume metrics are omitted"),
         }
     }
     page.text()
 }
 
-fn running(source: &ServerState, page: &mut Page) {
-    let seen = source.workers.all_observed();
-    let pods = seen.iter().filter(|pod| pod.active().is_some()).count();
+fn running(server: &ServerState, page: &mut Page) {
+    let runtime_pods = server.workers.all_observed();
+    let pods = runtime_pods.iter().filter(|pod| pod.active().is_some()).count();
     let help = "[BETA] Number of pods that have a running pod sandbox";
     page.family("kubelet_running_pods", Kind::Gauge, help).add(&[], pods as f64, None);
     let help = "[BETA] Number of containers currently running";
     let family = page.family("kubelet_running_containers", Kind::Gauge, help);
-    for (word, state) in [
+    for (label, state) in [
         ("created", State::Created),
         ("exited", State::Exited),
         ("running", State::Running),
         ("unknown", State::Unknown),
     ] {
-        let containers = seen.iter().flat_map(|pod| &pod.containers);
+        let containers = runtime_pods.iter().flat_map(|pod| &pod.containers);
         let count = containers.filter(|container| container.state == state).count();
         if count > 0 {
-            family.add(&[("container_state", word)], count as f64, None);
+            family.add(&[("container_state", label)], count as f64, None);
         }
     }
 }
 
-type Series = (&'static str, &'static str, fn(&Disk, DiskUsage) -> u64);
+struct VolumeGauge {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&Disk, DiskUsage) -> u64,
+}
 
-const VOLUMES: [Series; 6] = [
-    ("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |disk, _| {
-        disk.available
-    }),
-    ("kubelet_volume_stats_capacity_bytes", "[ALPHA] Capacity in bytes of the volume", |disk, _| disk.total),
-    ("kubelet_volume_stats_inodes", "[ALPHA] Maximum number of inodes in the volume", |disk, _| disk.inodes),
-    ("kubelet_volume_stats_inodes_free", "[ALPHA] Number of free inodes in the volume", |disk, _| {
-        disk.inodes_free
-    }),
-    ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used.bytes),
-    ("kubelet_volume_stats_inodes_used", "[ALPHA] Number of used inodes in the volume", |_, used| {
-        used.inodes
-    }),
+const VOLUMES: [VolumeGauge; 6] = [
+    VolumeGauge {
+        name: "kubelet_volume_stats_available_bytes",
+        help: "[ALPHA] Number of available bytes in the volume",
+        value: |disk, _| disk.available,
+    },
+    VolumeGauge {
+        name: "kubelet_volume_stats_capacity_bytes",
+        help: "[ALPHA] Capacity in bytes of the volume",
+        value: |disk, _| disk.total,
+    },
+    VolumeGauge {
+        name: "kubelet_volume_stats_inodes",
+        help: "[ALPHA] Maximum number of inodes in the volume",
+        value: |disk, _| disk.inodes,
+    },
+    VolumeGauge {
+        name: "kubelet_volume_stats_inodes_free",
+        help: "[ALPHA] Number of free inodes in the volume",
+        value: |disk, _| disk.inodes_free,
+    },
+    VolumeGauge {
+        name: "kubelet_volume_stats_used_bytes",
+        help: "[ALPHA] Number of used bytes in the volume",
+        value: |_, used| used.bytes,
+    },
+    VolumeGauge {
+        name: "kubelet_volume_stats_inodes_used",
+        help: "[ALPHA] Number of used inodes in the volume",
+        value: |_, used| used.inodes,
+    },
 ];
 
-fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
-    let pods = source.pods.list();
-    for (name, help, value) in VOLUMES {
+fn volumes(server: &ServerState, disks: &Disks, page: &mut Page) {
+    let pods = server.pods.list();
+    for VolumeGauge { name, help, value } in VOLUMES {
         let family = page.family(name, Kind::Gauge, help);
         // Pods can share a PVC, and a series may appear only once.
         let mut reported = std::collections::BTreeSet::new();

@@ -155,19 +155,19 @@ fn acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: ServerState) {
+pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, server: ServerState) {
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, _, slot) = limit.accept(&listener).await;
-        let serving = connection(stream, acceptor.get(), source.clone(), slot.handle());
-        source
+        let serving = connection(stream, acceptor.get(), server.clone(), slot.handle());
+        server
             .context
             .tasks
-            .spawn_boxed(source.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
+            .spawn_boxed(server.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
     }
 }
 
-async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerState, handle: ConnectionHandle) {
+async fn connection(stream: TcpStream, acceptor: TlsAcceptor, server: ServerState, handle: ConnectionHandle) {
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
@@ -176,20 +176,20 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerStat
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let client = certificate.map(|certificate| Arc::new(api_client::clients::holder(certificate)));
     let handler: Handler = Box::new(move |request| {
-        let source = source.clone();
+        let server = server.clone();
         let client = client.clone();
         let handle = handle.clone();
-        Box::pin(async move { reply(&source, client.as_deref(), &handle, request).await })
+        Box::pin(async move { reply(&server, client.as_deref(), &handle, request).await })
     });
     http_connection::serve(Box::new(stream), HANDSHAKE_TIMEOUT, handler).await;
 }
 
-fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
-    let mut detail = detail.into();
+fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
+    let mut message = message.into();
     if status != StatusCode::OK {
-        detail.push('\n');
+        message.push('\n');
     }
-    let body = Full::new(Bytes::from(detail)).map_err(|never| match never {}).boxed_unsync();
+    let body = Full::new(Bytes::from(message)).map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let plain = http::HeaderValue::from_static("text/plain; charset=utf-8");
@@ -199,7 +199,7 @@ fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
 
 /// Handles one request. `client` is the subject of the connection's certificate.
 async fn reply(
-    source: &ServerState,
+    server: &ServerState,
     client: Option<&UserInfo>,
     connection: &ConnectionHandle,
     request: Request<Incoming>,
@@ -207,52 +207,55 @@ async fn reply(
     let path = request.uri().path().trim_matches('/');
     let path: Vec<_> = path.split('/').map(log_reader::percent_decode).collect();
     let path: Vec<_> = path.iter().map(String::as_str).collect();
-    if let Err((status, detail)) =
-        source.access.check(client, request.headers(), request.method(), &path).await
+    if let Err((status, message)) =
+        server.access.check(client, request.headers(), request.method(), &path).await
     {
-        return text(status, detail);
+        return text(status, message);
     }
     connection.authenticate(client.and_then(|user| user.username.as_deref()).unwrap_or_default());
-    if let Some(message) = source.endpoints.disabled_message(&path) {
+    if let Some(message) = server.endpoints.disabled_message(&path) {
         return text(StatusCode::METHOD_NOT_ALLOWED, message);
     }
-    if let Some(wanted) = streams::StreamTarget::of(&path) {
-        return streams::serve(source, wanted, request).await;
+    if let Some(target) = streams::StreamTarget::of(&path) {
+        return streams::serve(server, target, request).await;
     }
     let query = request.uri().query().unwrap_or_default();
     let Some(page) = Page::of(&path) else { return text(StatusCode::NOT_FOUND, "404 page not found") };
     if request.method() != Method::GET {
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
-    let response = pages::reply(source, &page, query).await;
-    response.unwrap_or_else(|(status, detail)| text(status, detail))
+    let response = pages::reply(server, &page, query).await;
+    response.unwrap_or_else(|(status, message)| text(status, message))
 }
 
 type ErrorResponse = (StatusCode, String);
 
 fn log(
-    source: &ServerState,
+    server: &ServerState,
     namespace: &str,
-    pod: &str,
+    pod_name: &str,
     container: &str,
     query: &str,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let bad = |error: anyhow::Error| (StatusCode::BAD_REQUEST, error.to_string());
-    let options = LogOptions::parse(query, source.context.clock.now()).map_err(bad)?;
-    let found = source.find_pod(namespace, pod);
-    let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod:?} does not exist")))?;
-    if find_container(&found, container).is_none() {
-        return Err((StatusCode::NOT_FOUND, format!("container {container:?} not found in pod {pod:?}")));
+    let bad_request = |error: anyhow::Error| (StatusCode::BAD_REQUEST, error.to_string());
+    let options = LogOptions::parse(query, server.context.clock.now()).map_err(bad_request)?;
+    let pod = server.find_pod(namespace, pod_name);
+    let pod = pod.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod_name:?} does not exist")))?;
+    if find_container(&pod, container).is_none() {
+        return Err((
+            StatusCode::NOT_FOUND,
+            format!("container {container:?} not found in pod {pod_name:?}"),
+        ));
     }
-    let (path, subject) = subject(source, &found, container, options.previous).map_err(bad)?;
+    let (path, log_source) = subject(server, &pod, container, options.previous).map_err(bad_request)?;
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
-    let shutdown = source.context.shutdown.clone();
-    source.context.tasks.spawn_boxed(async move {
-        let sending = log_reader::send(&path, &options, subject, &sender);
+    let shutdown = server.context.shutdown.clone();
+    server.context.tasks.spawn_boxed(async move {
+        let sending = log_reader::send(&path, &options, log_source, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
-            let detail = format!("failed to read the log: {error}");
+            let message = format!("failed to read the log: {error}");
             // Abort the response, so that the client does not take it for complete.
-            if sender.send(Err(io::Error::other(detail))).await.is_err() {
+            if sender.send(Err(io::Error::other(message))).await.is_err() {
                 tracing::debug!(%error, "failed to read a container log after the client disconnected");
             }
         }
@@ -267,43 +270,44 @@ fn log(
 }
 
 fn subject(
-    source: &ServerState,
+    server: &ServerState,
     pod: &Pod,
     container: &str,
     previous: bool,
 ) -> anyhow::Result<(PathBuf, LogSource)> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let waiting = || {
+    let not_started = || {
         // The containers of a finished pod may have been removed, or never created.
         if is_terminal(pod) {
             return anyhow!("container {container:?} in pod {name:?} is terminated");
         }
         let reason = waiting_reason(pod, container).unwrap_or_else(|| "ContainerCreating".to_owned());
-        let detail = match reason.as_str() {
+        let message = match reason.as_str() {
             "ErrImagePull" => "image can't be pulled",
             "ImagePullBackOff" => "trying and failing to pull image",
             other => other,
         };
-        anyhow!("container {container:?} in pod {name:?} is waiting to start: {detail}")
+        anyhow!("container {container:?} in pod {name:?} is waiting to start: {message}")
     };
-    let observed = source.workers.observed(pod).ok_or_else(waiting)?;
-    let seen = observed.borrow().clone();
+    let observed = server.workers.observed(pod).ok_or_else(not_started)?;
+    let runtime_pod = observed.borrow().clone();
     // For a container that is waiting to restart, the exited instance is the previous one.
-    let last = last_ended(pod, container);
-    let ended = last.and_then(|id| seen.containers.iter().find(|found| id.ends_with(&found.id)));
-    let before = || ended.or_else(|| seen.named(container).nth(1));
-    let wanted = if previous { before() } else { seen.newest(container) };
-    let found = match wanted {
-        Some(found) => found,
+    let last_id = last_ended(pod, container);
+    let last_terminated =
+        last_id.and_then(|id| runtime_pod.containers.iter().find(|instance| id.ends_with(&instance.id)));
+    let previous_instance = || last_terminated.or_else(|| runtime_pod.named(container).nth(1));
+    let requested = if previous { previous_instance() } else { runtime_pod.newest(container) };
+    let instance = match requested {
+        Some(instance) => instance,
         None if previous => {
             bail!("previous terminated container {container:?} in pod {name:?} not found");
         }
-        None => return Err(waiting()),
+        None => return Err(not_started()),
     };
-    if found.log_path.is_empty() {
+    if instance.log_path.is_empty() {
         bail!("failed to get log path for container {container:?} in pod {name:?}");
     }
-    Ok((PathBuf::from(&found.log_path), LogSource { id: found.id.clone(), observed }))
+    Ok((PathBuf::from(&instance.log_path), LogSource { id: instance.id.clone(), observed }))
 }
 
 fn status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {

@@ -27,16 +27,15 @@ const SYNC_LOOP_TIMEOUT: Duration = Duration::from_secs(300);
 const HEALTH_CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
 pub(super) enum Page<'a> {
-    /// Namespace, pod and container.
-    Log([&'a str; 3]),
+    ContainerLogs { namespace: &'a str, pod: &'a str, container: &'a str },
     Health(Option<&'a str>),
     Pods,
-    Running,
+    RunningPods,
     Summary,
-    Own,
-    Resource,
+    KubeletMetrics,
+    ResourceMetrics,
     Cadvisor,
-    Probes,
+    ProbeMetrics,
     Slis,
     Config,
     NodeLogs(PathBuf),
@@ -45,7 +44,7 @@ pub(super) enum Page<'a> {
 impl<'a> Page<'a> {
     pub fn of(path: &[&'a str]) -> Option<Page<'a>> {
         if let ["containerLogs", namespace, pod, container] = *path {
-            return Some(Page::Log([namespace, pod, container]));
+            return Some(Page::ContainerLogs { namespace, pod, container });
         }
         let path = match path {
             [first @ .., ""] if !first.is_empty() => first,
@@ -55,12 +54,12 @@ impl<'a> Page<'a> {
             ["healthz"] => Page::Health(None),
             ["healthz", part] if HEALTH_CHECKS.contains(part) => Page::Health(Some(part)),
             ["pods"] => Page::Pods,
-            ["runningpods"] => Page::Running,
+            ["runningpods"] => Page::RunningPods,
             ["stats", "summary"] => Page::Summary,
-            ["metrics"] => Page::Own,
-            ["metrics", "resource"] => Page::Resource,
+            ["metrics"] => Page::KubeletMetrics,
+            ["metrics", "resource"] => Page::ResourceMetrics,
             ["metrics", "cadvisor"] => Page::Cadvisor,
-            ["metrics", "probes"] => Page::Probes,
+            ["metrics", "probes"] => Page::ProbeMetrics,
             ["metrics", "slis"] => Page::Slis,
             ["configz"] => Page::Config,
             ["logs", rest @ ..] => Page::NodeLogs(rest.iter().collect()),
@@ -70,41 +69,44 @@ impl<'a> Page<'a> {
 }
 
 pub(super) async fn reply(
-    source: &ServerState,
+    server: &ServerState,
     page: &Page<'_>,
     query: &str,
 ) -> Result<Response<Body>, ErrorResponse> {
     let has_parameter = |wanted: &str| query.split('&').any(|pair| pair == wanted);
     match page {
-        Page::Log([namespace, pod, container]) => super::log(source, namespace, pod, container, query),
+        Page::ContainerLogs { namespace, pod, container } => {
+            super::log(server, namespace, pod, container, query)
+        }
         Page::Health(part) => {
             let verbose = query.split('&').any(|pair| pair.starts_with("verbose"));
-            Ok(health(*part, verbose, source.last_status_time.borrow().elapsed()))
+            Ok(health(*part, verbose, server.last_status_time.borrow().elapsed()))
         }
-        Page::Pods => json(&pod_list(source.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
-        Page::Running => running(source).await,
-        Page::Summary => stats(source, has_parameter("only_cpu_and_memory=true")).await,
-        Page::Own => Ok(prometheus(kubelet_metrics::page(source).await)),
-        Page::Resource => {
-            let samples = source.stats.samples().await.map_err(broken)?;
+        Page::Pods => json(&pod_list(server.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
+        Page::RunningPods => running(server).await,
+        Page::Summary => stats(server, has_parameter("only_cpu_and_memory=true")).await,
+        Page::KubeletMetrics => Ok(prometheus(kubelet_metrics::page(server).await)),
+        Page::ResourceMetrics => {
+            let samples = server.stats.samples().await.map_err(broken)?;
             Ok(prometheus(resource(&samples.now)))
         }
         Page::Cadvisor => {
-            let samples = source.stats.samples().await.map_err(broken)?;
+            let samples = server.stats.samples().await.map_err(broken)?;
             let cpus = crate::cpu_set::machine().map_err(|error| broken(error.into()))?.cpus;
-            let block_io = source.stats.block_io(samples.now.clone()).await.map_err(broken)?;
+            let block_io = server.stats.block_io(samples.now.clone()).await.map_err(broken)?;
             Ok(prometheus(cadvisor(&samples.now, cpus) + &block_io))
         }
-        Page::Probes => {
+        Page::ProbeMetrics => {
             let mut page = Metrics::default();
-            source.probe_counts.write(&mut page);
+            server.probe_counts.write(&mut page);
             Ok(prometheus(page.text()))
         }
         Page::Slis => {
-            health(None, false, source.last_status_time.borrow().elapsed());
+            // Run for the results that it records, which this page reports.
+            health(None, false, server.last_status_time.borrow().elapsed());
             Ok(prometheus(Component::Kubelet.slis_page().text()))
         }
-        Page::Config => json(&json!({"kubeletconfig": source.config})),
+        Page::Config => json(&json!({"kubeletconfig": server.config})),
         Page::NodeLogs(path) => node_log(Path::new(NODE_LOGS), path).await,
     }
 }
@@ -114,20 +116,24 @@ fn broken(error: StatsError) -> ErrorResponse {
 }
 
 /// Only `syncloop` can fail; the other checks pass if the server responds.
-fn health(part: Option<&str>, verbose: bool, silence: Duration) -> Response<Body> {
-    let wanted: Vec<_> =
-        HEALTH_CHECKS.into_iter().filter(|name| part.is_none_or(|part| part == *name)).collect();
-    let is_well = |name: &str| name != "syncloop" || silence < SYNC_LOOP_TIMEOUT;
-    wanted.iter().for_each(|name| Component::Kubelet.record_health_check("healthz", name, is_well(name)));
-    let well = wanted.iter().all(|name| is_well(name));
-    if well && !verbose {
+fn health(only_check: Option<&str>, verbose: bool, since_status: Duration) -> Response<Body> {
+    let checks: Vec<_> = HEALTH_CHECKS
+        .into_iter()
+        .filter(|name| only_check.is_none_or(|only_check| only_check == *name))
+        .collect();
+    let passes = |name: &str| name != "syncloop" || since_status < SYNC_LOOP_TIMEOUT;
+    for name in &checks {
+        Component::Kubelet.record_health_check("healthz", name, passes(name));
+    }
+    let all_pass = checks.iter().all(|name| passes(name));
+    if all_pass && !verbose {
         return text(StatusCode::OK, "ok");
     }
-    let lines = wanted.iter().map(|name| {
-        if is_well(name) { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: reason withheld\n") }
+    let lines = checks.iter().map(|name| {
+        if passes(name) { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: reason withheld\n") }
     });
     let lines: String = lines.collect();
-    if well {
+    if all_pass {
         text(StatusCode::OK, format!("{lines}healthz check passed\n"))
     } else {
         text(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}healthz check failed"))
@@ -139,8 +145,8 @@ fn pod_list(items: impl serde::Serialize) -> Value {
 }
 
 /// `/runningpods`: pods with running containers according to the runtime, whether or not the API server has them.
-async fn running(source: &ServerState) -> Result<Response<Body>, ErrorResponse> {
-    let containers = source.runtime.containers(None).await;
+async fn running(server: &ServerState) -> Result<Response<Body>, ErrorResponse> {
+    let containers = server.runtime.containers(None).await;
     let containers = containers.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let mut pods = std::collections::BTreeMap::<String, Value>::new();
     for container in containers.iter().filter(|found| found.state() == ContainerState::ContainerRunning) {
@@ -160,25 +166,25 @@ async fn running(source: &ServerState) -> Result<Response<Body>, ErrorResponse> 
     json(&pod_list(pods.into_values().collect::<Vec<_>>()))
 }
 
-/// `/stats/summary`; with `short`, only CPU and memory.
-async fn stats(source: &ServerState, short: bool) -> Result<Response<Body>, ErrorResponse> {
-    let disks = if short { None } else { Some(source.stats.disks().await.map_err(broken)?) };
-    let samples = source.stats.samples().await.map_err(broken)?;
-    json(&summary(source.stats.node(), &samples, disks.as_deref()))
+/// `/stats/summary`
+async fn stats(server: &ServerState, only_cpu_and_memory: bool) -> Result<Response<Body>, ErrorResponse> {
+    let disks = if only_cpu_and_memory { None } else { Some(server.stats.disks().await.map_err(broken)?) };
+    let samples = server.stats.samples().await.map_err(broken)?;
+    json(&summary(server.stats.node(), &samples, disks.as_deref()))
 }
 
 fn json(value: &impl serde::Serialize) -> Result<Response<Body>, ErrorResponse> {
-    let detail = serde_json::to_string(value);
-    let detail = detail.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok(typed("application/json", detail))
+    let body = serde_json::to_string(value);
+    let body = body.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(typed("application/json", body))
 }
 
-fn prometheus(detail: String) -> Response<Body> {
-    typed(instrumentation::CONTENT_TYPE, detail)
+fn prometheus(body: String) -> Response<Body> {
+    typed(instrumentation::CONTENT_TYPE, body)
 }
 
-fn typed(kind: &'static str, detail: String) -> Response<Body> {
-    let mut response = text(StatusCode::OK, detail);
+fn typed(kind: &'static str, body: String) -> Response<Body> {
+    let mut response = text(StatusCode::OK, body);
     response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
@@ -218,7 +224,7 @@ mod tests {
                 let body = response.into_body().collect().await.expect("readable").to_bytes();
                 (200, String::from_utf8(body.to_vec()).expect("text"))
             }
-            Err((status, detail)) => (status.as_u16(), detail),
+            Err((status, body)) => (status.as_u16(), body),
         }
     }
 
@@ -232,8 +238,8 @@ mod tests {
         };
         assert_eq!(send_request(None, false, 0).await, (200, "ok".to_owned()));
         assert_eq!(send_request(Some("ping"), false, 9).await, (200, "ok".to_owned()));
-        let (code, detail) = send_request(None, false, 9).await;
-        assert!(code == 500 && detail.contains("[+]ping ok\n[+]log ok\n[-]syncloop failed"), "{detail}");
+        let (code, body) = send_request(None, false, 9).await;
+        assert!(code == 500 && body.contains("[+]ping ok\n[+]log ok\n[-]syncloop failed"), "{body}");
         assert_eq!(send_request(Some("syncloop"), true, 1).await.1, "[+]syncloop ok\nhealthz check passed\n");
     }
 

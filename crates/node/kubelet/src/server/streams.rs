@@ -31,7 +31,7 @@ use transport::relay::relay;
 use transport::stream::Stream;
 
 use super::idle::{self, Observed};
-use super::{Body, ServerState, text};
+use super::{Body, ErrorResponse, ServerState, text};
 use crate::lifecycle::State;
 use crate::log_reader::form;
 use crate::pod::{find_container, full_name, uid};
@@ -42,8 +42,6 @@ const MAX_STREAMS: usize = 1024;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on the runtime's error body that is passed on.
 const MAX_ERROR_BYTES: usize = 10 << 10;
-
-type ErrorResponse = (StatusCode, String);
 
 pub(crate) fn limiter() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_STREAMS))
@@ -58,7 +56,7 @@ enum StreamKind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamTarget<'a> {
-    what: StreamKind,
+    kind: StreamKind,
     namespace: &'a str,
     pod: &'a str,
     uid: Option<&'a str>,
@@ -67,23 +65,23 @@ pub(super) struct StreamTarget<'a> {
 
 impl<'a> StreamTarget<'a> {
     pub fn of(path: &[&'a str]) -> Option<StreamTarget<'a>> {
-        let (kind, rest) = path.split_first()?;
-        let (what, of_container) = match *kind {
+        let (endpoint, rest) = path.split_first()?;
+        let (kind, has_container) = match *endpoint {
             "exec" => (StreamKind::Exec, true),
             "attach" => (StreamKind::Attach, true),
             "portForward" => (StreamKind::PortForward, false),
             _ => return None,
         };
-        let (owner, container) = match rest.split_last() {
-            Some((container, owner)) if of_container => (owner, *container),
+        let (pod_path, container) = match rest.split_last() {
+            Some((container, pod_path)) if has_container => (pod_path, *container),
             _ => (rest, ""),
         };
-        let (namespace, pod, uid) = match *owner {
+        let (namespace, pod, uid) = match *pod_path {
             [namespace, pod] => (namespace, pod, None),
             [namespace, pod, uid] => (namespace, pod, Some(uid)),
             _ => return None,
         };
-        Some(StreamTarget { what, namespace, pod, uid, container })
+        Some(StreamTarget { kind, namespace, pod, uid, container })
     }
 }
 
@@ -134,18 +132,18 @@ impl Options {
 }
 
 pub(super) async fn serve(
-    source: &ServerState,
-    wanted: StreamTarget<'_>,
+    server: &ServerState,
+    target: StreamTarget<'_>,
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     if !matches!(*request.method(), Method::GET | Method::POST) {
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
     let client = request.extensions_mut().remove::<OnUpgrade>();
-    match begin(source, wanted, request, client).await {
+    match begin(server, target, request, client).await {
         Ok(response) => response,
-        Err((status, detail)) => {
-            let mut response = text(status, detail);
+        Err((status, message)) => {
+            let mut response = text(status, message);
             // Bytes that follow the failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
@@ -154,76 +152,78 @@ pub(super) async fn serve(
 }
 
 async fn begin(
-    source: &ServerState,
-    wanted: StreamTarget<'_>,
+    server: &ServerState,
+    target: StreamTarget<'_>,
     request: Request<Incoming>,
     client: Option<OnUpgrade>,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
-    let requested = stream_request(source, wanted, request.uri().query().unwrap_or_default())?;
+    let internal_error = |message: String| (StatusCode::INTERNAL_SERVER_ERROR, message);
+    let requested = stream_request(server, target, request.uri().query().unwrap_or_default())?;
     let client = client.filter(|_| request.headers().contains_key(UPGRADE));
     let client = client.ok_or((StatusCode::BAD_REQUEST, "Upgrade request required".to_owned()))?;
-    let place = source.streams.clone().try_acquire_owned();
-    let place = place.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()))?;
-    let written_to = match &requested {
+    let permit = server.streams.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()))?;
+    let stdin_container = match &requested {
         StreamRequest::Exec(command) if command.stdin => Some(command.container_id.clone()),
         _ => None,
     };
-    let url = source.runtime.open_stream(requested).await.map_err(|error| failed(error.to_string()))?;
+    let url =
+        server.runtime.open_stream(requested).await.map_err(|error| internal_error(error.to_string()))?;
     let url = streaming_url(&url).map_err(|error| {
-        failed(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
+        internal_error(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
     })?;
-    let beginning = tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await;
-    let dialled = beginning
-        .map_err(|_| failed("timed out connecting to the container runtime's streaming server".to_owned()))?;
-    let (response, runtime) = dialled.map_err(|error| failed(format!("error dialing backend: {error}")))?;
+    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await;
+    let dialled = dialled.map_err(|_| {
+        internal_error("timed out connecting to the container runtime's streaming server".to_owned())
+    })?;
+    let (response, runtime) =
+        dialled.map_err(|error| internal_error(format!("error dialing backend: {error}")))?;
     if let Some(runtime) = runtime {
-        let releasing = release(source.runtime.clone(), written_to);
-        let idle_timeout = source.stream_idle_timeout;
-        let carrying = async move {
+        let exec_cleanup = release(server.runtime.clone(), stdin_container);
+        let idle_timeout = server.stream_idle_timeout;
+        let session = async move {
             tokio::select! {
                 // First, so that it subscribes before the process can exit.
                 biased;
-                () = releasing => {}
-                () = carry(client, runtime, place, idle_timeout) => {}
+                () = exec_cleanup => {}
+                () = carry(client, runtime, permit, idle_timeout) => {}
             }
         };
-        drop(
-            source
-                .context
-                .tasks
-                .spawn_boxed(source.context.shutdown.clone().run_until_cancelled_owned(carrying)),
-        );
+        let context = &server.context;
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(session));
     }
     Ok(response)
 }
 
 fn stream_request(
-    source: &ServerState,
-    wanted: StreamTarget<'_>,
+    server: &ServerState,
+    target: StreamTarget<'_>,
     query: &str,
 ) -> Result<StreamRequest, ErrorResponse> {
-    let none = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
-    let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
-    let found = source.find_pod(wanted.namespace, wanted.pod).ok_or_else(none)?;
-    if wanted.uid.is_some_and(|wanted| wanted != uid(&found)) {
-        return Err(none());
+    let pod_not_found = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
+    let internal_error = |message: String| (StatusCode::INTERNAL_SERVER_ERROR, message);
+    let pod = server.find_pod(target.namespace, target.pod).ok_or_else(pod_not_found)?;
+    if target.uid.is_some_and(|requested| requested != uid(&pod)) {
+        return Err(pod_not_found());
     }
     let options = Options::parse(query)?;
-    let seen = source.workers.observed(&found).map(|seen| seen.borrow().clone());
-    if wanted.what == StreamKind::PortForward {
-        let sandbox = seen.as_ref().and_then(|seen| seen.active()).map(|sandbox| sandbox.id.clone());
-        let missing = || failed(format!("failed to find sandboxID for pod {}", full_name(&found)));
+    let runtime_pod = server.workers.observed(&pod).map(|runtime_pod| runtime_pod.borrow().clone());
+    if target.kind == StreamKind::PortForward {
+        let sandbox = runtime_pod
+            .as_ref()
+            .and_then(|runtime_pod| runtime_pod.active())
+            .map(|sandbox| sandbox.id.clone());
+        let missing = || internal_error(format!("failed to find sandboxID for pod {}", full_name(&pod)));
         let pod_sandbox_id = sandbox.ok_or_else(missing)?;
         return Ok(StreamRequest::PortForward(PortForwardRequest { pod_sandbox_id, port: options.ports }));
     }
-    let running = seen.as_ref().and_then(|seen| seen.newest(wanted.container));
+    let running = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.newest(target.container));
     let running = running.filter(|container| container.state == State::Running);
-    let missing = || failed(format!("container not found ({:?})", wanted.container));
+    let missing = || internal_error(format!("container not found ({:?})", target.container));
     let container_id = running.ok_or_else(missing)?.id.clone();
-    if wanted.what == StreamKind::Attach {
+    if target.kind == StreamKind::Attach {
         // The process has a terminal or not, whatever the client thinks.
-        let tty = has_tty(&found, wanted.container);
+        let tty = has_tty(&pod, target.container);
         let Options { stdin, stdout, stderr, tty, .. } = options.with_tty(tty)?;
         return Ok(StreamRequest::Attach(AttachRequest { container_id, stdin, tty, stdout, stderr }));
     }
@@ -308,15 +308,15 @@ fn passed_on(
 ) -> Result<Request<Empty<Bytes>>, http::Error> {
     let (parts, _) = request.into_parts();
     let path = url.path_and_query().map_or("/", |path| path.as_str());
-    let mut passed = Request::builder().method(parts.method).uri(path).body(Empty::new())?;
-    *passed.headers_mut() = parts.headers;
-    let headers = passed.headers_mut();
+    let mut forwarded = Request::builder().method(parts.method).uri(path).body(Empty::new())?;
+    *forwarded.headers_mut() = parts.headers;
+    let headers = forwarded.headers_mut();
     for name in [AUTHORIZATION, CONTENT_LENGTH] {
         headers.remove(name);
     }
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(HOST, HeaderValue::from_str(authority.as_str())?);
-    Ok(passed)
+    Ok(forwarded)
 }
 
 fn agreed(headers: HeaderMap) -> Response<Body> {
@@ -326,11 +326,11 @@ fn agreed(headers: HeaderMap) -> Response<Body> {
     response
 }
 
-fn refused(status: StatusCode, headers: &HeaderMap, detail: Bytes) -> Response<Body> {
+fn refused(status: StatusCode, headers: &HeaderMap, message: Bytes) -> Response<Body> {
     // Never a redirect, and never what looks like success.
     let status = if status.as_u16() < 400 { StatusCode::BAD_GATEWAY } else { status };
     let mut response = text(status, "");
-    *response.body_mut() = Full::new(detail).map_err(|never| match never {}).boxed_unsync();
+    *response.body_mut() = Full::new(message).map_err(|never| match never {}).boxed_unsync();
     if let Some(media) = headers.get(CONTENT_TYPE) {
         response.headers_mut().insert(CONTENT_TYPE, media.clone());
     }
@@ -353,7 +353,7 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
 async fn carry(
     client: OnUpgrade,
     runtime: Upgraded,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
     idle_timeout: Option<Duration>,
 ) {
     let client = match client.await {
@@ -370,7 +370,7 @@ async fn carry(
         },
         () = idle::expired(&activity, idle_timeout) => tracing::debug!("closed an idle stream"),
     }
-    drop(place);
+    drop(permit);
 }
 
 #[cfg(test)]
@@ -391,9 +391,9 @@ mod tests {
             (&["portForward", "ns"], None),
             (&["run", "ns", "p", "c"], None),
         ];
-        for (path, wanted) in table {
-            let found = StreamTarget::of(path).map(|found| (found.what, found.uid, found.container));
-            assert_eq!(found, wanted, "{path:?}");
+        for (path, target) in table {
+            let found = StreamTarget::of(path).map(|found| (found.kind, found.uid, found.container));
+            assert_eq!(found, target, "{path:?}");
         }
     }
 

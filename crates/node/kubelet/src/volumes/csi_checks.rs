@@ -24,8 +24,8 @@ impl VolumeManager {
         }
     }
 
-    async fn republish(&self, pod: &Pod, volume: &Volume, wanted: &CsiVolume) {
-        if let Err(reason) = self.csi.republish(pod, wanted).await {
+    async fn republish(&self, pod: &Pod, volume: &Volume, csi_volume: &CsiVolume) {
+        if let Err(reason) = self.csi.republish(pod, csi_volume).await {
             let error = VolumeError::SetUp { volume: volume.name.clone(), reason };
             self.events.pod_event(pod, EventType::Warning, "FailedMount", error.to_string());
         }
@@ -39,9 +39,9 @@ impl VolumeManager {
         target: &Path,
     ) -> anyhow::Result<()> {
         let republish = self.csi.requires_republish(driver).await?;
-        if let Some(wanted) = csi::of_pod(pod, volume) {
+        if let Some(csi_volume) = csi::of_pod(pod, volume) {
             if republish {
-                self.republish(pod, volume, &wanted).await;
+                self.republish(pod, volume, &csi_volume).await;
             }
             return Ok(());
         }
@@ -53,14 +53,16 @@ impl VolumeManager {
         if !republish && !csi::may_need_expansion(&claim) {
             return Ok(());
         }
-        let found = self.bound_volume(&claim).await?;
-        let wanted = csi::of_volume(&found, &claim, pvc::is_read_only(volume));
-        let Some(wanted) = wanted.filter(|wanted| self.csi.is_published_at(pod, wanted, target)) else {
+        let persistent = self.bound_volume(&claim).await?;
+        let csi_volume = csi::of_volume(&persistent, &claim, pvc::is_read_only(volume));
+        let Some(csi_volume) =
+            csi_volume.filter(|csi_volume| self.csi.is_published_at(pod, csi_volume, target))
+        else {
             bail!("PVC {name} is no longer bound to the volume that is mounted");
         };
-        self.csi.expand(pod, &wanted, &claim, target).await;
+        self.csi.expand(pod, &csi_volume, &claim, target).await;
         if republish {
-            self.republish(pod, volume, &wanted).await;
+            self.republish(pod, volume, &csi_volume).await;
         }
         Ok(())
     }

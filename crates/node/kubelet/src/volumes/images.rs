@@ -32,15 +32,15 @@ impl VolumeManager {
             else {
                 continue;
             };
-            let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
-            let _lock = self.image_mounts.lock(place.clone()).await;
-            if self.mounts.under(&place).map_err(failed)?.contains(&place) {
+            let mount_point = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
+            let _lock = self.image_mounts.lock(mount_point.clone()).await;
+            if self.mounts.under(&mount_point).map_err(failed)?.contains(&mount_point) {
                 continue;
             }
             let name = source.reference.as_deref().unwrap_or_default();
-            let wanted = ImageRequest { name, policy: source.pull_policy.as_deref(), container: None };
-            let image = self.images.ensure(pod, &wanted, sandbox).await?;
-            if !self.mount_image(pod, volume, &image, &place).await? {
+            let request = ImageRequest { name, policy: source.pull_policy.as_deref(), container: None };
+            let image = self.images.ensure(pod, &request, sandbox).await?;
+            if !self.mount_image(pod, volume, &image, &mount_point).await? {
                 let image = ImageSpec { image: image.id, ..ImageSpec::default() };
                 by_runtime.insert(volume.name.clone(), image);
             }
@@ -54,14 +54,14 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         image: &Image,
-        place: &Path,
+        mount_point: &Path,
     ) -> Result<bool, Waiting> {
         // Teardown finds views by their directories, so the directory must exist first.
-        host::files::make_dir(place, 0o755).map_err(failed)?;
+        host::files::make_dir(mount_point, 0o755).map_err(failed)?;
         let layers =
             self.runtime.view_image(&image.id, &key(uid(pod), &volume.name)).await.map_err(failed)?;
         let Some(layers) = layers else { return Ok(false) };
-        self.mounts.layers(&layers, place).map_err(failed)?;
+        self.mounts.layers(&layers, mount_point).map_err(failed)?;
         Ok(true)
     }
 

@@ -37,7 +37,7 @@ impl VolumeManager {
     ) -> Result<PathBuf, VolumeError> {
         let name = bound.name();
         let path = Path::new(&source.path);
-        let found = path.metadata().map_err(|error| match error.kind() {
+        let metadata = path.metadata().map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => {
                 VolumeError::set_up(name, format!("path {:?} does not exist", source.path))
             }
@@ -45,10 +45,10 @@ impl VolumeManager {
         })?;
         let options = nfs::mount_options(&bound.persistent);
         let mut target = mount_point(&self.paths.pod_dir(uid(pod)), &bound.volume.name);
-        if found.file_type().is_block_device() {
+        if metadata.file_type().is_block_device() {
             let mounted = self.mount_device(pod, bound, source, options, &target).await;
             mounted.map_err(|error| VolumeError::mount_device(name, error))?;
-        } else if !found.is_dir() {
+        } else if !metadata.is_dir() {
             return Err(VolumeError::set_up(name, "only directory and block device are supported"));
         } else if options.is_empty() {
             path.clone_into(&mut target);
@@ -77,7 +77,7 @@ impl VolumeManager {
         }
         host::files::make_dir(target, 0o750)?;
         let device = PathBuf::from(&source.path);
-        let kind = source.fs_type.clone().unwrap_or_default();
+        let fs_type = source.fs_type.clone().unwrap_or_default();
         let target = target.to_owned();
         // A pod that only reads never formats the device. Any other file system is mounted writable, since it cannot be
         // mounted both ways; the pod's containers get it read-only.
@@ -88,7 +88,7 @@ impl VolumeManager {
         let mount = self.context.tasks.spawn(async move {
             let size = device_size(&device)?;
             let desired =
-                Desired { kind: &kind, options: &options, blank: Blank::AnyContent, attachment: "" };
+                Desired { fs_type: &fs_type, options: &options, blank: Blank::AnyContent, attachment: "" };
             let mounted = filesystems::mount(&LinuxRunner, &device, size, &desired, &target).await;
             drop(lock);
             mounted
@@ -120,17 +120,17 @@ impl VolumeManager {
         local_path: &Path,
         target: &Path,
     ) -> std::io::Result<()> {
-        let Some(wanted) = fs_group(pod) else { return Ok(()) };
+        let Some(requested_gid) = fs_group(pod) else { return Ok(()) };
         if !self.is_mounted_by_another_pod(pod, local_path)? {
             if !pvc::is_read_only(bound.volume) {
                 apply_fs_group(&self.context, &self.events, pod, bound.name(), target).await;
             }
             return Ok(());
         }
-        let actual = target.metadata()?.gid();
-        if actual != wanted {
+        let actual_gid = target.metadata()?.gid();
+        if actual_gid != requested_gid {
             let note = format!(
-                "The requested fsGroup is {wanted}, but the volume {} has GID {actual}. The volume may not be shareable.",
+                "The requested fsGroup is {requested_gid}, but the volume {} has GID {actual_gid}. The volume may not be shareable.",
                 bound.name()
             );
             self.events.pod_event(pod, EventType::Warning, "AlreadyMountedVolume", note);

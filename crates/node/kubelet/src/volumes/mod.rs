@@ -120,12 +120,16 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if volume.nfs.is_some() {
         return nfs::mount_point(pod_dir, &volume.name);
     }
-    let place = volume_dir(pod_dir, volume);
+    let directory = volume_dir(pod_dir, volume);
     if volume.csi.is_some() {
-        return place.join("mount");
+        return directory.join("mount");
     }
-    let linked = pvc::is_claimed(volume).then(|| pvc::read_link(pod_dir, volume)).flatten();
-    linked.map_or(place, |(_, target)| target)
+    if pvc::is_claimed(volume)
+        && let Some((_, target)) = pvc::read_link(pod_dir, volume)
+    {
+        return target;
+    }
+    directory
 }
 
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
@@ -245,9 +249,9 @@ impl VolumeManager {
         if volume.image.is_some() {
             return Ok(None);
         }
-        if let Some(wanted) = csi::of_pod(pod, volume) {
+        if let Some(source) = csi::of_pod(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
-                self.csi.publish(pod, &wanted).await?;
+                self.csi.publish(pod, &source).await?;
             }
             return Ok(None);
         }
@@ -260,9 +264,9 @@ impl VolumeManager {
             return Ok(None);
         }
         let gathered = self.projector.gather(pod, pod_ips, volume).await?;
-        let Some((files, refresh)) = gathered else { return Err(unsupported(volume)) };
-        self.write_files(pod, volume, &path, files)?;
-        Ok(refresh)
+        let Some(projected) = gathered else { return Err(unsupported(volume)) };
+        self.write_files(pod, volume, &path, projected.files)?;
+        Ok(projected.refresh_at)
     }
 
     /// Writes a configMap, secret, downwardAPI or projected volume.
@@ -271,7 +275,9 @@ impl VolumeManager {
         let mut files: Files =
             files.into_iter().map(|(path, file)| (clean_path(&path), file)).collect_btree();
         if volume_ownership::fs_group(pod).is_some() {
-            files.values_mut().for_each(|file| file.mode |= 0o440);
+            for file in files.values_mut() {
+                file.mode |= 0o440;
+            }
         }
         let is_secret = volume.secret.is_some() || volume.projected.is_some();
         self.create_directory(path, if is_secret { Medium::Memory { size: None } } else { Medium::Disk })?;

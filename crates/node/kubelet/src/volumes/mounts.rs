@@ -26,8 +26,8 @@ pub(crate) struct MountParts<'a> {
 impl VolumeManager {
     /// The devices of a container's `volumeDevices`.
     pub fn container_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<Device>, ConfigError> {
-        let device = |wanted: &VolumeDevice| {
-            let VolumeDevice { name, device_path } = wanted;
+        let device = |device: &VolumeDevice| {
+            let VolumeDevice { name, device_path } = device;
             if !device_path.starts_with('/') {
                 return Err(ConfigError::new(format!(
                     "error DevicePath `{device_path}` must be an absolute path"
@@ -58,8 +58,8 @@ impl VolumeManager {
         parts: &MountParts<'_>,
     ) -> Result<Vec<Mount>, ConfigError> {
         let mut mounts = Vec::new();
-        for (position, wanted) in container.volume_mounts.iter().flatten().enumerate() {
-            mounts.push(self.volume_mount(pod, container, parts, position, wanted).await?);
+        for (position, volume_mount) in container.volume_mounts.iter().flatten().enumerate() {
+            mounts.push(self.volume_mount(pod, container, parts, position, volume_mount).await?);
         }
         let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
         if !has(&mounts, HOSTS) {
@@ -67,13 +67,13 @@ impl VolumeManager {
         }
         if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
             let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
-            let text = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
+            let file_error = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
             if let Some(parent) = file.parent() {
-                host::files::make_dir(parent, 0o750).map_err(text)?;
+                host::files::make_dir(parent, 0o750).map_err(file_error)?;
             }
             // Whatever user the container runs as may write to it.
-            std::fs::write(&file, b"").map_err(text)?;
-            host::files::set_mode(&file, 0o666).map_err(text)?;
+            std::fs::write(&file, b"").map_err(file_error)?;
+            host::files::set_mode(&file, 0o666).map_err(file_error)?;
             mounts.push(plain(parts, path, &file));
         }
         Ok(mounts)
@@ -96,48 +96,48 @@ impl VolumeManager {
         container: &Container,
         parts: &MountParts<'_>,
         position: usize,
-        wanted: &VolumeMount,
+        volume_mount: &VolumeMount,
     ) -> Result<Mount, ConfigError> {
-        let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == wanted.name);
-        let volume =
-            volume.ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", wanted.name)))?;
+        let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == volume_mount.name);
+        let volume = volume
+            .ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", volume_mount.name)))?;
         let pod_dir = self.paths.pod_dir(uid(pod));
         if pvc::device_link(&pod_dir, &volume.name).is_symlink() {
             return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
         }
         self.check_local_path(pod, volume)?;
         let mut path = volume_path(&pod_dir, volume);
-        if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+        if volume_mount.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
             return Err(ConfigError::new(format!(
                 "volume {:?} requested bindMountOptions, which are not supported",
-                wanted.name
+                volume_mount.name
             )));
         }
-        let recursive_read_only = is_recursive_read_only(wanted, parts.isolation)?;
+        let recursive_read_only = is_recursive_read_only(volume_mount, parts.isolation)?;
         let selinux_relabel = parts.isolation.relabel && self.may_relabel(&pod_dir, volume, &path)?;
-        let below = sub_path(wanted, parts.env)?;
-        if let Some(image) = parts.images.get(&wanted.name) {
+        let inner_path = sub_path(volume_mount, parts.env)?;
+        if let Some(image) = parts.images.get(&volume_mount.name) {
             return Ok(Mount {
-                container_path: absolute(&wanted.mount_path),
+                container_path: absolute(&volume_mount.mount_path),
                 readonly: true,
                 recursive_read_only,
                 image: Some(image.clone()),
-                image_sub_path: below.unwrap_or_default(),
+                image_sub_path: inner_path.unwrap_or_default(),
                 ..Mount::default()
             });
         }
-        if let Some(below) = below {
-            let place = pod_dir.join("volume-subpaths").join(&wanted.name).join(&container.name);
-            path = self.bind_sub_path(path, &below, place.join(position.to_string())).await?;
+        if let Some(inner_path) = inner_path {
+            let mount_point = pod_dir.join("volume-subpaths").join(&volume_mount.name).join(&container.name);
+            path = self.bind_sub_path(path, &inner_path, mount_point.join(position.to_string())).await?;
         }
-        let propagation = self.propagation(wanted, &path)?;
+        let propagation = self.propagation(volume_mount, &path)?;
         // An overlay mount cannot be idmapped.
         let id_mappings =
             if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
         Ok(Mount {
-            container_path: absolute(&wanted.mount_path),
+            container_path: absolute(&volume_mount.mount_path),
             host_path: path.to_string_lossy().into_owned(),
-            readonly: wanted.read_only.unwrap_or(false) || is_read_only(volume),
+            readonly: volume_mount.read_only.unwrap_or(false) || is_read_only(volume),
             recursive_read_only,
             selinux_relabel,
             uid_mappings: id_mappings.clone(),
@@ -149,35 +149,40 @@ impl VolumeManager {
 
     /// A CSI driver's mounts in the kubelet's directory reach the node only if that is on a shared mount, which it is not
     /// on every machine without systemd.
-    fn propagation(&self, wanted: &VolumeMount, path: &Path) -> Result<MountPropagation, ConfigError> {
-        let propagation = match wanted.mount_propagation.as_deref() {
+    fn propagation(&self, volume_mount: &VolumeMount, path: &Path) -> Result<MountPropagation, ConfigError> {
+        let propagation = match volume_mount.mount_propagation.as_deref() {
             Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
             Some("Bidirectional") => MountPropagation::PropagationBidirectional,
             _ => return Ok(MountPropagation::PropagationPrivate),
         };
-        let own = self.paths.agent_dir();
-        if path.starts_with(&own) {
-            host::mount::make_shared(&own).map_err(|error| {
-                ConfigError::new(format!("failed to make the mount of {} shared: {error}", own.display()))
+        let agent_dir = self.paths.agent_dir();
+        if path.starts_with(&agent_dir) {
+            host::mount::make_shared(&agent_dir).map_err(|error| {
+                ConfigError::new(format!(
+                    "failed to make the mount of {} shared: {error}",
+                    agent_dir.display()
+                ))
             })?;
         }
         Ok(propagation)
     }
 
-    /// Binds a subPath at `place`: outside the volume, where no container can swap it for a symlink.
+    /// Binds a subPath at `mount_point`: outside the volume, where no container can swap it for a symlink.
     async fn bind_sub_path(
         &self,
         volume: PathBuf,
-        below: &str,
-        place: PathBuf,
+        inner_path: &str,
+        mount_point: PathBuf,
     ) -> Result<PathBuf, ConfigError> {
         let mounts = self.mounts.clone();
-        let relative = without_trailing_slash(below);
-        let at = place.clone();
+        let relative = without_trailing_slash(inner_path);
+        let at = mount_point.clone();
         let bound =
             blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
-        bound.map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
-        Ok(place)
+        bound.map_err(|error| {
+            ConfigError::new(format!("failed to prepare subPath {inner_path:?}: {error}"))
+        })?;
+        Ok(mount_point)
     }
 
     /// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
@@ -241,9 +246,9 @@ fn plain(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Moun
 }
 
 /// An unset or empty variable is an error: the container would get more of the volume than was meant.
-fn sub_path(wanted: &VolumeMount, env: &[(String, String)]) -> Result<Option<String>, ConfigError> {
-    let Some(expression) = wanted.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
-        return Ok(wanted.sub_path.clone().filter(|path| !path.is_empty()));
+fn sub_path(volume_mount: &VolumeMount, env: &[(String, String)]) -> Result<Option<String>, ConfigError> {
+    let Some(expression) = volume_mount.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
+        return Ok(volume_mount.sub_path.clone().filter(|path| !path.is_empty()));
     };
     let missing = std::cell::RefCell::new(Vec::new());
     let path = expand(expression, |name| {
@@ -259,14 +264,14 @@ fn sub_path(wanted: &VolumeMount, env: &[(String, String)]) -> Result<Option<Str
     }
 }
 
-fn is_recursive_read_only(wanted: &VolumeMount, isolation: &PodIsolation) -> Result<bool, ConfigError> {
-    match wanted.recursive_read_only.as_deref() {
+fn is_recursive_read_only(volume_mount: &VolumeMount, isolation: &PodIsolation) -> Result<bool, ConfigError> {
+    match volume_mount.recursive_read_only.as_deref() {
         None | Some("" | "Disabled") => Ok(false),
         Some(_) if isolation.recursive_read_only => Ok(true),
         Some("IfPossible") => Ok(false),
         Some(_) => Err(ConfigError::new(format!(
             "volume {:?} requested recursive read-only mode, but it is not supported by the runtime",
-            wanted.name
+            volume_mount.name
         ))),
     }
 }

@@ -99,9 +99,7 @@ mod tests {
             let source =
                 NFSVolumeSource { server: server.to_owned(), path: "/a b".to_owned(), read_only: None };
             let command = mount_command(&source, options, read_only, Path::new("/at"))?;
-            Ok::<_, String>(
-                command.args.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join("|"),
-            )
+            anyhow::Ok(command.args.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join("|"))
         };
         assert_eq!(arguments("nas", &[], false).unwrap(), "nas:/a b|/at|-o|fg");
         let options = ["vers=4.1".to_owned(), "rw,bg".to_owned()];

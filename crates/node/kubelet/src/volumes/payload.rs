@@ -16,8 +16,6 @@ pub(crate) struct SourceOptions<'a> {
     pub items: Option<&'a [KeyToPath]>,
     pub access: FileAccess,
     pub optional: bool,
-    /// For messages: `configmap references non-existent config key`.
-    pub what: &'static str,
 }
 
 /// A file's mode and owner, before `fsGroup` applies.
@@ -54,34 +52,31 @@ fn projected(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Pr
     })
 }
 
-fn pick(data: &BTreeMap<String, Vec<u8>>, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
-    let Some(items) = style.items.filter(|items| !items.is_empty()) else {
-        let all = data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), style.access)?)));
+fn pick(
+    data: &BTreeMap<String, Vec<u8>>,
+    options: &SourceOptions<'_>,
+    missing_key_message: &str,
+) -> Result<Files, ConfigError> {
+    let Some(items) = options.items.filter(|items| !items.is_empty()) else {
+        let all =
+            data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), options.access)?)));
         return all.try_collect_btree();
     };
     let mut files = Files::new();
     for item in items {
         match data.get(&item.key) {
             Some(bytes) => {
-                let access = style.access.with(item.mode, item.user);
+                let access = options.access.with(item.mode, item.user);
                 files.insert(item.path.clone(), projected(bytes.clone(), access)?);
             }
-            None if style.optional => {}
-            None => {
-                let message =
-                    format!("{} references non-existent {} key: {}", style.what, key_word(style), item.key);
-                return Err(ConfigError::new(message));
-            }
+            None if options.optional => {}
+            None => return Err(ConfigError::new(format!("{missing_key_message}: {}", item.key))),
         }
     }
     Ok(files)
 }
 
-fn key_word(style: &SourceOptions<'_>) -> &'static str {
-    if style.what == "configmap" { "config" } else { "secret" }
-}
-
-pub(crate) fn config_map(map: &ConfigMap, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
+pub(crate) fn config_map(map: &ConfigMap, options: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let mut data = BTreeMap::new();
     for (key, text) in map.data.iter().flatten() {
         data.insert(key.clone(), text.clone().into_bytes());
@@ -89,13 +84,13 @@ pub(crate) fn config_map(map: &ConfigMap, style: &SourceOptions<'_>) -> Result<F
     for (key, bytes) in map.binary_data.iter().flatten() {
         data.insert(key.clone(), bytes.0.clone());
     }
-    pick(&data, style)
+    pick(&data, options, "configmap references non-existent config key")
 }
 
-pub(crate) fn secret(secret: &Secret, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
+pub(crate) fn secret(secret: &Secret, options: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let data =
         secret.data.iter().flatten().map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect_btree();
-    pick(&data, style)
+    pick(&data, options, "secret references non-existent secret key")
 }
 
 pub(crate) fn downward(

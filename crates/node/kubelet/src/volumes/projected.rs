@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Pod, PodCertificateProjection, ProjectedVolumeSource, Volume, VolumeProjection,
 };
-use small_code::CollectBTree;
 
 use super::payload::{self, FileAccess, Files, SourceOptions};
 use super::trust_bundles;
@@ -27,7 +26,17 @@ pub(crate) struct Projector {
     pub certificates: PodCertificateManager,
 }
 
-type ProjectedFiles = Option<(Files, Option<Timestamp>)>;
+pub(super) struct ProjectedFiles {
+    pub files: Files,
+    /// When a token or a certificate among them must be renewed.
+    pub refresh_at: Option<Timestamp>,
+}
+
+impl From<Files> for ProjectedFiles {
+    fn from(files: Files) -> Self {
+        Self { files, refresh_at: None }
+    }
+}
 
 impl Projector {
     pub fn forget(&self, uid: &str) {
@@ -41,34 +50,32 @@ impl Projector {
         pod: &Pod,
         pod_ips: &[String],
         volume: &Volume,
-    ) -> Result<ProjectedFiles, ConfigError> {
-        let source = Source { projector: self, pod, pod_ips };
-        if let Some(found) = &volume.config_map {
-            let style = SourceOptions {
-                items: found.items.as_deref(),
-                access: FileAccess::DEFAULT.with(found.default_mode, found.default_user),
-                optional: found.optional.unwrap_or(false),
-                what: "configmap",
+    ) -> Result<Option<ProjectedFiles>, ConfigError> {
+        let reader = Source { projector: self, pod, pod_ips };
+        if let Some(source) = &volume.config_map {
+            let options = SourceOptions {
+                items: source.items.as_deref(),
+                access: FileAccess::DEFAULT.with(source.default_mode, source.default_user),
+                optional: source.optional.unwrap_or(false),
             };
-            return Ok(Some((source.config_map(&found.name, &style).await?, None)));
+            return Ok(Some(reader.config_map(&source.name, &options).await?.into()));
         }
-        if let Some(found) = &volume.secret {
-            let style = SourceOptions {
-                items: found.items.as_deref(),
-                access: FileAccess::DEFAULT.with(found.default_mode, found.default_user),
-                optional: found.optional.unwrap_or(false),
-                what: "secret",
+        if let Some(source) = &volume.secret {
+            let options = SourceOptions {
+                items: source.items.as_deref(),
+                access: FileAccess::DEFAULT.with(source.default_mode, source.default_user),
+                optional: source.optional.unwrap_or(false),
             };
-            let name = found.secret_name.as_deref().unwrap_or_default();
-            return Ok(Some((source.secret(name, &style).await?, None)));
+            let name = source.secret_name.as_deref().unwrap_or_default();
+            return Ok(Some(reader.secret(name, &options).await?.into()));
         }
-        if let Some(found) = &volume.downward_api {
-            let access = FileAccess::DEFAULT.with(found.default_mode, found.default_user);
-            let items = found.items.as_deref().unwrap_or_default();
-            return Ok(Some((payload::downward(&source.downward(), items, access)?, None)));
+        if let Some(source) = &volume.downward_api {
+            let access = FileAccess::DEFAULT.with(source.default_mode, source.default_user);
+            let items = source.items.as_deref().unwrap_or_default();
+            return Ok(Some(payload::downward(&reader.downward(), items, access)?.into()));
         }
         match &volume.projected {
-            Some(found) => source.projected(found).await.map(Some),
+            Some(source) => reader.projected(source).await.map(Some),
             None => Ok(None),
         }
     }
@@ -85,10 +92,10 @@ impl Source<'_> {
         self.projector.node.downward(self.pod, self.pod_ips)
     }
 
-    async fn config_map(&self, name: &str, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
+    async fn config_map(&self, name: &str, options: &SourceOptions<'_>) -> Result<Files, ConfigError> {
         match self.projector.objects.config_map(namespace(self.pod), name).await {
-            Cached::Found(map) => payload::config_map(&map, style),
-            Cached::Missing if style.optional => Ok(Files::new()),
+            Cached::Found(map) => payload::config_map(&map, options),
+            Cached::Missing if options.optional => Ok(Files::new()),
             Cached::Missing => Err(ConfigError::new(format!("configmap {name:?} not found"))),
             Cached::Unread => {
                 Err(ConfigError::new(format!("failed to sync configmap cache: {name} was not read yet")))
@@ -96,10 +103,10 @@ impl Source<'_> {
         }
     }
 
-    async fn secret(&self, name: &str, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
+    async fn secret(&self, name: &str, options: &SourceOptions<'_>) -> Result<Files, ConfigError> {
         match self.projector.objects.secret(namespace(self.pod), name).await {
-            Cached::Found(secret) => payload::secret(&secret, style),
-            Cached::Missing if style.optional => Ok(Files::new()),
+            Cached::Found(secret) => payload::secret(&secret, options),
+            Cached::Missing if options.optional => Ok(Files::new()),
             Cached::Missing => Err(ConfigError::new(format!("secret {name:?} not found"))),
             Cached::Unread => {
                 Err(ConfigError::new(format!("failed to sync secret cache: {name} was not read yet")))
@@ -107,89 +114,81 @@ impl Source<'_> {
         }
     }
 
-    async fn projected(
-        &self,
-        volume: &ProjectedVolumeSource,
-    ) -> Result<(Files, Option<Timestamp>), ConfigError> {
+    async fn projected(&self, volume: &ProjectedVolumeSource) -> Result<ProjectedFiles, ConfigError> {
         let access = FileAccess::DEFAULT.with(volume.default_mode, volume.default_user);
         let mut files = Files::new();
-        let mut refresh: Option<Timestamp> = None;
+        let mut refresh_at: Option<Timestamp> = None;
         for source in volume.sources.iter().flatten() {
-            let (more, due) = self.projection(source, access).await?;
-            files.extend(more);
-            refresh = refresh.into_iter().chain(due).min();
+            let projected = self.projection(source, access).await?;
+            files.extend(projected.files);
+            refresh_at = refresh_at.into_iter().chain(projected.refresh_at).min();
         }
-        Ok((files, refresh))
+        Ok(ProjectedFiles { files, refresh_at })
     }
 
     async fn certificate(
         &self,
-        wanted: &PodCertificateProjection,
+        projection: &PodCertificateProjection,
         access: FileAccess,
-    ) -> Result<(Files, Option<Timestamp>), ConfigError> {
+    ) -> Result<ProjectedFiles, ConfigError> {
         let Projector { certificates, context, node_name, .. } = self.projector;
-        let issued = certificates.get(context, node_name, self.pod, wanted).await;
+        let issued = certificates.get(context, node_name, self.pod, projection).await;
         let issued = issued.map_err(ConfigError::caused_by)?;
-        let access = access.of_credential(self.pod, wanted.user);
-        let both = format!("{}{}", issued.key, issued.chain);
-        let wanted = [
-            (&wanted.credential_bundle_path, both),
-            (&wanted.key_path, issued.key),
-            (&wanted.certificate_chain_path, issued.chain),
+        let access = access.of_credential(self.pod, projection.user);
+        let bundle = format!("{}{}", issued.key, issued.chain);
+        let contents = [
+            (&projection.credential_bundle_path, bundle),
+            (&projection.key_path, issued.key),
+            (&projection.certificate_chain_path, issued.chain),
         ];
-        let files = wanted.into_iter().filter_map(|(path, text)| {
-            let path = path.as_deref().filter(|path| !path.is_empty())?;
-            Some(payload::credential_file(path, text, access))
-        });
-        let files = files.collect::<Result<Vec<_>, _>>()?;
-        Ok((files.into_iter().flatten().collect_btree(), Some(issued.renew_at)))
+        let mut files = Files::new();
+        for (path, text) in contents {
+            if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
+                files.extend(payload::credential_file(path, text, access)?);
+            }
+        }
+        Ok(ProjectedFiles { files, refresh_at: Some(issued.renew_at) })
     }
 
     async fn projection(
         &self,
         source: &VolumeProjection,
         access: FileAccess,
-    ) -> Result<(Files, Option<Timestamp>), ConfigError> {
-        if let Some(found) = &source.config_map {
-            let optional = found.optional.unwrap_or(false);
-            let style = SourceOptions { items: found.items.as_deref(), access, optional, what: "configmap" };
-            return Ok((self.config_map(&found.name, &style).await?, None));
+    ) -> Result<ProjectedFiles, ConfigError> {
+        if let Some(projection) = &source.config_map {
+            let optional = projection.optional.unwrap_or(false);
+            let options = SourceOptions { items: projection.items.as_deref(), access, optional };
+            return Ok(self.config_map(&projection.name, &options).await?.into());
         }
-        if let Some(found) = &source.secret {
-            let optional = found.optional.unwrap_or(false);
-            let style = SourceOptions { items: found.items.as_deref(), access, optional, what: "secret" };
-            return Ok((self.secret(&found.name, &style).await?, None));
+        if let Some(projection) = &source.secret {
+            let optional = projection.optional.unwrap_or(false);
+            let options = SourceOptions { items: projection.items.as_deref(), access, optional };
+            return Ok(self.secret(&projection.name, &options).await?.into());
         }
-        if let Some(found) = &source.downward_api {
-            let items = found.items.as_deref().unwrap_or_default();
-            return Ok((payload::downward(&self.downward(), items, access)?, None));
+        if let Some(projection) = &source.downward_api {
+            let items = projection.items.as_deref().unwrap_or_default();
+            return Ok(payload::downward(&self.downward(), items, access)?.into());
         }
-        if let Some(found) = &source.service_account_token {
-            let audience = found.audience.as_deref().unwrap_or_default();
-            let wanted = TokenSpec { audience, lifetime: found.expiration_seconds, ..TokenSpec::default() };
-            let token = self.projector.tokens.get(&self.projector.context, self.pod, wanted).await;
+        if let Some(projection) = &source.service_account_token {
+            let audience = projection.audience.as_deref().unwrap_or_default();
+            let token_spec =
+                TokenSpec { audience, lifetime: projection.expiration_seconds, ..TokenSpec::default() };
+            let token = self.projector.tokens.get(&self.projector.context, self.pod, token_spec).await;
             let token = token.map_err(ConfigError::caused_by)?;
-            return Ok((
-                payload::credential_file(
-                    &found.path,
-                    token.text,
-                    access.of_credential(self.pod, found.user),
-                )?,
-                Some(token.renew_at),
-            ));
+            let access = access.of_credential(self.pod, projection.user);
+            let files = payload::credential_file(&projection.path, token.text, access)?;
+            return Ok(ProjectedFiles { files, refresh_at: Some(token.renew_at) });
         }
-        if let Some(found) = &source.cluster_trust_bundle {
-            let bundles = self.projector.objects.trust_bundles(found).await;
+        if let Some(projection) = &source.cluster_trust_bundle {
+            let bundles = self.projector.objects.trust_bundles(projection).await;
             let bundles =
                 bundles.ok_or_else(|| ConfigError::new("ClusterTrustBundle informer has not yet synced"))?;
-            let anchors = trust_bundles::anchors(found, &bundles)?;
-            return Ok((
-                payload::credential_file(&found.path, anchors, access.of_credential(self.pod, found.user))?,
-                None,
-            ));
+            let anchors = trust_bundles::anchors(projection, &bundles)?;
+            let access = access.of_credential(self.pod, projection.user);
+            return Ok(payload::credential_file(&projection.path, anchors, access)?.into());
         }
         match &source.pod_certificate {
-            Some(found) => self.certificate(found, access).await,
+            Some(projection) => self.certificate(projection, access).await,
             None => Err(ConfigError::new("this projected volume source is not supported")),
         }
     }

@@ -149,9 +149,9 @@ impl VolumeManager {
         // Only for a local volume does the set-up depend on that of other pods.
         let _lock = spec.is_some_and(|spec| spec.local.is_some()).then_some(lock);
         let target = self.set_up_claim(pod, &bound).await?;
-        let place =
+        let link_path =
             if bound.is_block() { device_link(&pod_dir, &volume.name) } else { volume_dir(&pod_dir, volume) };
-        link(&target, &place).map_err(|error| VolumeError::set_up(bound.name(), error))
+        link(&target, &link_path).map_err(|error| VolumeError::set_up(bound.name(), error))
     }
 
     /// A pod with `nodeName` never meets the scheduler, and the volume's path on another node holds other data.
@@ -185,12 +185,12 @@ impl VolumeManager {
     async fn set_up_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<PathBuf, VolumeError> {
         let failed = |reason| VolumeError::SetUp { volume: bound.name().to_owned(), reason };
         let read_only = is_read_only(bound.volume);
-        if let Some(wanted) = csi::of_volume(&bound.persistent, &bound.claim, read_only) {
-            let target = self.csi.publish(pod, &wanted).await.map_err(|error| match error {
+        if let Some(csi_volume) = csi::of_volume(&bound.persistent, &bound.claim, read_only) {
+            let target = self.csi.publish(pod, &csi_volume).await.map_err(|error| match error {
                 PublishError::Stage(error) => VolumeError::mount_device(bound.name(), error),
                 other => VolumeError::set_up(bound.name(), other),
             })?;
-            self.csi.expand(pod, &wanted, &bound.claim, &target).await;
+            self.csi.expand(pod, &csi_volume, &bound.claim, &target).await;
             return Ok(target);
         }
         if bound.is_block() {
@@ -245,8 +245,8 @@ impl VolumeManager {
         if claim.metadata.deletion_timestamp.is_some() {
             bail!("PVC is being deleted");
         }
-        let found = self.bound_volume(&claim).await?;
-        Ok((claim, found))
+        let persistent = self.bound_volume(&claim).await?;
+        Ok((claim, persistent))
     }
 
     pub(super) async fn bound_volume(
@@ -257,12 +257,13 @@ impl VolumeManager {
         let Some(name) = volumes::volume_name(claim).filter(|_| volumes::is_bound(claim)) else {
             bail!("PVC is not bound");
         };
-        let found = request(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
-        let found = found.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
-        if !volumes::is_promised(&found, claim) {
+        let persistent = request(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
+        let persistent =
+            persistent.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
+        if !volumes::is_promised(&persistent, claim) {
             bail!("PV {name} is bound to another claim");
         }
-        Ok(found)
+        Ok(persistent)
     }
 
     /// The path of a hostPath PersistentVolume.
@@ -313,13 +314,13 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
         bail!("volumeMode Block is supported only for csi and local PersistentVolumes");
     };
     match std::fs::metadata(&source.path) {
-        Ok(found) if found.file_type().is_block_device() => Ok(PathBuf::from(&source.path)),
+        Ok(metadata) if metadata.file_type().is_block_device() => Ok(PathBuf::from(&source.path)),
         Ok(_) => Err(anyhow!("path {:?} is not a block device", source.path)),
         Err(error) => Err(anyhow!("path {:?}: {error}", source.path)),
     }
 }
 
-fn link(target: &Path, place: &Path) -> std::io::Result<()> {
-    host::files::make_dir(place.parent().unwrap_or(place), 0o755)?;
-    std::os::unix::fs::symlink(target, place)
+fn link(target: &Path, link_path: &Path) -> std::io::Result<()> {
+    host::files::make_dir(link_path.parent().unwrap_or(link_path), 0o755)?;
+    std::os::unix::fs::symlink(target, link_path)
 }

@@ -10,48 +10,49 @@ use crate::podspec::ConfigError;
 
 /// The selected certificates, deduplicated and sorted, so that the file changes only when they do.
 pub(super) fn anchors(
-    wanted: &ClusterTrustBundleProjection,
+    projection: &ClusterTrustBundleProjection,
     bundles: &[Arc<ClusterTrustBundle>],
 ) -> Result<String, ConfigError> {
-    let chosen = choose(wanted, bundles)?;
-    if chosen.is_empty() && !wanted.optional.unwrap_or(false) {
-        return Err(ConfigError::new(match &wanted.name {
+    let selected = choose(projection, bundles)?;
+    if selected.is_empty() && !projection.optional.unwrap_or(false) {
+        return Err(ConfigError::new(match &projection.name {
             Some(name) => format!(
                 "while getting ClusterTrustBundle: clustertrustbundle.certificates.k8s.io {name:?} not found"
             ),
             None => "combination of signerName and labelSelector matched zero ClusterTrustBundles".to_owned(),
         }));
     }
-    let mut found = BTreeSet::new();
-    for bundle in chosen {
+    let mut certificates = BTreeSet::new();
+    for bundle in selected {
         let blocks = pem::parse_many(&bundle.spec.trust_bundle)
             .map_err(|error| ConfigError::new(format!("while normalizing trust anchors: {error}")))?;
-        found.extend(blocks.into_iter().map(pem::Pem::into_contents));
+        certificates.extend(blocks.into_iter().map(pem::Pem::into_contents));
     }
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    let blocks: Vec<_> = found.into_iter().map(|anchor| pem::Pem::new("CERTIFICATE", anchor)).collect();
+    let blocks: Vec<_> =
+        certificates.into_iter().map(|anchor| pem::Pem::new("CERTIFICATE", anchor)).collect();
     Ok(blocks.iter().map(|block| pem::encode_config(block, lines)).collect())
 }
 
 fn choose<'a>(
-    wanted: &ClusterTrustBundleProjection,
+    projection: &ClusterTrustBundleProjection,
     bundles: &'a [Arc<ClusterTrustBundle>],
 ) -> Result<Vec<&'a ClusterTrustBundle>, ConfigError> {
     let all = bundles.iter().map(Arc::as_ref);
-    if wanted.name.is_some() {
-        return Ok(all.filter(|bundle| bundle.metadata.name == wanted.name).collect());
+    if projection.name.is_some() {
+        return Ok(all.filter(|bundle| bundle.metadata.name == projection.name).collect());
     }
-    if wanted.signer_name.is_none() {
-        let detail = "ClusterTrustBundle projection requires either name or signerName to be set";
-        return Err(ConfigError::new(detail));
+    if projection.signer_name.is_none() {
+        let message = "ClusterTrustBundle projection requires either name or signerName to be set";
+        return Err(ConfigError::new(message));
     }
-    let selector = pod_rules::labels::compile(wanted.label_selector.as_ref())
+    let selector = pod_rules::labels::compile(projection.label_selector.as_ref())
         .map_err(|error| ConfigError::new(format!("while parsing label selector: {error}")))?;
-    let fits = |bundle: &&ClusterTrustBundle| {
-        bundle.spec.signer_name == wanted.signer_name
+    let is_selected = |bundle: &&ClusterTrustBundle| {
+        bundle.spec.signer_name == projection.signer_name
             && pod_rules::labels::matches(&selector, bundle.metadata.labels.as_ref())
     };
-    Ok(all.filter(fits).collect())
+    Ok(all.filter(is_selected).collect())
 }
 
 #[cfg(test)]
@@ -105,13 +106,14 @@ mod tests {
             ),
             (json!({}), Err("ClusterTrustBundle projection requires either name or signerName")),
         ];
-        for (mut wanted, expected) in cases {
-            wanted["path"] = json!("ca.pem");
-            let wanted: ClusterTrustBundleProjection = serde_json::from_value(wanted).expect("a projection");
-            match (anchors(&wanted, &bundles), expected) {
-                (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{wanted:?}"),
-                (Err(error), Err(detail)) => assert!(error.0.starts_with(detail), "{}", error.0),
-                (found, expected) => panic!("{wanted:?}: {found:?} and not {expected:?}"),
+        for (mut projection, expected) in cases {
+            projection["path"] = json!("ca.pem");
+            let projection: ClusterTrustBundleProjection =
+                serde_json::from_value(projection).expect("a projection");
+            match (anchors(&projection, &bundles), expected) {
+                (Ok(certificates), Ok(expected)) => assert_eq!(certificates, expected, "{projection:?}"),
+                (Err(error), Err(message)) => assert!(error.0.starts_with(message), "{}", error.0),
+                (certificates, expected) => panic!("{projection:?}: {certificates:?} and not {expected:?}"),
             }
         }
     }

@@ -203,7 +203,10 @@ pub fn restarts(status: &Value) -> u64 {
 pub fn busybox(name: &str) -> Vec<u8> {
     let program = std::fs::read("/bin/busybox").or_else(|_| std::fs::read("/usr/bin/busybox"));
     let program = program.expect("scripts/setup installs busybox-static");
-    let mut files = vec![ImageFile { path: "bin/busybox".into(), content: Content::File(program, 0o755) }];
+    let mut files = vec![ImageFile {
+        path: "bin/busybox".into(),
+        content: Content::File { bytes: program, mode: 0o755 },
+    }];
     for program in
         ["sh", "sleep", "cat", "echo", "httpd", "kill", "env", "nslookup", "wget", "test", "touch", "rm"]
     {

@@ -27,7 +27,7 @@ impl Node {
             devices: devices.subscribe(),
             volumes: volumes.subscribe(),
             pod_cidr: watch::Sender::default(),
-            own: crate::node::informer(&self.context, "node-1"),
+            own_node: crate::node::informer(&self.context, "node-1"),
             status_computed_at: watch::Sender::new(self.begun),
             written: Freshness::default(),
         };

@@ -200,7 +200,7 @@ fn shares(millis: i64) -> i64 {
 }
 
 fn quota(millis: i64) -> i64 {
-    (millis * 100).max(MIN_CFS_QUOTA)
+    millis.saturating_mul(100).max(MIN_CFS_QUOTA)
 }
 
 /// The smaller a Burstable container's memory request, the higher its OOM score.
@@ -235,4 +235,12 @@ fn protected_memory(pod: &Pod, container: &Container) -> i64 {
         .map_or(0, |total| (total.units() - most_at_once(pod, requested)).max(0));
     let containers = i64::try_from(all_containers(pod).count()).unwrap_or(i64::MAX);
     own.saturating_add(unassigned / containers.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_huge_cpu_limit_does_not_wrap_to_the_smallest_quota() {
+        assert_eq!(super::quota(i64::MAX / 50), i64::MAX);
+    }
 }

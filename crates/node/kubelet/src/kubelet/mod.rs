@@ -142,10 +142,13 @@ impl Kubelet {
         self.spawn(pleg::follow(context.clone(), runtime.clone(), output));
         let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
         let machine = crate::cpu_set::machine().map_err(Error::file("/proc"))?;
-        let cgroups = (hierarchy.clone(), self.groups.clone());
-        let sources = (runtime.clone(), self.csi.clone());
-        let stats =
-            Arc::new(Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), sources));
+        let sources = crate::stats::UsageSources {
+            hierarchy: hierarchy.clone(),
+            groups: self.groups.clone(),
+            runtime: runtime.clone(),
+            csi: self.csi.clone(),
+        };
+        let stats = Arc::new(Stats::new(context.clone(), config, pods.clone(), workers.clone(), sources));
         let pressure = self.start_eviction(&stats, &pods, &machine);
         let shutting_down = self.start_shutdown_manager();
         self.start_plugins(&own_node);

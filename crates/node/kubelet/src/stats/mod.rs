@@ -61,6 +61,14 @@ pub(crate) struct SamplePair {
     pub now: Arc<Sample>,
 }
 
+/// Where usage is read from.
+pub(crate) struct UsageSources {
+    pub hierarchy: Hierarchy,
+    pub groups: PodGroups,
+    pub runtime: Arc<dyn Runtime>,
+    pub csi: Arc<CsiManager>,
+}
+
 pub(crate) struct Stats {
     context: Context,
     hierarchy: Hierarchy,
@@ -84,11 +92,11 @@ impl Stats {
     pub fn new(
         context: Context,
         config: &Config,
-        (hierarchy, groups): (Hierarchy, PodGroups),
         pods: Informer<Pod>,
         workers: WorkerRegistry,
-        (runtime, csi): (Arc<dyn Runtime>, Arc<CsiManager>),
+        sources: UsageSources,
     ) -> Self {
+        let UsageSources { hierarchy, groups, runtime, csi } = sources;
         Self {
             context,
             hierarchy,

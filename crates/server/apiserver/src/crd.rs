@@ -11,7 +11,7 @@ use api_machinery::resource::{Resource, Selectable};
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{ClientConfigError, Endpoint};
 use crate::storage_keys::prefix_of;
 
 /// The key prefix of CRDs.
@@ -124,7 +124,7 @@ pub enum Conversion {
 #[derive(Debug)]
 pub struct Webhook {
     /// Where it is, or why `clientConfig` is invalid.
-    pub endpoint: Result<Endpoint, String>,
+    pub endpoint: Result<Endpoint, ClientConfigError>,
     /// The `apiVersion` of its ConversionReviews.
     pub review: Option<&'static str>,
 }

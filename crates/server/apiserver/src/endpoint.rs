@@ -24,6 +24,25 @@ pub enum Target {
     },
 }
 
+/// Why a `clientConfig` is unusable.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ClientConfigError {
+    #[error("{url:?}: {message}")]
+    InvalidUrl { url: String, message: String },
+    #[error("{url:?} has no host")]
+    NoHost { url: String },
+    #[error("{0} is not a valid port")]
+    InvalidPort(u64),
+    #[error("clientConfig has neither a URL nor a Service")]
+    NoTarget,
+    #[error(transparent)]
+    CaBundleEncoding(#[from] base64::DecodeError),
+    #[error("{message}")]
+    Tls { message: String },
+    #[error("TLS to pods is not configured")]
+    NoInsecureTls,
+}
+
 /// A webhook or an aggregated API server.
 #[derive(Debug)]
 pub struct Endpoint {
@@ -34,21 +53,27 @@ pub struct Endpoint {
     /// The CA bundle in PEM; the system's CAs if it is empty.
     pub authorities: Vec<u8>,
     /// Built on first use.
-    pub tls: OnceLock<Result<Arc<ClientConfig>, String>>,
+    pub tls: OnceLock<Result<Arc<ClientConfig>, ClientConfigError>>,
 }
 
 impl Endpoint {
     /// Parses a `clientConfig`. `query` begins with a question mark, or is empty.
-    pub fn of(client: &Value, query: &str) -> Result<Endpoint, String> {
-        let (target, host, path) = place(client)?;
+    pub fn of(client_config: &Value, query: &str) -> Result<Endpoint, ClientConfigError> {
+        let Location { target, authority, path } = place(client_config)?;
         let path_and_query = format!("{path}{query}");
         Ok(Endpoint {
             target,
-            url: format!("https://{host}{path_and_query}"),
+            url: format!("https://{authority}{path_and_query}"),
             path_and_query: if path_and_query.is_empty() { "/".to_owned() } else { path_and_query },
-            authorities: STANDARD.decode(text(client, "/caBundle")).map_err(|error| error.to_string())?,
+            authorities: STANDARD.decode(text(client_config, "/caBundle"))?,
             tls: OnceLock::new(),
         })
+    }
+
+    /// A TLS configuration that trusts the endpoint's CA bundle.
+    pub fn build_tls_config(&self) -> Result<ClientConfig, ClientConfigError> {
+        http_client::tls_config(&self.authorities)
+            .map_err(|error| ClientConfigError::Tls { message: error.to_string() })
     }
 
     /// The name that its certificate must be for, and that requests call it by.
@@ -60,29 +85,38 @@ impl Endpoint {
     }
 }
 
-/// The target, its host as written in a URL, and the path.
-fn place(client: &Value) -> Result<(Target, String, String), String> {
-    if let Some(url) = client["url"].as_str() {
-        let uri: http::Uri =
-            url.parse().map_err(|error: http::uri::InvalidUri| format!("{url:?}: {error}"))?;
-        let authority = uri.authority().ok_or_else(|| format!("{url:?} has no host"))?;
+/// Where a `clientConfig` points.
+struct Location {
+    target: Target,
+    /// The host and port as written in a URL.
+    authority: String,
+    path: String,
+}
+
+fn place(client_config: &Value) -> Result<Location, ClientConfigError> {
+    if let Some(url) = client_config["url"].as_str() {
+        let uri = url.parse::<http::Uri>().map_err(|error| ClientConfigError::InvalidUrl {
+            url: url.to_owned(),
+            message: error.to_string(),
+        })?;
+        let authority = uri.authority().ok_or_else(|| ClientConfigError::NoHost { url: url.to_owned() })?;
         // An IPv6 address has brackets in a URL and nowhere else.
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let target = Target::Url { host, port: authority.port_u16().unwrap_or(443) };
         let path = if url.ends_with('/') || uri.path() != "/" { uri.path() } else { "" };
-        return Ok((target, authority.as_str().to_owned(), path.to_owned()));
+        return Ok(Location { target, authority: authority.as_str().to_owned(), path: path.to_owned() });
     }
-    let service = &client["service"];
+    let service = &client_config["service"];
     let port = service["port"].as_u64().unwrap_or(443);
-    let port = u16::try_from(port).map_err(|_| format!("{port} is not a valid port"))?;
+    let port = u16::try_from(port).map_err(|_| ClientConfigError::InvalidPort(port))?;
     let namespace = text(service, "/namespace").to_owned();
     let name = text(service, "/name").to_owned();
     if namespace.is_empty() || name.is_empty() {
-        return Err("clientConfig has neither a URL nor a Service".to_owned());
+        return Err(ClientConfigError::NoTarget);
     }
     let path = text(service, "/path").trim_start_matches('/');
-    let host = format!("{name}.{namespace}.svc:{port}");
-    Ok((Target::Service { namespace, name, port }, host, format!("/{path}")))
+    let authority = format!("{name}.{namespace}.svc:{port}");
+    Ok(Location { target: Target::Service { namespace, name, port }, authority, path: format!("/{path}") })
 }
 
 #[cfg(test)]
@@ -93,14 +127,14 @@ mod tests {
     #[test]
     fn client_configs_are_parsed() {
         let service = |path: Value| json!({"service": {"namespace": "n", "name": "s", "path": path}});
-        for (client, server_name, url) in [
+        for (client_config, server_name, url) in [
             (json!({"url": "https://a.example.com"}), "a.example.com", "https://a.example.com?timeout=10s"),
             (json!({"url": "https://a:8443/x/y"}), "a", "https://a:8443/x/y?timeout=10s"),
             (json!({"url": "https://[::1]:9/"}), "::1", "https://[::1]:9/?timeout=10s"),
             (service(json!("/p")), "s.n.svc", "https://s.n.svc:443/p?timeout=10s"),
             (service(Value::Null), "s.n.svc", "https://s.n.svc:443/?timeout=10s"),
         ] {
-            let found = Endpoint::of(&client, "?timeout=10s").expect("a place");
+            let found = Endpoint::of(&client_config, "?timeout=10s").expect("a place");
             assert_eq!((&*found.server_name(), &*found.url), (server_name, url));
         }
         for nowhere in

@@ -18,14 +18,14 @@ const CLUSTER_DEFAULT: &str = "clusterDefaultNodeSelector";
 pub type NodeSelectors = BTreeMap<String, Map<String, Value>>;
 
 /// Parses `a=b,c=d`.
-pub fn parse(selector: &str) -> Result<Map<String, Value>, String> {
+pub fn parse(selector: &str) -> anyhow::Result<Map<String, Value>> {
     let label = |item: &str| {
         let (key, value) = item.split_once('=').map(|(key, value)| (key.trim(), value.trim()))?;
         let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
         (!key.is_empty() && is_plain(key) && is_plain(value)).then(|| (key.to_owned(), value.into()))
     };
     let labels: Option<_> = selector.trim().split_terminator(',').map(label).collect();
-    labels.ok_or_else(|| format!("invalid node selector {selector:?}: expected key=value,key=value"))
+    labels.ok_or_else(|| anyhow::anyhow!("invalid node selector {selector:?}: expected key=value,key=value"))
 }
 
 pub async fn admit(

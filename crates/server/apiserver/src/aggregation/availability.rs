@@ -18,12 +18,12 @@ impl Availability {
         Availability { available: false, reason, message }
     }
 
-    pub fn requested(response: Result<(), String>) -> Availability {
+    pub fn requested(response: anyhow::Result<()>) -> Availability {
         match response {
             Ok(()) => {
                 Availability { available: true, reason: "Passed", message: "all checks passed".to_owned() }
             }
-            Err(why) => Availability::no("FailedDiscoveryCheck", why),
+            Err(error) => Availability::no("FailedDiscoveryCheck", error.to_string()),
         }
     }
 
@@ -34,26 +34,24 @@ impl Availability {
     }
 
     /// The conditions of an APIService with this availability; `None` if they are unchanged.
-    pub fn conditions(&self, registration: &Value, now: &str) -> Option<Value> {
+    pub fn conditions(&self, api_service: &Value, now: &str) -> Option<Value> {
         let status = if self.available { "True" } else { "False" };
         let mut conditions: Vec<Value> =
-            registration["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let mut known = json!({"type": "Available"});
-        match conditions.iter_mut().find(|one| one["type"] == "Available") {
-            Some(one) => {
-                let same = one["status"] == status
-                    && one["reason"] == self.reason
-                    && one["message"] == self.message.as_str();
-                if same {
+            api_service["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        match conditions.iter_mut().find(|condition| condition["type"] == "Available") {
+            Some(condition) => {
+                let is_unchanged = condition["status"] == status
+                    && condition["reason"] == self.reason
+                    && condition["message"] == self.message.as_str();
+                if is_unchanged {
                     return None;
                 }
-                known = one.clone();
-                fill(&mut known, status, self, now);
-                *one = known;
+                fill(condition, status, self, now);
             }
             None => {
-                fill(&mut known, status, self, now);
-                conditions.push(known);
+                let mut condition = json!({"type": "Available"});
+                fill(&mut condition, status, self, now);
+                conditions.push(condition);
             }
         }
         Some(conditions.into())
@@ -61,18 +59,18 @@ impl Availability {
 }
 
 /// Whether an APIService's `Available` condition is true.
-pub fn is_available(registration: &Value) -> bool {
-    let mut conditions = registration["status"]["conditions"].as_array().into_iter().flatten();
+pub fn is_available(api_service: &Value) -> bool {
+    let mut conditions = api_service["status"]["conditions"].as_array().into_iter().flatten();
     conditions.any(|condition| condition["type"] == "Available" && condition["status"] == "True")
 }
 
-fn fill(condition: &mut Value, status: &str, verdict: &Availability, now: &str) {
+fn fill(condition: &mut Value, status: &str, availability: &Availability, now: &str) {
     if condition["status"] != status {
         condition["lastTransitionTime"] = now.into();
     }
     condition["status"] = status.into();
-    condition["reason"] = verdict.reason.into();
-    condition["message"] = verdict.message.as_str().into();
+    condition["reason"] = availability.reason.into();
+    condition["message"] = availability.message.as_str().into();
 }
 
 /// The reason why an APIService is unavailable, based on its Service and EndpointSlices.
@@ -121,8 +119,8 @@ mod tests {
 
     fn reason(service: Option<Value>, slices: &[Value]) -> (&'static str, String) {
         let spec = json!({"service": {"namespace": "kube-system", "name": "metrics", "port": 443}});
-        let verdict = of_service(&spec, service.as_ref(), slices.iter());
-        verdict.map(|verdict| (verdict.reason, verdict.message)).unwrap_or_default()
+        let availability = of_service(&spec, service.as_ref(), slices.iter());
+        availability.map(|availability| (availability.reason, availability.message)).unwrap_or_default()
     }
 
     #[test]
@@ -159,18 +157,18 @@ mod tests {
 
     #[test]
     fn conditions_are_written_when_they_change() {
-        let mut registration = json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}});
-        let failed = |why: &str| Availability::requested(Err(why.to_owned()));
-        let first = failed("no").conditions(&registration, "1").expect("new");
+        let mut api_service = json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}});
+        let failed = |why: &str| Availability::requested(Err(anyhow::anyhow!("{why}")));
+        let first = failed("no").conditions(&api_service, "1").expect("new");
         assert_eq!(first[1]["lastTransitionTime"], "1");
-        registration["status"]["conditions"] = first;
-        assert_eq!(failed("no").conditions(&registration, "2"), None);
-        let second = failed("still no").conditions(&registration, "2").expect("another message");
+        api_service["status"]["conditions"] = first;
+        assert_eq!(failed("no").conditions(&api_service, "2"), None);
+        let second = failed("still no").conditions(&api_service, "2").expect("another message");
         assert_eq!(
             (&second[1]["lastTransitionTime"], &second[1]["message"]),
             (&json!("1"), &json!("still no"))
         );
-        let third = Availability::requested(Ok(())).conditions(&registration, "3").expect("better");
+        let third = Availability::requested(Ok(())).conditions(&api_service, "3").expect("better");
         let passed = json!({"type": "Available", "status": "True", "lastTransitionTime": "3", "reason": "Passed",
             "message": "all checks passed"});
         assert_eq!(third, json!([{"type": "Other", "status": "True"}, passed]));

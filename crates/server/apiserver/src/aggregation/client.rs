@@ -8,8 +8,8 @@ use rustls::client::ResolvesClientCert;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::egress::{Routes, webhook};
-use crate::endpoint::Endpoint;
+use crate::egress::Routes;
+use crate::endpoint::{ClientConfigError, Endpoint};
 use crate::lifecycle::Lifecycle;
 use crate::tls::TlsError;
 
@@ -52,12 +52,16 @@ pub struct BackendClient {
 
 impl BackendClient {
     /// The TLS configuration for a backend, with the front proxy certificate if there is one.
-    pub(super) fn tls(&self, endpoint: &Endpoint, insecure: bool) -> Result<Arc<ClientConfig>, String> {
+    pub(super) fn tls(
+        &self,
+        endpoint: &Endpoint,
+        insecure: bool,
+    ) -> Result<Arc<ClientConfig>, ClientConfigError> {
         let mut config = if insecure {
-            let config = self.insecure_tls.clone().ok_or("TLS to pods is not configured")?;
+            let config = self.insecure_tls.clone().ok_or(ClientConfigError::NoInsecureTls)?;
             ClientConfig::clone(&config)
         } else {
-            webhook::tls_config(&endpoint.authorities)?
+            endpoint.build_tls_config()?
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         if let Some(client) = &self.proxy_client {

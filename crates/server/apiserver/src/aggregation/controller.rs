@@ -233,7 +233,7 @@ impl AvailabilityProber {
     }
 
     /// Fetches and records a backend's discovery documents.
-    async fn probe(&self, remote: &RemoteApiService) -> Result<(), String> {
+    async fn probe(&self, remote: &RemoteApiService) -> anyhow::Result<()> {
         let response = remote.get(&self.backends, &remote.path()).await;
         let Ok(list) = response else {
             self.note(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });

@@ -18,12 +18,12 @@ const MAX_RESOURCES: usize = 5000;
 pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
     let mut all: Vec<Value> = Vec::new();
     for entry in items(list, "resources").take(MAX_RESOURCES) {
-        let or = |word: &str, other: &str| match text(entry, word) {
+        let field_or = |pointer: &str, other: &str| match text(entry, pointer) {
             "" => other.to_owned(),
             own => own.to_owned(),
         };
         let kind = json!({
-            "group": or("/group", &remote.group), "version": or("/version", &remote.version), "kind": entry["kind"],
+            "group": field_or("/group", &remote.group), "version": field_or("/version", &remote.version), "kind": entry["kind"],
         });
         let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
         let (resource, subresource) = match text(entry, "/name").split_once('/') {
@@ -45,7 +45,7 @@ pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
             continue;
         }
         own["responseKind"] = kind;
-        own["singularResource"] = or("/singularName", &text(entry, "/kind").to_lowercase()).into();
+        own["singularResource"] = field_or("/singularName", &text(entry, "/kind").to_lowercase()).into();
         for field in ["verbs", "shortNames", "categories"] {
             if entry[field].is_array() {
                 own[field] = entry[field].clone();
@@ -62,48 +62,54 @@ pub fn openapi(remote: &RemoteApiService, index: &Value) -> Option<String> {
 }
 
 /// The paths of one version in a v2 document, and the definitions that they reference.
-fn part(remote: &RemoteApiService, document: &Value) -> (Map<String, Value>, Map<String, Value>) {
+struct OpenApiPart {
+    paths: Map<String, Value>,
+    definitions: Map<String, Value>,
+}
+
+fn part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
     let own = remote.path();
     let below = format!("{}/", remote.path());
     let paths = document["paths"].as_object().into_iter().flatten();
     let paths = paths.filter(|(path, _)| **path == own || path.starts_with(&below));
     let paths: Map<String, Value> = paths.map(|(path, item)| (path.clone(), item.clone())).collect_btree();
     let mut wanted = BTreeSet::new();
-    let mut open: Vec<&Value> = paths.values().collect();
+    let mut unvisited: Vec<&Value> = paths.values().collect();
     let mut definitions = Map::new();
-    while let Some(value) = open.pop() {
+    while let Some(value) = unvisited.pop() {
         match value {
-            Value::Array(values) => open.extend(values),
+            Value::Array(values) => unvisited.extend(values),
             Value::Object(fields) => {
-                open.extend(fields.values());
+                unvisited.extend(fields.values());
                 let name =
                     fields.get("$ref").and_then(Value::as_str).and_then(|at| at.strip_prefix(DEFINITIONS));
                 let Some(name) = name.filter(|name| wanted.insert((*name).to_owned())) else { continue };
                 if let Some(definition) = document["definitions"].get(name) {
                     definitions.insert(name.to_owned(), definition.clone());
-                    open.push(definition);
+                    unvisited.push(definition);
                 }
             }
             _ => {}
         }
     }
-    (paths, definitions)
+    OpenApiPart { paths, definitions }
 }
 
 const DEFINITIONS: &str = "#/definitions/";
 
 /// Merges one backend's part. A definition whose name is taken by a different one is renamed.
-fn add(whole: &mut Value, (mut paths, definitions): (Map<String, Value>, Map<String, Value>)) {
+fn add(merged: &mut Value, part: OpenApiPart) {
+    let OpenApiPart { mut paths, definitions } = part;
     let renamed: BTreeSet<String> = definitions
         .iter()
-        .filter(|(name, new)| match whole["definitions"].get(name.as_str()) {
+        .filter(|(name, new)| match merged["definitions"].get(name.as_str()) {
             Some(known) => known != *new,
             None => is_own(name),
         })
         .map(|(name, _)| name.clone())
         .collect_btree();
     let taken: BTreeSet<String> =
-        whole["definitions"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect_btree();
+        merged["definitions"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect_btree();
     let free = |name: &str| {
         let mut names = (2..).map(|count| format!("{name}_v{count}"));
         names.find(|name| !taken.contains(name)).unwrap_or_default()
@@ -112,10 +118,10 @@ fn add(whole: &mut Value, (mut paths, definitions): (Map<String, Value>, Map<Str
     paths.values_mut().for_each(|item| refer(item, &name_of));
     for (name, mut definition) in definitions {
         refer(&mut definition, &name_of);
-        whole["definitions"][name_of(&name)] = definition;
+        merged["definitions"][name_of(&name)] = definition;
     }
     for (path, item) in paths {
-        whole["paths"][path] = item;
+        merged["paths"][path] = item;
     }
 }
 
@@ -142,17 +148,14 @@ fn is_own(name: &str) -> bool {
 }
 
 /// One backend's part of the v2 document, if it can be fetched.
-async fn own_part(
-    client: &BackendClient,
-    remote: &RemoteApiService,
-) -> Option<(Map<String, Value>, Map<String, Value>)> {
-    let read = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
+async fn own_part(client: &BackendClient, remote: &RemoteApiService) -> Option<OpenApiPart> {
+    let read = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(anyhow::Error::from);
     match remote.get(client, "/openapi/v2").await.and_then(read) {
         Ok(document) => Some(part(remote, &document)),
-        Err(why) => {
+        Err(error) => {
             tracing::debug!(
                 name = &*remote.name,
-                why,
+                why = error.to_string(),
                 "failed to fetch the OpenAPI v2 document of an aggregated API server"
             );
             None
@@ -162,14 +165,14 @@ async fn own_part(
 
 /// The paths and definitions that the available backends add to the v2 document.
 pub async fn foreign(client: &BackendClient, all: &[Arc<RemoteApiService>]) -> Value {
-    let mut whole = json!({"paths": {}, "definitions": {}});
+    let mut merged = json!({"paths": {}, "definitions": {}});
 
     let requested = all.iter().filter(|remote| remote.unavailable.is_none());
     let requested: Vec<_> = requested.map(|remote| own_part(client, remote)).collect();
     for part in join_all(requested).await.into_iter().flatten() {
-        add(&mut whole, part);
+        add(&mut merged, part);
     }
-    whole
+    merged
 }
 
 #[cfg(test)]
@@ -222,21 +225,21 @@ mod tests {
             "definitions": {"Thing": {"properties": {"metadata": to("io.k8s.api.Meta"), "next": to("Thing")}},
                 "io.k8s.api.Meta": {"type": "object"}, "Other": {}},
         });
-        let mut whole = json!({"paths": {}, "definitions": {}});
-        add(&mut whole, part(&remote(), &document));
+        let mut merged = json!({"paths": {}, "definitions": {}});
+        add(&mut merged, part(&remote(), &document));
         let thing = json!({"properties": {"metadata": to("io.k8s.api.Meta_v2"), "next": to("Thing")}});
         let wanted = json!({
             "paths": {"/apis/x.io/v1/things": {"get": to("Thing")}},
             "definitions": {"Thing": thing, "io.k8s.api.Meta_v2": {"type": "object"}},
         });
-        assert_eq!(whole, wanted);
+        assert_eq!(merged, wanted);
         // Merging the same definition again changes nothing; a different one of that name is added beside it.
-        add(&mut whole, part(&remote(), &json!({"paths": {}, "definitions": {}})));
-        assert_eq!(whole, wanted);
+        add(&mut merged, part(&remote(), &json!({"paths": {}, "definitions": {}})));
+        assert_eq!(merged, wanted);
         let other =
             json!({"paths": {"/apis/x.io/v1/cells": {"get": to("Thing")}}, "definitions": {"Thing": {}}});
-        add(&mut whole, part(&remote(), &other));
-        assert_eq!(whole["paths"]["/apis/x.io/v1/cells"]["get"], to("Thing_v2"));
-        assert_eq!(whole["definitions"]["Thing_v2"], json!({}));
+        add(&mut merged, part(&remote(), &other));
+        assert_eq!(merged["paths"]["/apis/x.io/v1/cells"]["get"], to("Thing_v2"));
+        assert_eq!(merged["definitions"]["Thing_v2"], json!({}));
     }
 }

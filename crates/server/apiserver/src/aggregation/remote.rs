@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use api_machinery::meta;
 use bytes::Bytes;
 use http::Request;
@@ -13,8 +14,8 @@ use super::client::BackendClient;
 use crate::authn::front_proxy;
 use crate::body::full;
 use crate::egress::webhook;
-use crate::endpoint::Endpoint;
-use crate::exchange::{ExchangeError, Exchanged, exchange};
+use crate::endpoint::{ClientConfigError, Endpoint};
+use crate::exchange::{Exchanged, exchange};
 use crate::references::text;
 use crate::types::{RequestBody, UserInfo};
 
@@ -37,7 +38,7 @@ pub struct RemoteApiService {
     /// Why it is unavailable, if it is.
     pub unavailable: Option<String>,
     pub spec: Value,
-    backend: Result<Arc<Backend>, String>,
+    backend: Result<Arc<Backend>, ClientConfigError>,
 }
 
 /// A backend and its discovery state, kept while the APIService's spec is unchanged.
@@ -61,8 +62,8 @@ pub struct BackendDiscovery {
 
 impl RemoteApiService {
     /// Parses an APIService; `None` if it is local. `before` is its previous state.
-    pub fn read(registration: &Value, before: Option<&RemoteApiService>) -> Option<RemoteApiService> {
-        let spec = registration.get("spec").filter(|spec| spec["service"].is_object())?;
+    pub fn read(api_service: &Value, before: Option<&RemoteApiService>) -> Option<RemoteApiService> {
+        let spec = api_service.get("spec").filter(|spec| spec["service"].is_object())?;
         let backend = match before.filter(|before| before.spec == *spec) {
             Some(before) => before.backend.clone(),
             None => Endpoint::of(spec, "").map(|endpoint| {
@@ -71,13 +72,13 @@ impl RemoteApiService {
             }),
         };
         Some(RemoteApiService {
-            name: meta::name(registration).into(),
-            uid: meta::uid(registration).into(),
+            name: meta::name(api_service).into(),
+            uid: meta::uid(api_service).into(),
             group: text(spec, "/group").into(),
             version: text(spec, "/version").into(),
             group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or_default(),
             version_priority: spec["versionPriority"].as_i64().unwrap_or_default(),
-            unavailable: unavailable(registration),
+            unavailable: unavailable(api_service),
             spec: spec.clone(),
             backend,
         })
@@ -91,11 +92,11 @@ impl RemoteApiService {
     }
 
     /// Records what the backend published. Returns whether that changed.
-    pub fn set_discovery_state(&self, now: BackendDiscovery) -> bool {
+    pub fn set_discovery_state(&self, new_state: BackendDiscovery) -> bool {
         let Ok(backend) = &self.backend else { return false };
         let mut discovery_state = backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = *discovery_state != now;
-        *discovery_state = now;
+        let is_new = *discovery_state != new_state;
+        *discovery_state = new_state;
         is_new
     }
 
@@ -113,24 +114,24 @@ impl RemoteApiService {
         user: UserInfo,
         mut request: Request<RequestBody>,
         timeout: Duration,
-    ) -> Result<Exchanged, String> {
+    ) -> anyhow::Result<Exchanged> {
         let backend = self.backend.as_ref().map_err(Clone::clone)?;
         let headers = request.headers_mut();
-        front_proxy::set_user_headers(&user, headers).map_err(|error| error.message().to_owned())?;
-        let host =
-            HeaderValue::from_str(&backend.endpoint.server_name()).map_err(|error| error.to_string())?;
+        front_proxy::set_user_headers(&user, headers)?;
+        let host = HeaderValue::from_str(&backend.endpoint.server_name())?;
         headers.insert(HOST, host);
+        // Set before `connect`, which would otherwise build a configuration without the front proxy certificate.
         backend.endpoint.tls.get_or_init(|| client.tls(&backend.endpoint, backend.insecure_skip_verify));
         let stream = webhook::connect(&client.routes, &backend.endpoint).await?;
         let _span = crate::telemetry::client_span(&mut request);
-        exchange(stream, request, timeout).await.map_err(|error: ExchangeError| error.to_string())
+        Ok(exchange(stream, request, timeout).await?)
     }
 
     /// Fetches a document as the aggregator. Errors are worded as upstream's controller does.
-    pub async fn get(&self, client: &BackendClient, path: &str) -> Result<Bytes, String> {
+    pub async fn get(&self, client: &BackendClient, path: &str) -> anyhow::Result<Bytes> {
         let url = self.backend.as_ref().map(|backend| backend.endpoint.url.trim_end_matches('/'));
         let url = format!("{}{path}", url.unwrap_or("https://"));
-        let failed = |why: &str| format!("failing or missing response from {url}: {why}");
+        let failed = |why: &str| anyhow!("failing or missing response from {url}: {why}");
         let requesting = async {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
@@ -151,17 +152,17 @@ impl RemoteApiService {
                 .await
                 .map_err(|error| failed(&error.to_string()))
         };
-        let requested = tokio::time::timeout(DISCOVERY_TIMEOUT, requesting).await;
-        requested.unwrap_or_else(|_| Err(format!("timed out waiting for {url}")))
+        let outcome = tokio::time::timeout(DISCOVERY_TIMEOUT, requesting).await;
+        outcome.unwrap_or_else(|_| Err(anyhow!("timed out waiting for {url}")))
     }
 }
 
 /// Why an APIService is unavailable. One that was never probed counts as unavailable.
-fn unavailable(registration: &Value) -> Option<String> {
-    let mut conditions = registration["status"]["conditions"].as_array().into_iter().flatten();
-    match conditions.find(|one| one["type"] == "Available") {
-        Some(one) if one["status"] == "True" => None,
-        Some(one) => Some(format!("{}: {}", text(one, "/reason"), text(one, "/message"))),
+fn unavailable(api_service: &Value) -> Option<String> {
+    let mut conditions = api_service["status"]["conditions"].as_array().into_iter().flatten();
+    match conditions.find(|condition| condition["type"] == "Available") {
+        Some(condition) if condition["status"] == "True" => None,
+        Some(condition) => Some(format!("{}: {}", text(condition, "/reason"), text(condition, "/message"))),
         None => Some("its availability has not been checked yet".to_owned()),
     }
 }

@@ -27,7 +27,17 @@ const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 /// As upstream, nothing is allocated from larger IPv6 ranges.
 const MIN_IPV6_PREFIX: u8 = 64;
-const OUTSIDE_RANGES: &str = "the provided network does not match the current range";
+
+/// Why a requested cluster IP cannot be allocated.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error("provided IP is already allocated")]
+    Allocated,
+    #[error("the provided IP ({address}) is not in the valid range. The range of valid IPs is {range}")]
+    NotInRange { address: IpAddr, range: Range },
+    #[error("the provided network does not match the current range")]
+    MismatchedNetwork,
+}
 
 /// The store key of an IPAddress.
 pub(super) fn key(address: IpAddr) -> String {
@@ -103,11 +113,11 @@ struct Source {
 
 /// A snapshot of the ServiceCIDRs, the IPAddresses, and a stock API server's bitmaps.
 pub(super) struct Addresses {
-    taken: Arc<ResourceCache>,
+    ip_addresses: Arc<ResourceCache>,
     pub bitmaps: Bitmaps,
     sources: Vec<Source>,
     /// The addresses of the server's own Services, never assigned dynamically even while those are being recreated.
-    own: Vec<IpAddr>,
+    reserved_addresses: Vec<IpAddr>,
     entropy: Entropy,
 }
 
@@ -121,22 +131,24 @@ impl Addresses {
         let mut sources = Vec::new();
         for object in objects.list(&Selection::all("")) {
             let value = object.content().filter(|value| is_ready(value)).unwrap_or_default();
-            sources.extend(
-                ranges(&value).filter(|range| range.is_v4() || range.prefix() >= MIN_IPV6_PREFIX).map(
-                    |range| Source {
-                        range,
-                        key: format!("{prefix}{}", object.key),
-                        revision: object.revision,
-                    },
-                ),
-            );
+            for range in ranges(&value) {
+                if range.is_v4() || range.prefix() >= MIN_IPV6_PREFIX {
+                    let key = format!("{prefix}{}", object.key);
+                    sources.push(Source { range, key, revision: object.revision });
+                }
+            }
         }
 
         Ok(Addresses {
-            taken: cache(&allocator.cache, GROUP, "ipaddresses")?,
+            ip_addresses: cache(&allocator.cache, GROUP, "ipaddresses")?,
             bitmaps,
             sources,
-            own: allocator.dns_addresses.iter().copied().chain(allocator.service_cidr.nth(1)).collect(),
+            reserved_addresses: allocator
+                .dns_addresses
+                .iter()
+                .copied()
+                .chain(allocator.service_cidr.nth(1))
+                .collect(),
             entropy: allocator.entropy.clone(),
         })
     }
@@ -162,7 +174,7 @@ impl Addresses {
                 Some(chosen) => match chosen.parse() {
                     Ok(address) if write.before.addresses.contains(&address) => continue,
                     Ok(address) => self.check(address, write.dry_run),
-                    Err(_) => Err(OUTSIDE_RANGES.to_owned()),
+                    Err(_) => Err(AddressError::MismatchedNetwork),
                 }
                 .map_err(|why| {
                     let why = format!("failed to allocate IP {chosen}: {why}");
@@ -189,9 +201,9 @@ impl Addresses {
         let sources = self.sources.iter().filter(|source| source.range.family() == family);
         sources.into_iter().find_map(|source| {
             let range = &source.range;
-            let free = |place| {
-                let address = range.nth(place)?;
-                let free = !self.own.contains(&address) && !self.is_taken(address);
+            let free = |offset| {
+                let address = range.nth(offset)?;
+                let free = !self.reserved_addresses.contains(&address) && !self.is_taken(address);
                 free.then_some((address, source))
             };
             pick_upper(&self.entropy, offsets(range), reserved(range), free)
@@ -200,27 +212,27 @@ impl Addresses {
 
     /// The range of a requested address, if the address is free. As upstream, a dry run checks only the range, and has a
     /// message of its own.
-    fn check(&self, address: IpAddr, dry_run: bool) -> Result<&Source, String> {
+    fn check(&self, address: IpAddr, dry_run: bool) -> Result<&Source, AddressError> {
         match self.sources.iter().find(|source| offers(&source.range, address)) {
             Some(source) if dry_run || !self.is_taken(address) => Ok(source),
-            Some(_) => Err("provided IP is already allocated".to_owned()),
+            Some(_) => Err(AddressError::Allocated),
             None => match self.sources.iter().find(|source| source.range.is_v4() == address.is_ipv4()) {
-                Some(Source { range, .. }) if dry_run => Err(format!(
-                    "the provided IP ({address}) is not in the valid range. The range of valid IPs is {range}"
-                )),
-                _ => Err(OUTSIDE_RANGES.to_owned()),
+                Some(Source { range, .. }) if dry_run => {
+                    Err(AddressError::NotInRange { address, range: *range })
+                }
+                _ => Err(AddressError::MismatchedNetwork),
             },
         }
     }
 
     fn is_taken(&self, address: IpAddr) -> bool {
-        self.taken.get(&address.to_string()).is_some()
+        self.ip_addresses.get(&address.to_string()).is_some()
             || self.bitmaps.get(Slot::Address(address)) == Some(true)
     }
 
     /// The revision of an IPAddress, if its parent is `service`.
     pub fn object_of(&self, address: IpAddr, service: &str) -> Option<u64> {
-        let object = self.taken.get(&address.to_string())?;
+        let object = self.ip_addresses.get(&address.to_string())?;
         let held = object.content().is_some_and(|value| parent(&value).as_deref() == Some(service));
         held.then_some(object.revision)
     }
@@ -230,7 +242,8 @@ fn is_ready(range: &Value) -> bool {
     let status = range.get("status").unwrap_or(&Value::Null);
     let mut conditions = items(status, "conditions");
     !meta::is_deleting(range)
-        && conditions.any(|one| text(one, "/type") == "Ready" && text(one, "/status") == "True")
+        && conditions
+            .any(|condition| text(condition, "/type") == "Ready" && text(condition, "/status") == "True")
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 use streaming::upgrade::WEBSOCKET_TOKEN;
 
-use super::{Authenticator, bootstrap_token, service_account};
+use super::{Authenticator, TokenFailure, bootstrap_token, service_account};
 use crate::tokens::{Claims, TokenError};
 use crate::types::UserInfo;
 
@@ -61,9 +61,12 @@ pub fn websocket_token(headers: &HeaderMap) -> Result<Option<String>, ApiError> 
 
 /// The user of a token. The reason for a rejection is logged, not returned.
 pub async fn user(authenticator: &Authenticator, token: &str) -> Result<(UserInfo, Origin), ApiError> {
-    check(authenticator, token, authenticator.tokens.audiences()).await?.map_err(|reason| {
-        tracing::debug!(reason, "rejected a bearer token");
-        ApiError::unauthorized()
+    check(authenticator, token, authenticator.tokens.audiences()).await.map_err(|failure| match failure {
+        TokenFailure::Rejected { reason } => {
+            tracing::debug!(reason, "rejected a bearer token");
+            ApiError::unauthorized()
+        }
+        TokenFailure::Internal(error) => error,
     })
 }
 
@@ -73,23 +76,24 @@ pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result
     let listed = review.pointer("/spec/audiences").and_then(Value::as_array);
     let listed: Vec<String> =
         listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
-    let own = authenticator.tokens.audiences();
-    let wanted: &[String] = if listed.is_empty() { own } else { &listed };
-    let result = check(authenticator, token, wanted).await?;
+    let server_audiences = authenticator.tokens.audiences();
+    let wanted: &[String] = if listed.is_empty() { server_audiences } else { &listed };
+    let result = check(authenticator, token, wanted).await;
     // As upstream, the fields of the request's status that the result does not have are returned as they were sent.
     let mut status = review["status"].as_object().cloned().unwrap_or_default();
     match result {
         Ok((user, origin)) => {
             let audiences = match origin {
                 Origin::ServiceAccount(claims) => intersection(wanted, &claims.aud),
-                Origin::Bootstrap | Origin::Known => intersection(wanted, own),
+                Origin::Bootstrap | Origin::Known => intersection(wanted, server_audiences),
                 Origin::Verified(audiences) => audiences,
             };
             status.insert("authenticated".to_owned(), true.into());
             status.insert("user".to_owned(), user_value(&user));
             status.insert("audiences".to_owned(), json!(audiences));
         }
-        Err(reason) => {
+        Err(TokenFailure::Internal(error)) => return Err(error),
+        Err(TokenFailure::Rejected { reason }) => {
             status.remove("authenticated");
             status.entry("user").or_insert_with(|| json!({}));
             status.insert("error".to_owned(), reason.into());
@@ -113,42 +117,48 @@ pub fn user_value(user: &UserInfo) -> Value {
     value
 }
 
-/// The user of a token for one of the `wanted` audiences, or why it is rejected. The outer error is an internal failure.
+/// The user of a token for one of the `wanted` audiences.
 async fn check(
     authenticator: &Authenticator,
     token: &str,
     wanted: &[String],
-) -> Result<Result<(UserInfo, Origin), String>, ApiError> {
+) -> Result<(UserInfo, Origin), TokenFailure> {
     let now = authenticator.clock.now();
-    let own = authenticator.tokens.audiences();
+    let server_audiences = authenticator.tokens.audiences();
     let configured = &authenticator.methods.sign_in.authentication;
-    let is_for_server = || wanted.iter().any(|audience| own.contains(audience));
+    let is_for_server = || wanted.iter().any(|audience| server_audiences.contains(audience));
     // Upstream joins the distinct errors of its token authenticators.
-    let rejected = |reasons: &[String]| aggregate(&[&[INVALID.to_owned()][..], reasons].concat());
+    let rejected = |reasons: &[String]| {
+        let mut all_reasons = vec![INVALID.to_owned()];
+        all_reasons.extend_from_slice(reasons);
+        TokenFailure::rejected(aggregate(&all_reasons))
+    };
     if let Some(user) = configured.known_user(token, now).filter(|_| is_for_server()) {
-        return Ok(Ok((user_info(&user), Origin::Known)));
+        return Ok((user_info(&user), Origin::Known));
     }
     match authenticator.tokens.verify(token, wanted, now) {
         Ok(claims) => {
-            let user = service_account::user(authenticator, token, &claims, now).await?;
-            return Ok(user
-                .map(|user| (user, Origin::ServiceAccount(claims)))
-                .map_err(|reason| rejected(&[reason])));
+            return match service_account::user(authenticator, token, &claims, now).await {
+                Ok(user) => Ok((user, Origin::ServiceAccount(claims))),
+                Err(TokenFailure::Rejected { reason }) => Err(rejected(&[reason])),
+                Err(internal) => Err(internal),
+            };
         }
+        // Not signed by this cluster, so another authenticator may know it.
         Err(TokenError::Invalid) => {}
-        Err(error) => return Ok(Err(rejected(&[error.to_string()]))),
+        Err(error) => return Err(rejected(&[error.to_string()])),
     }
     if let Some((id, secret)) = bootstrap_token::parse(token)
         && authenticator.methods.bootstrap_tokens
         && is_for_server()
         && let Some(user) = Box::pin(bootstrap_token::user(authenticator, id, secret)).await?
     {
-        return Ok(Ok((user, Origin::Bootstrap)));
+        return Ok((user, Origin::Bootstrap));
     }
-    Ok(match configured.verify(token, own, wanted, now).await {
+    match configured.verify(token, server_audiences, wanted, now).await {
         Ok(identity) => Ok((user_info(&identity.user), Origin::Verified(identity.audiences))),
         Err(reasons) => Err(rejected(&reasons)),
-    })
+    }
 }
 
 fn user_info(user: &auth::User) -> UserInfo {

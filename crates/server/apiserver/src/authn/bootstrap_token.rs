@@ -1,6 +1,7 @@
 //! Authenticates bootstrap tokens (`ID.SECRET`), which joining nodes use until they have a certificate. Each is defined
 //! by a Secret in `kube-system` with its usages, groups and expiry.
 
+use anyhow::{anyhow, bail};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use base64::Engine;
@@ -30,41 +31,44 @@ pub async fn user(
     secret: &str,
 ) -> Result<Option<UserInfo>, ApiError> {
     let name = format!("bootstrap-token-{id}");
-    let found = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
-    let checked = match &found {
-        Some(found) => check(found, id, secret, authenticator.clock.now()),
-        None => Err("there is no such token".to_owned()),
+    let stored = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
+    let checked = match &stored {
+        Some(stored) => check(stored, id, secret, authenticator.clock.now()),
+        None => Err(anyhow!("there is no such token")),
     };
-    Ok(checked.inspect_err(|reason| tracing::info!(token = id, reason, "rejected a bootstrap token")).ok())
+    if let Err(error) = &checked {
+        tracing::info!(token = id, reason = error.to_string(), "rejected a bootstrap token");
+    }
+    Ok(checked.ok())
 }
 
-fn check(found: &Value, id: &str, secret: &str, now: Timestamp) -> Result<UserInfo, String> {
-    if meta::deletion_timestamp(found).is_some() {
-        return Err("the token is being deleted".to_owned());
+fn check(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Result<UserInfo> {
+    if meta::deletion_timestamp(stored).is_some() {
+        bail!("the token is being deleted");
     }
-    if found["type"] != TYPE {
-        return Err("the Secret is not a bootstrap token".to_owned());
+    if stored["type"] != TYPE {
+        bail!("the Secret is not a bootstrap token");
     }
     let entry = |key: &str| -> String {
-        let encoded = found.pointer(&format!("/data/{key}")).and_then(Value::as_str).unwrap_or_default();
+        let encoded = stored.pointer(&format!("/data/{key}")).and_then(Value::as_str).unwrap_or_default();
         let bytes = STANDARD.decode(encoded).unwrap_or_default();
         String::from_utf8(bytes).unwrap_or_default()
     };
     if !same(entry("token-secret").as_bytes(), secret.as_bytes()) || entry("token-id") != id {
-        return Err("the token secret does not match".to_owned());
+        bail!("the token secret does not match");
     }
     let expiration = entry("expiration");
     if !expiration.is_empty() && expiration.parse::<Timestamp>().map_or(true, |end| end <= now) {
-        return Err("the token has expired".to_owned());
+        bail!("the token has expired");
     }
     if entry("usage-bootstrap-authentication") != "true" {
-        return Err("the token is not enabled for authentication".to_owned());
+        bail!("the token is not enabled for authentication");
     }
     let mut groups = vec![BOOTSTRAPPERS.to_owned()];
     let extra = entry("auth-extra-groups");
     for group in extra.split(',').map(str::trim).filter(|group| !group.is_empty()) {
         if !is_group(group) {
-            return Err(format!("{group:?} is not a group for bootstrap tokens"));
+            bail!("{group:?} is not a group for bootstrap tokens");
         }
         groups.push(group.to_owned());
     }

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use api_machinery::meta;
-use api_machinery::status::ApiError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::{Authenticator, same};
+use super::{Authenticator, TokenFailure, same};
 
 pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 /// Set by upstream's cleaner on a token that was unused for too long; the token is then rejected.
@@ -20,21 +19,21 @@ const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 /// The limit on queued Secrets. Others are queued when their token is used again.
 const MAX_QUEUED_SECRETS: usize = 1024;
 
-/// Whether the named Secret holds the token, or why it is rejected. The outer error is an internal failure.
-pub async fn check(
+/// Checks that the named Secret holds the token.
+pub(super) async fn check(
     authenticator: &Authenticator,
     namespace: &str,
     name: &str,
     token: &str,
-) -> Result<Result<(), String>, ApiError> {
+) -> Result<(), TokenFailure> {
     let now = authenticator.clock.now();
     let found = authenticator.lookup.get("", "secrets", namespace, name).await?;
     let Some(secret) = found.filter(|secret| !meta::is_deleting(secret)) else {
-        return Ok(Err("Token has been invalidated".to_owned()));
+        return Err(TokenFailure::rejected("Token has been invalidated"));
     };
-    let held = secret.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
-    if !same(&STANDARD.decode(held).unwrap_or_default(), token.as_bytes()) {
-        return Ok(Err("Token does not match server's copy".to_owned()));
+    let stored_token = secret.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
+    if !same(&STANDARD.decode(stored_token).unwrap_or_default(), token.as_bytes()) {
+        return Err(TokenFailure::rejected("Token does not match server's copy"));
     }
     let account = meta::annotation(&secret, "kubernetes.io/service-account.name").unwrap_or_default();
     crate::telemetry::annotate(
@@ -44,12 +43,11 @@ pub async fn check(
     if !is_noted(&secret, now) {
         authenticator.used.add(namespace, name);
     }
-    Ok(match meta::label(&secret, INVALID_SINCE) {
-        Some(since) if !since.is_empty() => {
-            Err(format!("the token in secret {namespace}/{name} has been marked invalid"))
-        }
-        _ => Ok(()),
-    })
+    if meta::label(&secret, INVALID_SINCE).is_some_and(|since| !since.is_empty()) {
+        let reason = format!("the token in secret {namespace}/{name} has been marked invalid");
+        return Err(TokenFailure::Rejected { reason });
+    }
+    Ok(())
 }
 
 /// A time as the value of [`LAST_USED`].

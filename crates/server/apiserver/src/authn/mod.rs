@@ -75,6 +75,26 @@ impl Methods {
     }
 }
 
+/// Why a token authenticates nobody.
+enum TokenFailure {
+    /// The token is not valid. A TokenReview reports the reason; a request only gets a 401.
+    Rejected { reason: String },
+    /// The server could not decide, for example because a lookup failed.
+    Internal(ApiError),
+}
+
+impl TokenFailure {
+    fn rejected(reason: impl Into<String>) -> TokenFailure {
+        TokenFailure::Rejected { reason: reason.into() }
+    }
+}
+
+impl From<ApiError> for TokenFailure {
+    fn from(error: ApiError) -> TokenFailure {
+        TokenFailure::Internal(error)
+    }
+}
+
 /// Authenticates requests.
 pub struct Authenticator {
     pub lookup: Arc<dyn Lookup>,

@@ -4,60 +4,53 @@
 use std::sync::Arc;
 
 use api_machinery::meta;
-use api_machinery::status::ApiError;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token, metrics};
+use super::{AUTHENTICATED, Authenticator, CREDENTIAL, TokenFailure, legacy_token, metrics};
 use crate::telemetry;
 use crate::tokens::{Claims, LEEWAY, Reference};
 use crate::types::UserInfo;
 
 pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
-    let own = ["system:serviceaccounts:", namespace].concat();
+    let namespace_group = ["system:serviceaccounts:", namespace].concat();
     UserInfo {
         name: ["system:serviceaccount:", namespace, ":", name].concat(),
         uid: uid.to_owned(),
-        groups: vec!["system:serviceaccounts".to_owned(), own, AUTHENTICATED.to_owned()],
+        groups: vec!["system:serviceaccounts".to_owned(), namespace_group, AUTHENTICATED.to_owned()],
         ..UserInfo::default()
     }
 }
 
-/// The user of a verified token, or why it is rejected. The outer error is an internal failure.
-pub async fn user(
+/// The user of a verified token.
+pub(super) async fn user(
     authenticator: &Authenticator,
     token: &str,
     claims: &Claims,
     now: Timestamp,
-) -> Result<Result<UserInfo, String>, ApiError> {
+) -> Result<UserInfo, TokenFailure> {
     let bound = &claims.kubernetes;
-    let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
-    wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
+    let mut must_exist = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
+    must_exist.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
     if let Some(name) = claims.held_by() {
-        if let Err(reason) =
-            Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await?
-        {
-            return Ok(Err(reason));
-        }
+        Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await?;
     } else {
-        wanted.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
+        must_exist.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
     }
     // The node in a pod's token is informational; a token without a pod is bound to its node.
     if bound.pod.is_none() {
-        wanted.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
+        must_exist.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
     }
-    for (plural, namespace, reference) in wanted {
+    for (plural, namespace, reference) in must_exist {
         let found = authenticator.lookup.get("", plural, namespace, &reference.name).await?;
-        if let Err(reason) = lives(found, plural, reference, now) {
-            return Ok(Err(reason));
-        }
+        lives(found, plural, reference, now)?;
     }
     let user = user_of(claims);
     if claims.sub != user.name {
-        return Ok(Err("the subject is not the service account".to_owned()));
+        return Err(TokenFailure::rejected("the subject is not the service account"));
     }
     record_staleness(claims, now);
-    Ok(Ok(user))
+    Ok(user)
 }
 
 /// Reports the use of a token that is valid only because its lifetime was extended: its client does not reload it.
@@ -76,15 +69,16 @@ fn lives(
     plural: &str,
     reference: &Reference,
     now: Timestamp,
-) -> Result<(), String> {
-    let name = &reference.name;
-    let Some(found) = found else { return Err(format!("{plural} {name} is gone")) };
+) -> Result<(), TokenFailure> {
+    let reject =
+        |problem: &str| Err(TokenFailure::rejected(format!("{plural} {} {problem}", reference.name)));
+    let Some(found) = found else { return reject("is gone") };
     if meta::uid(&found) != reference.uid {
-        return Err(format!("{plural} {name} has a different UID"));
+        return reject("has a different UID");
     }
     let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY)).unwrap_or(now);
     match meta::deletion_timestamp(&found) {
-        Some(deadline) if deadline < horizon => Err(format!("{plural} {name} has been deleted")),
+        Some(deadline) if deadline < horizon => reject("has been deleted"),
         _ => Ok(()),
     }
 }

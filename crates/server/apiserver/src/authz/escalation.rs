@@ -64,18 +64,15 @@ async fn binding(
     request: &AdmissionRequest<'_>,
     binding: &Value,
 ) -> Result<(), ApiError> {
-    let text = |field: &str| {
-        binding.get("roleRef").and_then(|role| role.get(field)).and_then(Value::as_str).unwrap_or_default()
-    };
-    let kind = text("kind");
-    let name = text("name");
+    let kind = binding.str_at("/roleRef/kind");
+    let name = binding.str_at("/roleRef/name");
     let plural = if kind == "Role" { "roles" } else { "clusterroles" };
     if may(authorizer, request, "bind", plural, name).await? {
         return Ok(());
     }
     match authorizer.rbac().role(kind, name, &request.info.namespace).await? {
-        Ok(rules) => holds(authorizer, request, binding, &rules).await,
-        Err(_) => Err(ApiError::not_found(GROUP, plural, name)),
+        Some(rules) => holds(authorizer, request, binding, &rules).await,
+        None => Err(ApiError::not_found(GROUP, plural, name)),
     }
 }
 

@@ -11,6 +11,7 @@ pub mod rules;
 
 use std::sync::Arc;
 
+use api_machinery::field::aggregate;
 use api_machinery::status::ApiError;
 use auth::authz::{Attributes, Authorizers, Mode, WebhookDecision};
 
@@ -50,11 +51,6 @@ impl From<WebhookDecision> for Verdict {
             None => Verdict::NoOpinion(reason),
         }
     }
-}
-
-/// Messages as one: the only one as it is, more as `[a, b]`.
-fn combine<T: std::fmt::Display>(errors: &[T]) -> String {
-    api_machinery::field::aggregate(errors)
 }
 
 /// The chain of all authorizers.
@@ -115,7 +111,7 @@ impl Authorizer {
         Ok(if errors.is_empty() {
             Verdict::NoOpinion(reason)
         } else {
-            Verdict::Failed { denied: false, reason, error: combine(&errors) }
+            Verdict::Failed { denied: false, reason, error: aggregate(&errors) }
         })
     }
 

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use api_machinery::field::go_quote;
+use api_machinery::field::{aggregate, go_quote};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
+use super::Verdict;
 use super::rules::Rule;
-use super::{Verdict, combine};
 use crate::name_index;
 use crate::types::{Lookup, RequestInfo, UserInfo};
 
@@ -26,11 +26,24 @@ type ObjectKey = (String, String);
 
 /// A role's key behind its hash. Many names share a long prefix, and a search would compare that again and again.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct RoleKey(u64, ObjectKey);
+struct RoleKey {
+    hash: u64,
+    key: ObjectKey,
+}
+
+/// Why a `roleRef` grants nothing.
+#[derive(Clone, Debug, thiserror::Error)]
+enum RoleRefError {
+    #[error("unsupported role reference kind: {}", go_quote(.0))]
+    UnsupportedKind(String),
+    #[error("{resource}.{GROUP} {} not found", go_quote(.name))]
+    NotFound { resource: &'static str, name: String },
+}
 
 impl From<ObjectKey> for RoleKey {
     fn from(key: ObjectKey) -> RoleKey {
-        RoleKey(BuildHasherDefault::<DefaultHasher>::default().hash_one(&key), key)
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key);
+        RoleKey { hash, key }
     }
 }
 
@@ -39,7 +52,7 @@ impl From<ObjectKey> for RoleKey {
 struct Grant {
     binding: String,
     /// The role, or why the reference is invalid.
-    role: Result<RoleKey, String>,
+    role: Result<RoleKey, RoleRefError>,
     /// The reason of a request that it allows.
     reason: String,
 }
@@ -57,7 +70,7 @@ type Subjects = [BTreeMap<String, Vec<Grant>>; 2];
 #[derive(Debug, Default)]
 struct Table {
     /// The latest change of each of [`RESOURCES`] that it includes; `None` until it is filled.
-    at: Option<[u64; 4]>,
+    revisions: Option<[u64; 4]>,
     roles: BTreeMap<RoleKey, Arc<[Rule]>>,
     /// By namespace.
     grants: BTreeMap<String, Subjects>,
@@ -71,7 +84,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 
 impl Table {
     /// Adds, replaces or removes an object of one of [`RESOURCES`].
-    fn set(&mut self, resource: &str, (namespace, name): (&str, &str), object: Option<&Value>) {
+    fn set(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match (resource.ends_with("bindings"), object) {
             (false, Some(role)) => {
@@ -101,24 +114,24 @@ impl Table {
         };
         let mut subjects = Vec::new();
         for subject in binding["subjects"].as_array().into_iter().flatten() {
-            let Some((subject_kind, subject, described)) = read_subject(subject, namespace) else { continue };
-            let reason = format!("RBAC: allowed by {origin} of {kind} {} to {described}", go_quote(role));
-            let by_name = &mut self.grants.entry(namespace.clone()).or_default()[subject_kind as usize];
-            let grants = by_name.entry(subject.clone()).or_insert_with(|| Vec::with_capacity(1));
+            let Some(subject) = read_subject(subject, namespace) else { continue };
+            let reason =
+                format!("RBAC: allowed by {origin} of {kind} {} to {}", go_quote(role), subject.description);
+            let by_name = &mut self.grants.entry(namespace.clone()).or_default()[subject.kind as usize];
+            let grants = by_name.entry(subject.name.clone()).or_insert_with(|| Vec::with_capacity(1));
             let position = grants.partition_point(|grant| grant.binding <= *name);
             grants.insert(
                 position,
                 Grant { binding: name.clone(), role: role_key(kind, role, namespace), reason },
             );
-            subjects.push((subject_kind, subject));
+            subjects.push((subject.kind, subject.name));
         }
         self.bindings.insert(key, subjects);
     }
 
     fn remove_binding(&mut self, key: &ObjectKey) {
-        let (Some(subjects), Some(by_kind)) = (self.bindings.remove(key), self.grants.get_mut(&key.0)) else {
-            return;
-        };
+        let Some(subjects) = self.bindings.remove(key) else { return };
+        let Some(by_kind) = self.grants.get_mut(&key.0) else { return };
         for (kind, subject) in subjects {
             let Some(grants) = by_kind[kind as usize].get_mut(&subject) else { continue };
             grants.retain(|grant| grant.binding != key.1);
@@ -134,16 +147,18 @@ impl Table {
     /// Applies the changes since the table was last updated. Returns false if they are not known.
     fn catch_up(&mut self, lookup: &dyn Lookup) -> bool {
         // Read before the changes, so that a concurrent one is applied again next time.
-        let (Some(before), now) = (self.at, changed_at(lookup)) else { return false };
+        let now = changed_at(lookup);
+        let Some(before) = self.revisions else { return false };
         for index in (0..RESOURCES.len()).filter(|index| before[*index] != now[*index]) {
             // The cache may have been in the middle of that revision.
             let changes = lookup.changes(GROUP, RESOURCES[index], before[index].saturating_sub(1));
             let Some(changes) = changes.filter(|_| before[index] < now[index]) else { return false };
             for (key, object) in changes {
-                self.set(RESOURCES[index], key.split_once('/').unwrap_or(("", &key)), object.as_deref());
+                let (namespace, name) = key.split_once('/').unwrap_or(("", &key));
+                self.set(RESOURCES[index], namespace, name, object.as_deref());
             }
         }
-        self.at = Some(now);
+        self.revisions = Some(now);
         true
     }
 
@@ -159,11 +174,11 @@ impl Table {
     }
 
     /// The rules of a role, or why there are none.
-    fn rules(&self, role: &Result<RoleKey, String>) -> Result<&Arc<[Rule]>, String> {
-        let role = role.as_ref().map_err(String::clone)?;
-        let RoleKey(_, (namespace, name)) = role;
-        let word = if namespace.is_empty() { "clusterrole" } else { "role" };
-        self.roles.get(role).ok_or_else(|| format!("{word}.{GROUP} {} not found", go_quote(name)))
+    fn rules(&self, role: &Result<RoleKey, RoleRefError>) -> Result<&Arc<[Rule]>, RoleRefError> {
+        let role = role.as_ref().map_err(Clone::clone)?;
+        let (namespace, name) = &role.key;
+        let resource = if namespace.is_empty() { "clusterrole" } else { "role" };
+        self.roles.get(role).ok_or_else(|| RoleRefError::NotFound { resource, name: name.clone() })
     }
 
     fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Verdict {
@@ -180,7 +195,7 @@ impl Table {
         Verdict::NoOpinion(if errors.is_empty() {
             String::new()
         } else {
-            format!("RBAC: {}", combine(&errors))
+            format!("RBAC: {}", aggregate(&errors))
         })
     }
 }
@@ -190,27 +205,44 @@ fn changed_at(lookup: &dyn Lookup) -> [u64; 4] {
 }
 
 /// The role that a binding in `namespace` refers to.
-fn role_key(kind: &str, name: &str, namespace: &str) -> Result<RoleKey, String> {
+fn role_key(kind: &str, name: &str, namespace: &str) -> Result<RoleKey, RoleRefError> {
     match kind {
         "ClusterRole" => Ok((String::new(), name.to_owned()).into()),
         "Role" => Ok((namespace.to_owned(), name.to_owned()).into()),
-        other => Err(format!("unsupported role reference kind: {}", go_quote(other))),
+        other => Err(RoleRefError::UnsupportedKind(other.to_owned())),
     }
 }
 
 /// The kind and name under which a subject authenticates, and how it is described.
-fn read_subject(subject: &Value, namespace: &str) -> Option<(SubjectKind, String, String)> {
-    let kind = text(subject, "kind");
+struct BoundSubject {
+    kind: SubjectKind,
+    name: String,
+    description: String,
+}
+
+fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
     let name = text(subject, "name");
-    match kind {
-        "User" => Some((SubjectKind::User, name.to_owned(), format!("User {}", go_quote(name)))),
-        "Group" => Some((SubjectKind::Group, name.to_owned(), format!("Group {}", go_quote(name)))),
+    match text(subject, "kind") {
+        "User" => Some(BoundSubject {
+            kind: SubjectKind::User,
+            name: name.to_owned(),
+            description: format!("User {}", go_quote(name)),
+        }),
+        "Group" => Some(BoundSubject {
+            kind: SubjectKind::Group,
+            name: name.to_owned(),
+            description: format!("Group {}", go_quote(name)),
+        }),
         "ServiceAccount" => {
             let own = text(subject, "namespace");
             let namespace = if own.is_empty() { namespace } else { own };
-            let described = format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}")));
+            let description = format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}")));
             let user = format!("system:serviceaccount:{namespace}:{name}");
-            (!namespace.is_empty()).then_some((SubjectKind::User, user, described))
+            (!namespace.is_empty()).then_some(BoundSubject {
+                kind: SubjectKind::User,
+                name: user,
+                description,
+            })
         }
         _ => None,
     }
@@ -235,17 +267,17 @@ impl Rbac {
     async fn update(&self) -> Result<(), ApiError> {
         let lookup = &*self.lookup;
         let write = || self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let at = Some(changed_at(lookup));
-        if self.table().at == at {
+        let revisions = Some(changed_at(lookup));
+        if self.table().revisions == revisions {
             return Ok(());
         }
         if write().catch_up(lookup) {
             return Ok(());
         }
-        let mut rebuilt = Table { at, ..Table::default() };
+        let mut rebuilt = Table { revisions, ..Table::default() };
         for resource in RESOURCES {
             for object in lookup.scan(GROUP, resource, None, "").await?.flatten() {
-                rebuilt.set(resource, (meta::namespace(&object), meta::name(&object)), Some(&object));
+                rebuilt.set(resource, meta::namespace(&object), meta::name(&object), Some(&object));
             }
         }
         let mut table = write();
@@ -266,16 +298,16 @@ impl Rbac {
         Ok(self.table().decide(user, info))
     }
 
-    /// The rules of a role, or why there are none.
+    /// The rules of a role; `None` if there is no such role.
     pub async fn role(
         &self,
         kind: &str,
         name: &str,
         namespace: &str,
-    ) -> Result<Result<Arc<[Rule]>, String>, ApiError> {
+    ) -> Result<Option<Arc<[Rule]>>, ApiError> {
         self.lookup.fresh().await?;
         self.update().await?;
-        Ok(self.table().rules(&role_key(kind, name, namespace)).cloned())
+        Ok(self.table().rules(&role_key(kind, name, namespace)).ok().cloned())
     }
 
     /// All rules that apply to a user in a namespace, or in the whole cluster if that is empty, and the errors of bindings
@@ -293,7 +325,7 @@ impl Rbac {
         for grant in table.of(user, namespace) {
             match table.rules(&grant.role) {
                 Ok(found) => rules.extend(found.iter().cloned()),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         Ok((rules, errors))
@@ -331,7 +363,7 @@ mod tests {
             ("rolebindings", binding("b", "ClusterRole", "reader", json!({"kind": "User", "name": "ann"}))),
             ("rolebindings", binding("b", "Role", "writer", json!({"kind": "User", "name": "ann"}))),
         ] {
-            table.set(resource, (meta::namespace(&object), meta::name(&object)), Some(&object));
+            table.set(resource, meta::namespace(&object), meta::name(&object), Some(&object));
         }
         table
     }

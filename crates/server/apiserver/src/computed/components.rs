@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use anyhow::bail;
 use api_machinery::clock::{self, Clock};
 use api_machinery::status::ApiError;
 use jiff::{SignedDuration, Timestamp};
@@ -27,7 +28,7 @@ pub(crate) struct ComponentStatuses {
 }
 
 pub(super) async fn statuses(components: &ComponentStatuses) -> Result<Vec<Value>, ApiError> {
-    let store = components.backend.store.check().await.map_err(|error| error.to_string());
+    let store = components.backend.store.check().await.map_err(anyhow::Error::from);
     let mut all = vec![status("etcd-0", store)];
     for (name, leader) in ELECTED_COMPONENTS {
         let lease = components.cache.get("coordination.k8s.io", "leases", "kube-system", leader).await?;
@@ -36,10 +37,10 @@ pub(super) async fn statuses(components: &ComponentStatuses) -> Result<Vec<Value
     Ok(all)
 }
 
-fn status(name: &str, health: Result<(), String>) -> Value {
+fn status(name: &str, health: anyhow::Result<()>) -> Value {
     let condition = match health {
         Ok(()) => json!({"type": "Healthy", "status": "True", "message": "ok"}),
-        Err(error) => json!({"type": "Healthy", "status": "False", "error": error}),
+        Err(error) => json!({"type": "Healthy", "status": "False", "error": error.to_string()}),
     };
     json!({
         "apiVersion": "v1", "kind": "ComponentStatus",
@@ -47,26 +48,22 @@ fn status(name: &str, health: Result<(), String>) -> Value {
     })
 }
 
-fn health(lease: Option<&Value>, runs_here: bool, now: Timestamp) -> Result<(), String> {
-    let Some(lease) = lease else {
-        return if runs_here { Ok(()) } else { Err("no leader election Lease exists".to_owned()) };
-    };
-    let text = |field: &str| lease["spec"][field].as_str().unwrap_or_default();
-    let seconds = lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0);
-    let renewed = clock::parse(text("renewTime"));
-    let until = renewed.and_then(|at| at.checked_add(SignedDuration::from_secs(seconds)).ok());
-    if text("holderIdentity").is_empty() {
-        return if runs_here {
-            Ok(())
-        } else {
-            Err("no instance holds the leader election Lease".to_owned())
-        };
+fn health(lease: Option<&Value>, runs_here: bool, now: Timestamp) -> anyhow::Result<()> {
+    if runs_here {
+        return Ok(());
     }
-    match until {
-        Some(until) if until > now => Ok(()),
-        _ if runs_here => Ok(()),
-        _ => Err(format!("{} has not renewed its Lease since {}", text("holderIdentity"), text("renewTime"))),
+    let Some(lease) = lease else { bail!("no leader election Lease exists") };
+    let holder = lease.str_at("/spec/holderIdentity");
+    if holder.is_empty() {
+        bail!("no instance holds the leader election Lease");
     }
+    let renew_time = lease.str_at("/spec/renewTime");
+    let duration = SignedDuration::from_secs(lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0));
+    let expiry = clock::parse(renew_time).and_then(|renewed| renewed.checked_add(duration).ok());
+    if expiry.is_none_or(|expiry| expiry <= now) {
+        bail!("{holder} has not renewed its Lease since {renew_time}");
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::bail;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::{StreamExt, stream};
@@ -88,7 +89,7 @@ impl SummaryCache {
     fn entry_of(&self, node: &str) -> CachedSummary {
         let now = Instant::now();
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, (requested, _)| now.duration_since(*requested) < CACHE_TTL);
+        known.retain(|_, (fetched_at, _)| now.duration_since(*fetched_at) < CACHE_TTL);
         known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default())).1.clone()
     }
 
@@ -116,7 +117,7 @@ async fn fetch_or_log(kubelets: &KubeletClient, node: &str) -> Option<Arc<Summar
     match tokio::time::timeout(REQUEST_TIMEOUT, fetch(kubelets, node)).await {
         Ok(Ok(summary)) => Some(Arc::new(summary)),
         Ok(Err(error)) => {
-            tracing::warn!(node, error, "failed to fetch the stats summary of a kubelet");
+            tracing::warn!(node, error = error.to_string(), "failed to fetch the stats summary of a kubelet");
             None
         }
         Err(_) => {
@@ -126,17 +127,17 @@ async fn fetch_or_log(kubelets: &KubeletClient, node: &str) -> Option<Arc<Summar
     }
 }
 
-async fn fetch(kubelets: &KubeletClient, node: &str) -> Result<Summary, String> {
-    let kubelet = kubelets.of_node(node).await.map_err(|error| error.message().to_owned())?;
+async fn fetch(kubelets: &KubeletClient, node: &str) -> anyhow::Result<Summary> {
+    let kubelet = kubelets.of_node(node).await?;
     let request = Request::get(PATH).header(HOST, &kubelet.node).header(ACCEPT, "application/json");
-    let request = request.body(full(Bytes::new())).map_err(|error| error.to_string())?;
+    let request = request.body(full(Bytes::new()))?;
     let sent = kubelets.send(&kubelet, request).await;
-    let (parts, body) = sent.map_err(|error| error.to_string())?.response.into_parts();
+    let (parts, body) = sent?.response.into_parts();
     if !parts.status.is_success() {
-        return Err(format!("it responded with {}", parts.status));
+        bail!("it responded with {}", parts.status);
     }
-    let body = webhook::whole(body, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&body).map_err(|error| error.to_string())
+    let body = webhook::whole(body, MAX_RESPONSE_BYTES).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
 #[cfg(test)]

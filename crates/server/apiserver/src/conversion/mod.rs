@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_machinery::entropy::Entropy;
 use api_machinery::field::{Errors, Path, go_quote};
 use api_machinery::resource::Resource;
@@ -79,24 +80,24 @@ impl Converter {
         mut objects: Vec<Arc<Cached>>,
     ) -> Result<Vec<Arc<Cached>>, ApiError> {
         let Some(custom) = &call.custom else { return Ok(objects) };
-        let wanted = call.resource.api_version();
-        let others: Vec<usize> = (0..objects.len())
-            .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &wanted))
+        let desired_version = call.resource.api_version();
+        let to_convert: Vec<usize> = (0..objects.len())
+            .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &desired_version))
             .collect();
-        let mut rest = &others[..];
+        let mut rest = &to_convert[..];
         while !rest.is_empty() {
             let sizes = rest.iter().take(BATCH_SIZE).map(|at| objects[*at].size());
             let (chunk, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
             rest = later;
             let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
-            let remake = |stored| self.convert_stored(call, custom, stored);
-            let made = match &*custom.conversion {
-                Conversion::Rename => remake(stored).await?,
+            let convert = |stored| self.convert_stored(call, custom, stored);
+            let converted = match &*custom.conversion {
+                Conversion::Rename => convert(stored).await?,
                 Conversion::Webhook(_) => {
-                    Box::pin(self.converted.get(custom.since, &wanted, &stored, remake)).await?
+                    Box::pin(self.converted.get(custom.since, &desired_version, &stored, convert)).await?
                 }
             };
-            for (at, object) in chunk.iter().zip(made) {
+            for (at, object) in chunk.iter().zip(converted) {
                 objects[*at] = object;
             }
         }
@@ -161,10 +162,10 @@ impl Converter {
             values.push(value);
         }
         let converted = self.convert(call, custom, values, &call.resource).await?;
-        let made = objects.iter().zip(converted).map(|(object, value)| {
+        let converted = objects.iter().zip(converted).map(|(object, value)| {
             Ok(Arc::new(Cached::new(&object.key, storage::encode(&value)?, object.revision)))
         });
-        made.collect()
+        converted.collect()
     }
 
     /// An object of the call in the version in which it is to be stored.
@@ -201,32 +202,33 @@ impl Converter {
         mut objects: Vec<Value>,
         into: &Resource,
     ) -> Result<Vec<Value>, ApiError> {
-        let wanted = into.api_version();
-        let others: Vec<usize> =
-            (0..objects.len()).filter(|at| meta::api_version(&objects[*at]) != wanted).collect();
-        if others.is_empty() {
+        let desired_version = into.api_version();
+        let to_convert: Vec<usize> =
+            (0..objects.len()).filter(|at| meta::api_version(&objects[*at]) != desired_version).collect();
+        if to_convert.is_empty() {
             return Ok(objects);
         }
         match &*custom.conversion {
             Conversion::Rename => {
-                for at in &others {
-                    objects[*at]["apiVersion"] = wanted.as_str().into();
+                for at in &to_convert {
+                    objects[*at]["apiVersion"] = desired_version.as_str().into();
                 }
             }
             Conversion::Webhook(webhook) => {
-                let requested: Vec<&Value> = others.iter().map(|at| &objects[*at]).collect();
+                let requested: Vec<&Value> = to_convert.iter().map(|at| &objects[*at]).collect();
                 let from = format!("{}, Kind={}", meta::api_version(requested[0]), into.kind);
-                let converted = Box::pin(self.call_webhook(webhook, call, &requested, &wanted)).await;
+                let converted =
+                    Box::pin(self.call_webhook(webhook, call, &requested, &desired_version)).await;
                 let converted = converted.map_err(|why| {
                     ApiError::new(Reason::Unknown, format!("conversion webhook for {from} {why}"))
                         .with_code(500)
                 })?;
-                for (at, object) in others.iter().zip(converted) {
+                for (at, object) in to_convert.iter().zip(converted) {
                     objects[*at] = object;
                 }
             }
         }
-        others.iter().for_each(|at| prune(&mut objects[*at], into));
+        to_convert.iter().for_each(|at| prune(&mut objects[*at], into));
         Ok(objects)
     }
 
@@ -236,26 +238,29 @@ impl Converter {
         hook: &Webhook,
         call: &ResourceCall,
         objects: &[&Value],
-        wanted: &str,
-    ) -> Result<Vec<Value>, String> {
-        let failed = |why: &dyn std::fmt::Display| format!("failed: {why}");
+        desired_version: &str,
+    ) -> anyhow::Result<Vec<Value>> {
+        let failed = |why: &dyn std::fmt::Display| anyhow!("failed: {why}");
         let endpoint = hook.endpoint.as_ref().map_err(|why| failed(why))?;
         let review = hook.review.ok_or_else(|| failed(&"no supported conversion review versions"))?;
         let uid = self.entropy.uuid();
         let body = json!({"kind": REVIEW, "apiVersion": review,
-            "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects}});
+            "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": objects}});
         // A watch lasts for longer than any request.
-        let left = call.deadline.saturating_duration_since(Instant::now());
-        let timeout = if call.info.verb == "watch" { WEBHOOK_TIMEOUT } else { WEBHOOK_TIMEOUT.min(left) };
+        let time_left = call.deadline.saturating_duration_since(Instant::now());
+        let timeout =
+            if call.info.verb == "watch" { WEBHOOK_TIMEOUT } else { WEBHOOK_TIMEOUT.min(time_left) };
         let response = webhook::post(&self.routes, endpoint, body.to_string().into_bytes(), timeout).await;
         let response = response.map_err(|error| failed(&error))?;
         let converted = read(&response, review, &uid).map_err(|why| failed(&why))?;
         if converted.len() != objects.len() {
-            return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
+            bail!("returned {} objects, expected {}", converted.len(), objects.len());
         }
         let pairs = objects.iter().zip(converted).enumerate();
         pairs
-            .map(|(at, (before, after))| restore_metadata(before, after, wanted).map_err(|why| why.at(at)))
+            .map(|(at, (before, after))| {
+                restore_metadata(before, after, desired_version).map_err(|invalid| anyhow!(invalid.at(at)))
+            })
             .collect()
     }
 }
@@ -303,35 +308,33 @@ fn prune(value: &mut Value, resource: &Resource) {
     drop(structural::prune(value, resource.schema.view()));
 }
 
-fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let mut reply = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
+fn read(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
+    let mut reply = decode::json(bytes, None)?.value;
     if review.ends_with("/v1") {
         let version = meta::api_version(&reply);
         let kind = meta::kind(&reply);
         if (version, kind) != (review, REVIEW) {
-            return Err(format!(
-                "expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}"
-            ));
+            bail!("expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}");
         }
     }
     let response = &mut reply["response"];
     if !response.is_object() {
-        return Err("no response provided".to_owned());
+        bail!("no response provided");
     }
     let response_uid = response["uid"].as_str().unwrap_or_default();
     if review.ends_with("/v1") && response_uid != uid {
-        return Err(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid)));
+        bail!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid));
     }
     let text = |field: &str| response["result"][field].as_str().unwrap_or_default();
     match (text("status"), text("message")) {
         ("Success", _) => {}
-        (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
-        (_, message) => return Err(message.to_owned()),
+        (status, "") => bail!("response.result.status was '{status}', not 'Success'"),
+        (_, message) => bail!("{message}"),
     }
     match response["convertedObjects"].take() {
         Value::Array(objects) => Ok(objects),
         Value::Null => Ok(Vec::new()),
-        _ => Err("response.convertedObjects is not a list".to_owned()),
+        _ => bail!("response.convertedObjects is not a list"),
     }
 }
 
@@ -356,25 +359,29 @@ impl InvalidConversion {
 }
 
 /// Restores a converted object's metadata, except labels and annotations. Fails if its identity changed.
-fn restore_metadata(before: &Value, mut after: Value, wanted: &str) -> Result<Value, InvalidConversion> {
-    let not = |why: String| Err(InvalidConversion::Object(why));
+fn restore_metadata(
+    before: &Value,
+    mut after: Value,
+    desired_version: &str,
+) -> Result<Value, InvalidConversion> {
+    let invalid = |why: String| Err(InvalidConversion::Object(why));
     if !after.is_object() {
-        return not("it is not an object".to_owned());
+        return invalid("it is not an object".to_owned());
     }
     let version = meta::api_version(&after);
-    if version != wanted {
-        return not(format!("invalid groupVersion (expected {wanted}, received {version})"));
+    if version != desired_version {
+        return invalid(format!("invalid groupVersion (expected {desired_version}, received {version})"));
     }
     let expected = meta::kind(before);
     let kind = meta::kind(&after);
     if kind != expected {
-        return not(format!("invalid kind (expected {expected}, received {kind})"));
+        return invalid(format!("invalid kind (expected {expected}, received {kind})"));
     }
     for (what, of) in
         [("name", meta::name as fn(&Value) -> &str), ("namespace", meta::namespace), ("UID", meta::uid)]
     {
         if of(before) != of(&after) {
-            return not(format!("must have the same {what}: {} != {}", of(before), of(&after)));
+            return invalid(format!("must have the same {what}: {} != {}", of(before), of(&after)));
         }
     }
     let mut metadata = meta::metadata(before).cloned().unwrap_or_default();
@@ -382,7 +389,8 @@ fn restore_metadata(before: &Value, mut after: Value, wanted: &str) -> Result<Va
         Some(Value::Object(mut new)) => {
             for field in ["labels", "annotations"] {
                 let new = new.remove(field).unwrap_or_default();
-                take_over(&mut metadata, field, new).map_err(InvalidConversion::Metadata)?;
+                take_over(&mut metadata, field, new)
+                    .map_err(|error| InvalidConversion::Metadata(error.to_string()))?;
             }
         }
         Some(_) => {
@@ -395,17 +403,17 @@ fn restore_metadata(before: &Value, mut after: Value, wanted: &str) -> Result<Va
 }
 
 /// Validates and adopts the labels or annotations that a webhook returned.
-fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> Result<(), String> {
+fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> anyhow::Result<()> {
     let new = match new {
         Value::Null => {
             metadata.remove(field);
             return Ok(());
         }
         Value::Object(new) => new,
-        _ => return Err(format!("invalid metadata.{field} in converted object")),
+        _ => bail!("invalid metadata.{field} in converted object"),
     };
     if let Some((key, _)) = new.iter().find(|(_, value)| !value.is_string()) {
-        return Err(format!("metadata.{field}[{key}] must be a string in converted object"));
+        bail!("metadata.{field}[{key}] must be a string in converted object");
     }
     if metadata.get(field).and_then(Value::as_object) != Some(&new) {
         let mut errors = Errors::new();
@@ -416,7 +424,7 @@ fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> Resu
         }
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         if !errors.is_empty() {
-            return Err(api_machinery::field::aggregate(&errors));
+            bail!(api_machinery::field::aggregate(&errors));
         }
     }
     metadata.insert(field.to_owned(), Value::Object(new));

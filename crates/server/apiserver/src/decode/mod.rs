@@ -68,12 +68,13 @@ impl Body {
 
 /// Reads a body that is too small to need a budget.
 pub async fn read(headers: &HeaderMap, body: RequestBody, limit: usize) -> Result<Body, ApiError> {
-    read_charged((&Uploads::new(usize::MAX), Tenant::default()), headers, body, limit).await
+    read_charged(&Uploads::new(usize::MAX), Tenant::default(), headers, body, limit).await
 }
 
 /// Reads a body within the budget for uploads.
 pub async fn read_charged(
-    (uploads, tenant): (&Uploads, Tenant),
+    uploads: &Uploads,
+    tenant: Tenant,
     headers: &HeaderMap,
     body: RequestBody,
     limit: usize,
@@ -133,11 +134,11 @@ pub fn object(
             default(resource, object);
         }
     });
-    Ok(to_stored(call, (value, empty)))
+    Ok(to_stored(call, value, empty))
 }
 
 /// Converts a decoded object to the stored resource. The fields of a view have other paths there.
-pub fn to_stored(call: &ResourceCall, (value, empty): (Value, EmptyFields)) -> (Value, EmptyFields) {
+pub fn to_stored(call: &ResourceCall, value: Value, empty: EmptyFields) -> (Value, EmptyFields) {
     (call.to_stored(value), if call.is_view() { EmptyFields::default() } else { empty })
 }
 
@@ -146,13 +147,16 @@ pub fn typed(
     resource: &Resource,
     mut value: Value,
     old: Option<&Value>,
-) -> Result<(Value, EmptyFields), String> {
+) -> anyhow::Result<(Value, EmptyFields)> {
     let empty = normalize::decoded(resource, &mut value);
     let conversion_error = resource.rules.conversion_error;
     // An earlier release may have stored what does not convert.
     let is_new = |why: &String| old.and_then(conversion_error).as_ref() != Some(why);
     let error = unmarshal::error(resource, &value).or_else(|| conversion_error(&value).filter(is_new));
-    error.map_or(Ok((value, empty)), Err)
+    match error {
+        Some(message) => Err(anyhow::Error::msg(message)),
+        None => Ok((value, empty)),
+    }
 }
 
 /// The result of a server-side apply. Upstream does not prune the nulls of a custom resource from it before validation.

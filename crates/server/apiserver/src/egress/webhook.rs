@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use api_machinery::field::go_quote;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{Request, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
-pub use http_client::tls_config;
 use http_client::{describe_tls_error, status_message};
 use rustls_pki_types::ServerName;
 use streaming::Stream;
@@ -42,8 +42,8 @@ pub enum CallError {
     Transport { url: String, why: String },
     #[error("{0}")]
     Status(String),
-    #[error("0-length response with status code: {0} and content type: {1}")]
-    Empty(u16, String),
+    #[error("0-length response with status code: {code} and content type: {content_type}")]
+    Empty { code: u16, content_type: String },
     /// The response exceeds the limit.
     #[error("the response is larger than {MAX_RESPONSE_BYTES} bytes")]
     TooLarge,
@@ -58,12 +58,11 @@ pub async fn post(
 ) -> Result<Bytes, CallError> {
     let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
     let requesting = async {
-        let stream = connect(routes, endpoint).await.map_err(transport)?;
+        let stream = connect(routes, endpoint).await.map_err(|error| transport(error.to_string()))?;
+        let without_scheme = endpoint.url.trim_start_matches("https://");
+        let authority = without_scheme.split(['/', '?']).next().unwrap_or_default();
         let mut request = Request::post(&endpoint.path_and_query)
-            .header(
-                HOST,
-                endpoint.url.trim_start_matches("https://").split(['/', '?']).next().unwrap_or_default(),
-            )
+            .header(HOST, authority)
             .header(CONTENT_TYPE, "application/json")
             .header(ACCEPT, "application/json, */*")
             .body(full(body))
@@ -86,26 +85,27 @@ pub async fn post(
 }
 
 /// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.
-pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> Result<Stream, String> {
-    let config = endpoint.tls.get_or_init(|| tls_config(&endpoint.authorities).map(Arc::new)).clone()?;
+pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<Stream> {
+    let config = endpoint.tls.get_or_init(|| endpoint.build_tls_config().map(Arc::new)).clone()?;
     let name = endpoint.server_name();
-    let name = ServerName::try_from(name.clone()).map_err(|error| format!("{name}: {error}"))?;
+    let server_name = ServerName::try_from(name.clone()).map_err(|error| anyhow!("{name}: {error}"))?;
     let stream = match &endpoint.target {
         Target::Service { namespace, name, port } => {
-            let external_name = routes.external_name(namespace, name).await;
-            match external_name.map_err(|error| error.message().to_owned())? {
+            match routes.external_name(namespace, name).await? {
                 // The certificate must still be for the Service's name in the cluster.
                 Some(host) => dial_host(routes, &host, *port).await?,
                 None => {
                     let port = ServicePort::Number(*port);
                     let connected = routes.connect_service(namespace, name, port, Trust::All).await;
-                    connected.map_err(|error| describe_service_error(&error, name))?.0
+                    let (stream, _address) =
+                        connected.map_err(|error| anyhow!(describe_service_error(&error, name)))?;
+                    stream
                 }
             }
         }
         Target::Url { host, port } => dial_host(routes, host, *port).await?,
     };
-    exchange::secure(stream, config, name).await.map_err(|error| describe_tls_error(&error))
+    exchange::secure(stream, config, server_name).await.map_err(|error| anyhow!(describe_tls_error(&error)))
 }
 
 fn describe_service_error(error: &ServiceError, service: &str) -> String {
@@ -118,18 +118,21 @@ fn describe_service_error(error: &ServiceError, service: &str) -> String {
 }
 
 /// Connects to the first reachable address of a host.
-async fn dial_host(routes: &Routes, host: &str, port: u16) -> Result<Stream, String> {
-    let found = tokio::net::lookup_host((host, port)).await;
+async fn dial_host(routes: &Routes, host: &str, port: u16) -> anyhow::Result<Stream> {
+    let resolved = tokio::net::lookup_host((host, port)).await;
     let addresses: Vec<SocketAddr> =
-        found.map_err(|error| format!("dial tcp: lookup {host}: {error}"))?.take(MAX_ADDRESSES).collect();
-    let mut why = format!("dial tcp: lookup {host}: no such host");
+        resolved.map_err(|error| anyhow!("dial tcp: lookup {host}: {error}"))?.take(MAX_ADDRESSES).collect();
+    let mut last_error = None;
     for address in addresses {
         match routes.dial(&Destination::Address(address)).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => why = error.to_string(),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(why)
+    match last_error {
+        Some(error) => Err(error.into()),
+        None => Err(anyhow!("dial tcp: lookup {host}: no such host")),
+    }
 }
 
 /// Why a response body could not be read.
@@ -188,7 +191,9 @@ impl ResponseBudget {
         if !read_into(&mut bytes, &mut body, limit).await? {
             return Err(ReadError::TooLarge);
         }
-        drop(share.split(kib.saturating_sub(bytes.len().div_ceil(1024))));
+        // Release what was reserved beyond the actual length.
+        let unused_kib = kib.saturating_sub(bytes.len().div_ceil(1024));
+        drop(share.split(unused_kib));
         Ok(Bytes::from_owner(ChargedResponse { bytes: bytes.freeze(), _share: share }))
     }
 }
@@ -209,7 +214,10 @@ async fn read(budget: &ResponseBudget, response: Response<Body>) -> Result<Bytes
     }
     let bytes = budget.read(body, MAX_RESPONSE_BYTES).await?;
     if bytes.is_empty() {
-        return Err(ReadError::Error(CallError::Empty(parts.status.as_u16(), media.to_owned())));
+        return Err(ReadError::Error(CallError::Empty {
+            code: parts.status.as_u16(),
+            content_type: media.to_owned(),
+        }));
     }
     Ok(bytes)
 }

@@ -132,15 +132,16 @@ pub struct KubeApiserverFlags {
 }
 
 /// `30000-32767`
-fn ports(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let parsed =
-        text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
-    let (first, last): (u16, u16) =
-        parsed.ok_or_else(|| format!("{text:?} is not a range such as 30000-32767"))?;
-    if first == 0 || first > last {
-        return Err(format!("{text:?} is not a range such as 30000-32767"));
+fn ports(text: &str) -> Result<RangeInclusive<u16>> {
+    if let Some((first, last)) = text.split_once('-')
+        && let Ok(first) = first.parse::<u16>()
+        && let Ok(last) = last.parse::<u16>()
+        && first != 0
+        && first <= last
+    {
+        return Ok(first..=last);
     }
-    Ok(first..=last)
+    bail!("{text:?} is not a range such as 30000-32767")
 }
 
 /// One range, or one of each family.
@@ -338,7 +339,7 @@ mod tests {
 
     #[test]
     fn ranges_of_ports() {
-        assert_eq!(ports("30000-32767"), Ok(30000..=32767));
+        assert_eq!(ports("30000-32767").ok(), Some(30000..=32767));
         for bad in ["", "30000", "2-1", "0-5", "1-70000", "a-b"] {
             assert!(ports(bad).is_err(), "{bad}");
         }

@@ -122,22 +122,31 @@ pub struct ApiserverSettings {
     pub encryption: encryption::EncryptionFlags,
 }
 
-fn up_to_a_day(text: &str) -> Result<Duration, String> {
-    let timeout =
-        Some(parse_setting(text)?).filter(|time| !time.is_zero() && *time <= Duration::from_hours(24));
-    timeout.ok_or_else(|| "must be greater than 0 and at most 24h".to_owned())
+fn up_to_a_day(text: &str) -> Result<Duration> {
+    let timeout = parse_setting(text).map_err(anyhow::Error::msg)?;
+    ensure!(
+        !timeout.is_zero() && timeout <= Duration::from_hours(24),
+        "must be greater than 0 and at most 24h"
+    );
+    Ok(timeout)
 }
 
-fn plugin(name: &str) -> Result<String, String> {
-    let all = [&ADMISSION_PLUGINS[..], &OPTIONAL_PLUGINS].concat();
-    let unknown =
-        || format!("this admission plugin is not implemented [possible values: {}]", all.join(", "));
-    all.contains(&name).then(|| name.to_owned()).ok_or_else(unknown)
+fn plugin(name: &str) -> Result<String> {
+    let implemented = [&ADMISSION_PLUGINS[..], &OPTIONAL_PLUGINS].concat();
+    ensure!(
+        implemented.contains(&name),
+        "this admission plugin is not implemented [possible values: {}]",
+        implemented.join(", ")
+    );
+    Ok(name.to_owned())
 }
 
-fn privileged(text: &str) -> Result<String, &'static str> {
-    let reason = "use Pod Security admission to forbid privileged containers [possible values: true]";
-    (text == "true").then(|| text.to_owned()).ok_or(reason)
+fn privileged(text: &str) -> Result<String> {
+    ensure!(
+        text == "true",
+        "use Pod Security admission to forbid privileged containers [possible values: true]"
+    );
+    Ok(text.to_owned())
 }
 
 impl ApiserverSettings {

@@ -27,12 +27,13 @@ pub async fn receive(
 ) -> Result<Body, ApiError> {
     let memory = &registry.memory;
     let tenant = Tenant::of(&call.user);
-    let mut body = decode::read_charged((&memory.uploads, tenant), &call.headers, body, limit).await?;
+    let mut body = decode::read_charged(&memory.uploads, tenant, &call.headers, body, limit).await?;
     let stored = if call.info.name.is_empty() {
         None
     } else {
         registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key()))
     };
+    // YAML aliases and the `copy` operation of a JSON patch can turn a short body into a large object.
     let can_multiply = body.media.ends_with("yaml") || body.media.ends_with("json-patch+json");
     let length = body.bytes.len() + stored.as_ref().map_or(0, |object| object.size());
     if tenant.is_system && !can_multiply && length <= MAX_UNMEASURED_BYTES {

@@ -176,8 +176,8 @@ impl ParsedPatch {
         let findings = self.findings.iter().cloned().chain(unknown).collect();
         self.evaluate(call, findings, &shown, schema, warnings)?;
         match decode::typed(&call.resource, pruned, Some(&*shown)) {
-            Ok(patched) => Ok(decode::to_stored(call, patched)),
-            Err(why) => Err(self.invalid(call, &shown, schema, why)),
+            Ok((patched, empty)) => Ok(decode::to_stored(call, patched, empty)),
+            Err(error) => Err(self.invalid(call, &shown, schema, error.to_string())),
         }
     }
 

@@ -23,6 +23,10 @@ const SUPPORTED: &str = "only RSA keys of 2048 bits or more and ECDSA keys on P-
                          PRIVATE KEY (PKCS #8)";
 const MIN_RSA_BITS: usize = 2048;
 
+fn invalid_key(reason: impl ToString) -> TokenError {
+    TokenError::Key(reason.to_string())
+}
+
 pub(super) enum SigningKey {
     Ecdsa(Box<EcdsaKeyPair>),
     Rsa(Box<RsaKeyPair>),
@@ -30,7 +34,7 @@ pub(super) enum SigningKey {
 
 impl SigningKey {
     /// A private key in PKCS #8 (DER), and what its signatures are checked with.
-    pub(super) fn from_pkcs8(der: &[u8]) -> Result<(SigningKey, Verifier), String> {
+    pub(super) fn from_pkcs8(der: &[u8]) -> Result<(SigningKey, Verifier), TokenError> {
         let verifier = Verifier::of_private(der)?;
         let ecdsa = |algorithm| {
             let key = EcdsaKeyPair::from_pkcs8(algorithm, der, &SystemRandom::new())?;
@@ -41,7 +45,7 @@ impl SigningKey {
             "ES384" => ecdsa(&ECDSA_P384_SHA384_FIXED_SIGNING),
             _ => RsaKeyPair::from_pkcs8(der).map(|key| SigningKey::Rsa(Box::new(key))),
         };
-        Ok((key.map_err(|error: KeyRejected| error.to_string())?, verifier))
+        Ok((key.map_err(|error: KeyRejected| invalid_key(error))?, verifier))
     }
 
     pub(super) fn sign(&self, text: &[u8], random: &SystemRandom) -> Result<Vec<u8>, TokenError> {
@@ -70,33 +74,35 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// All keys in a PEM file, of which there must be one.
-    pub(super) fn all(pem: &str) -> Result<Vec<Verifier>, String> {
+    pub(super) fn all(pem: &str) -> Result<Vec<Verifier>, TokenError> {
         let mut found = Vec::new();
         for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(pem.as_bytes()) {
-            let (kind, der) = section.map_err(|error| error.to_string())?;
+            let (kind, der) = section.map_err(invalid_key)?;
             found.push(match kind {
                 SectionKind::PublicKey => Verifier::new(&der)?,
                 SectionKind::PrivateKey => Verifier::of_private(&der)?,
-                _ => return Err(SUPPORTED.to_owned()),
+                _ => return Err(invalid_key(SUPPORTED)),
             });
         }
-        if found.is_empty() { Err("no key found".to_owned()) } else { Ok(found) }
+        if found.is_empty() { Err(invalid_key("no key found")) } else { Ok(found) }
     }
 
-    fn of_private(der: &[u8]) -> Result<Verifier, String> {
-        let pair = rcgen::KeyPair::try_from(der).map_err(|_| SUPPORTED.to_owned())?;
+    fn of_private(der: &[u8]) -> Result<Verifier, TokenError> {
+        let pair = rcgen::KeyPair::try_from(der).map_err(|_| invalid_key(SUPPORTED))?;
         Verifier::new(&pair.subject_public_key_info())
     }
 
-    fn new(der: &[u8]) -> Result<Verifier, String> {
-        let unsupported = || SUPPORTED.to_owned();
+    fn new(der: &[u8]) -> Result<Verifier, TokenError> {
+        let unsupported = || invalid_key(SUPPORTED);
         let (rest, info) = SubjectPublicKeyInfo::from_der(der).map_err(|_| unsupported())?;
         if !rest.is_empty() {
             return Err(unsupported());
         }
         let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let (algorithm, checks, mut jwk): (_, &'static dyn VerificationAlgorithm, _) = match info.parsed() {
+        let (algorithm, verification, mut jwk): (_, &'static dyn VerificationAlgorithm, _) = match info
+            .parsed()
+        {
             Ok(PublicKey::RSA(key)) if key.key_size() >= MIN_RSA_BITS => {
                 let number =
                     |bytes: &[u8]| encode(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
@@ -104,7 +110,7 @@ impl Verifier {
                 ("RS256", &RSA_PKCS1_2048_8192_SHA256, jwk)
             }
             Ok(PublicKey::EC(point)) => {
-                let (algorithm, checks, name, length): (_, &'static dyn VerificationAlgorithm, _, _) =
+                let (algorithm, verification, name, length): (_, &'static dyn VerificationAlgorithm, _, _) =
                     match curve {
                         Some(curve) if curve == OID_EC_P256 => {
                             ("ES256", &ECDSA_P256_SHA256_FIXED, "P-256", 32)
@@ -120,7 +126,7 @@ impl Verifier {
                     return Err(unsupported());
                 }
                 let (x, y) = coordinates.split_at(length);
-                (algorithm, checks, json!({"kty": "EC", "crv": name, "x": encode(x), "y": encode(y)}))
+                (algorithm, verification, json!({"kty": "EC", "crv": name, "x": encode(x), "y": encode(y)}))
             }
             _ => return Err(unsupported()),
         };
@@ -128,7 +134,7 @@ impl Verifier {
         for (field, value) in [("use", "sig"), ("kid", &kid), ("alg", algorithm)] {
             jwk[field] = value.into();
         }
-        let key = UnparsedPublicKey::new(checks, info.subject_public_key.data.to_vec());
+        let key = UnparsedPublicKey::new(verification, info.subject_public_key.data.to_vec());
         Ok(Verifier { kid, algorithm, jwk, key, info: der.to_owned() })
     }
 

@@ -138,9 +138,11 @@ struct KeySet {
 
 impl KeySet {
     fn new(pkcs8: &[u8], other: Option<&str>) -> Result<Arc<KeySet>, TokenError> {
-        let (key, own) = SigningKey::from_pkcs8(pkcs8).map_err(TokenError::Key)?;
+        let (key, own) = SigningKey::from_pkcs8(pkcs8)?;
         let mut verifiers = vec![own];
-        verifiers.extend(other.map(Verifier::all).transpose().map_err(TokenError::Key)?.unwrap_or_default());
+        if let Some(pem) = other {
+            verifiers.extend(Verifier::all(pem)?);
+        }
         Ok(Arc::new(KeySet { key, verifiers, signed: Mutex::default() }))
     }
 }
@@ -174,7 +176,7 @@ impl TokenKeys {
 pub struct Tokens {
     keys: Arc<TokenKeys>,
     /// The keys of other issuers.
-    further: Vec<Verifier>,
+    other_issuer_keys: Vec<Verifier>,
     /// Never empty. The first issues tokens.
     issuers: Vec<String>,
     jwks_uri: Option<String>,
@@ -195,7 +197,7 @@ impl Tokens {
     pub fn with_keys(keys: Arc<TokenKeys>, issuer: &str, entropy: Entropy) -> Tokens {
         Tokens {
             keys,
-            further: Vec::new(),
+            other_issuer_keys: Vec::new(),
             issuers: vec![issuer.to_owned()],
             jwks_uri: None,
             max_seconds: None,
@@ -215,9 +217,9 @@ impl Tokens {
 
     /// Also accepts tokens signed with the keys in this PEM file: `PUBLIC KEY`, or private keys in PKCS #8.
     pub fn trust(&mut self, pem: &str) -> Result<(), TokenError> {
-        for key in Verifier::all(pem).map_err(TokenError::Key)? {
-            if !self.further.iter().any(|known| known.kid == key.kid) {
-                self.further.push(key);
+        for key in Verifier::all(pem)? {
+            if !self.other_issuer_keys.iter().any(|known| known.kid == key.kid) {
+                self.other_issuer_keys.push(key);
             }
         }
         Ok(())
@@ -225,7 +227,7 @@ impl Tokens {
 
     /// Checks that [`Tokens::trust`] would accept a PEM file.
     pub fn check_keys(pem: &str) -> Result<(), TokenError> {
-        Verifier::all(pem).map(drop).map_err(TokenError::Key)
+        Verifier::all(pem).map(drop)
     }
 
     /// Applies the settings.
@@ -275,7 +277,7 @@ impl Tokens {
     /// All trusted keys, each once.
     fn verifiers<'a>(&'a self, keys: &'a KeySet) -> impl Iterator<Item = &'a Verifier> {
         let is_new = |key: &&Verifier| keys.verifiers.iter().all(|own| own.kid != key.kid);
-        keys.verifiers.iter().chain(self.further.iter().filter(is_new))
+        keys.verifiers.iter().chain(self.other_issuer_keys.iter().filter(is_new))
     }
 
     /// The issuer.
@@ -347,14 +349,19 @@ impl Tokens {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
+        // RFC 7515: a token with critical extensions that the verifier does not implement is invalid.
         if header.crit.is_some() {
             return None;
         }
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         // Other issuers may use other key IDs; all keys are tried then.
         let named = self.verifiers(keys).find(|verifier| verifier.kid == header.kid);
-        let by = |verifier: &Verifier| verifier.has_signed(&header.alg, signed, &signature);
-        if !named.map_or_else(|| self.verifiers(keys).any(by), by) {
+        let has_signed = |verifier: &Verifier| verifier.has_signed(&header.alg, signed, &signature);
+        let is_signed = match named {
+            Some(verifier) => has_signed(verifier),
+            None => self.verifiers(keys).any(has_signed),
+        };
+        if !is_signed {
             return None;
         }
         Claims::read(&URL_SAFE_NO_PAD.decode(claims).ok()?, &self.issuers, &self.audiences)

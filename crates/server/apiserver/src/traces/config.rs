@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use api_machinery::decode::{MAX_BYTES, yaml};
 use serde::Deserialize;
 
@@ -39,26 +40,25 @@ struct TracingConfiguration {
 
 impl TracingConfig {
     /// Reads a YAML or JSON file.
-    pub fn read(path: &Path) -> Result<TracingConfig, String> {
+    pub fn read(path: &Path) -> anyhow::Result<TracingConfig> {
         let mut bytes = Vec::new();
         // The parser rejects a file that exceeds its limit.
-        let read = File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes));
-        read.map_err(|error| error.to_string())?;
-        Self::parse(&yaml::text(&bytes).map_err(|error| error.to_string())?)
+        File::open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+        Self::parse(&yaml::text(&bytes)?)
     }
 
-    fn parse(text: &str) -> Result<TracingConfig, String> {
-        let file: TracingConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+    fn parse(text: &str) -> anyhow::Result<TracingConfig> {
+        let file: TracingConfiguration = yaml::from_str(text)?;
         let version = file.api_version.as_str();
         let kind = file.kind.as_str();
         if !VERSIONS.contains(&version) || kind != "TracingConfiguration" {
             let expected = VERSIONS[0];
-            return Err(format!(
+            bail!(
                 "expected apiVersion {expected} and kind TracingConfiguration, found {version:?} and {kind:?}"
-            ));
+            );
         }
         let invalid = |field: &str, problem: &str| {
-            format!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
+            anyhow!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
         };
         let rate = u64::try_from(file.sampling_rate_per_million).ok().filter(|rate| *rate <= MILLION);
         let endpoint = endpoint(file.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT));
@@ -96,7 +96,7 @@ fn endpoint(target: &str) -> Option<Endpoint> {
 mod tests {
     use super::*;
 
-    fn parse(fields: &str) -> Result<TracingConfig, String> {
+    fn parse(fields: &str) -> anyhow::Result<TracingConfig> {
         TracingConfig::parse(&format!(
             "apiVersion: apiserver.config.k8s.io/v1beta1\nkind: TracingConfiguration\n{fields}"
         ))
@@ -105,7 +105,10 @@ mod tests {
     #[test]
     fn endpoints_are_grpc_targets() {
         let tcp = |address: &str| Endpoint::Tcp(address.to_owned());
-        assert_eq!(parse(""), Ok(TracingConfig { endpoint: tcp(DEFAULT_ENDPOINT), rate_per_million: 0 }));
+        assert_eq!(
+            parse("").ok(),
+            Some(TracingConfig { endpoint: tcp(DEFAULT_ENDPOINT), rate_per_million: 0 })
+        );
         for (target, expected) in [
             ("[::1]:4317", tcp("[::1]:4317")),
             ("dns:///otel.test:1", tcp("otel.test:1")),
@@ -126,7 +129,7 @@ mod tests {
             "samplingRatePerMillion: 1000001",
             "samplingRate: 1",
         ] {
-            let error = parse(field).expect_err(field);
+            let error = parse(field).expect_err(field).to_string();
             let name = field.split(':').next().unwrap_or_default();
             assert!(error.contains("line 3") && error.contains(name), "{field}: {error}");
         }

@@ -11,7 +11,7 @@ use small_code::StableSort;
 
 use super::matching::MatchCriteria;
 use super::review::Version;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{ClientConfigError, Endpoint};
 use crate::references::{items, text};
 
 #[derive(Debug)]
@@ -33,13 +33,9 @@ pub struct Hook {
     pub timeout: Duration,
     /// The first supported `AdmissionReview` version that it accepts.
     pub version: Option<Version>,
-    pub endpoint: Result<Endpoint, InvalidClientConfig>,
+    /// With an invalid `clientConfig`, every call fails.
+    pub endpoint: Result<Endpoint, ClientConfigError>,
 }
-
-/// Every call of a webhook with such a `clientConfig` fails.
-#[derive(Debug, thiserror::Error)]
-#[error("could not get REST client: {0}")]
-pub struct InvalidClientConfig(String);
 
 /// The webhooks in calling order, by configuration name. Another API server may have stored one that is invalid here;
 /// its failure policy then decides about the requests that it matches.
@@ -72,7 +68,7 @@ impl Hook {
             supports_dry_run: matches!(text(webhook, "/sideEffects"), "None" | "NoneOnDryRun"),
             timeout: Duration::from_secs(seconds),
             version: Version::first_of(items(webhook, "admissionReviewVersions").filter_map(Value::as_str)),
-            endpoint: endpoint.map_err(InvalidClientConfig),
+            endpoint,
         }
     }
 }

@@ -302,7 +302,7 @@ async fn call_webhook(
     };
     let endpoint = match &hook.endpoint {
         Ok(endpoint) => endpoint,
-        Err(error) => return CallOutcome::Failed(error.to_string()),
+        Err(error) => return CallOutcome::Failed(format!("could not get REST client: {error}")),
     };
     let uid = dynamic.entropy.uuid();
     let about: Map<String, Value> = subject.request(form);

@@ -24,14 +24,20 @@ use super::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::types::Operation;
 
-/// Policy, binding, and the namespace and name of a parameter.
-type Key = (String, String, Option<(String, String)>);
+/// Identifies an invocation across the two rounds.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct InvocationKey {
+    policy: String,
+    binding: String,
+    /// The namespace and name of the parameter.
+    param: Option<(String, String)>,
+}
 
 /// The state of mutating policies during one request.
 pub struct Mutations {
     policies: Arc<[BoundPolicy]>,
     /// The invocations that want reinvocation after a change.
-    requested: BTreeSet<Key>,
+    reinvocable: BTreeSet<InvocationKey>,
     output: Option<Value>,
     /// Whether one of them has changed it.
     changed: bool,
@@ -53,9 +59,13 @@ struct Failure<'p> {
 }
 
 impl Invocation<'_> {
-    fn key(&self) -> Key {
+    fn key(&self) -> InvocationKey {
         let named = |params: &Arc<Value>| (meta::namespace(params).to_owned(), meta::name(params).to_owned());
-        (self.bound.name.clone(), self.binding.to_owned(), self.params.as_ref().map(named))
+        InvocationKey {
+            policy: self.bound.name.clone(),
+            binding: self.binding.to_owned(),
+            param: self.params.as_ref().map(named),
+        }
     }
 
     async fn input<'a>(
@@ -89,16 +99,16 @@ impl<'p> Failure<'p> {
 
 impl Mutations {
     pub fn of(policies: Arc<[BoundPolicy]>) -> Mutations {
-        Mutations { policies, requested: BTreeSet::new(), output: None, changed: false }
+        Mutations { policies, reinvocable: BTreeSet::new(), output: None, changed: false }
     }
 
-    /// Applies all policies, or with `again` those that want reinvocation. Returns whether the object changed.
+    /// Applies all policies, or with `is_reinvocation` those that want reinvocation. Returns whether the object changed.
     pub async fn run(
         &mut self,
         dynamic: &DynamicAdmission,
         admission: &AdmissionAttributes<'_>,
         object: &mut Option<&mut Value>,
-        again: bool,
+        is_reinvocation: bool,
     ) -> Result<bool, ApiError> {
         let Some(object) = object.as_deref_mut().filter(|_| admission.operation != Operation::Delete) else {
             return Ok(false);
@@ -107,10 +117,10 @@ impl Mutations {
         let subject = Subject::new(admission, Some(object));
         let (invocations, mut failures) = invocations(dynamic, &policies, &subject, object).await;
         let before = object.clone();
-        let mut requested = std::mem::take(&mut self.requested);
+        let mut reinvocable = std::mem::take(&mut self.reinvocable);
         for invocation in &invocations {
             let key = invocation.key();
-            if again && !requested.contains(&key) {
+            if is_reinvocation && !reinvocable.contains(&key) {
                 continue;
             }
             deadline(admission)?;
@@ -126,10 +136,10 @@ impl Mutations {
             let errors = invoke(dynamic, &subject, invocation, object).await?;
             failures.extend(errors.iter().map(|why| invocation.failure(why)));
             if invocation.bound.reinvoke {
-                requested.insert(key);
+                reinvocable.insert(key);
             }
         }
-        self.requested = requested;
+        self.reinvocable = reinvocable;
         refuse(&subject, object, &failures)?;
         self.changed = *object != before;
         self.output = Some(object.clone());
@@ -138,7 +148,7 @@ impl Mutations {
 
     /// Whether a policy that wants reinvocation has not seen the current object.
     pub fn is_outdated(&self, object: Option<&Value>) -> bool {
-        !self.requested.is_empty() && (self.changed || object != self.output.as_ref())
+        !self.reinvocable.is_empty() && (self.changed || object != self.output.as_ref())
     }
 }
 
@@ -165,9 +175,10 @@ async fn invocations<'p>(
             }
         };
         for binding in &bound.bindings {
-            let own = |params| Invocation { bound, binding: &binding.name, form: form.clone(), params };
+            let invocation_with =
+                |params| Invocation { bound, binding: &binding.name, form: form.clone(), params };
             match bound.params(dynamic, subject, Some(object), binding).await {
-                Ok(params) => all.extend(params.into_iter().map(own)),
+                Ok(params) => all.extend(params.into_iter().map(invocation_with)),
                 Err(why) => failures.push(failed(bound, Some(&binding.name), &why)),
             }
         }
@@ -184,7 +195,7 @@ async fn match_conditions(
 ) -> Result<Verdict, ApiError> {
     let bound = invocation.bound;
     let input = invocation.input(dynamic, subject, object).await?;
-    let applies = |known: &AuthorizerChecks| bound.policy.applies(&input.variables(known));
+    let applies = |checks: &AuthorizerChecks| bound.policy.applies(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, applies).await?;
     Ok(conditions::with_compile_error(verdict, bound.compile_error.as_deref()))
 }
@@ -201,26 +212,39 @@ async fn invoke(
     for index in 0..policy.mutations() {
         let change = {
             let input = invocation.input(dynamic, subject, object).await?;
-            let mutate = |known: &AuthorizerChecks| policy.mutate(index, &input.variables(known));
+            let mutate = |checks: &AuthorizerChecks| policy.mutate(index, &input.variables(checks));
             conditions::evaluate(&*dynamic.gate, &input, mutate).await?
         };
-        let carried = match change {
-            Ok(change) => apply_mutation(dynamic, subject, &invocation.form, change, object).await?,
-            Err(why) => Err(why),
-        };
-        failures.extend(carried.err());
+        match change {
+            Ok(change) => {
+                let outcome = apply_mutation(dynamic, subject, &invocation.form, change, object).await?;
+                if let MutationOutcome::Failed { message } = outcome {
+                    failures.push(message);
+                }
+            }
+            Err(error) => failures.push(error.to_string()),
+        }
     }
     Ok(failures)
 }
 
-/// Applies one mutation to the object.
+enum MutationOutcome {
+    Done,
+    /// The policy's failure policy decides whether this denies the request.
+    Failed {
+        message: String,
+    },
+}
+
+/// Applies one mutation to the object. An error fails the request whatever the failure policy.
 async fn apply_mutation(
     dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
     form: &Resource,
     change: Change,
     object: &mut Value,
-) -> Result<Result<(), String>, ApiError> {
+) -> Result<MutationOutcome, ApiError> {
+    let failed = |message: String| Ok(MutationOutcome::Failed { message });
     let shown = subject.show(&dynamic.converter, form, object).await?;
     let (new, validation) = match change {
         Change::Merge(mut applied) => {
@@ -230,30 +254,31 @@ async fn apply_mutation(
             let view = form.schema.view();
             match apply::merged(&shown, &applied, view, meta::api_version(&shown)) {
                 Ok(merged) => (merged, FieldValidation::Ignore),
-                Err(why) => return Ok(Err(format!("error applying patch: {why}"))),
+                Err(error) => return failed(format!("error applying patch: {error}")),
             }
         }
         Change::Patch(steps) => {
-            let patched = match Patch::parse(steps.to_string()) {
-                Ok(patch) => patch.try_apply(&shown).map_err(|error| (error.to_string(), error)),
-                Err(error) => return Ok(Err(format!("JSON Patch: {}", error.message()))),
+            let patch = match Patch::parse(steps.to_string()) {
+                Ok(patch) => patch,
+                Err(error) => return failed(format!("JSON Patch: {}", error.message())),
             };
-            match patched {
+            match patch.try_apply(&shown) {
                 Ok(patched) => (patched, FieldValidation::Strict),
                 // A failed `test` operation means no change.
-                Err((_, PatchError::TestFailed(_))) => return Ok(Ok(())),
-                Err((why, _)) => return Ok(Err(format!("JSON Patch: {why}"))),
+                Err(PatchError::TestFailed(_)) => return Ok(MutationOutcome::Done),
+                Err(error) => return failed(format!("JSON Patch: {error}")),
             }
         }
     };
     // Unknown fields of custom resources are dropped silently.
     let validation = if form.defined.is_some() { FieldValidation::Ignore } else { validation };
-    let kept = ["apiVersion", "kind"].iter().all(|field| new.get(field) == shown.get(field));
-    if !kept {
-        return Ok(Err("the policy changed the apiVersion or kind of the object".to_owned()));
+    let keeps_type = ["apiVersion", "kind"].iter().all(|field| new.get(field) == shown.get(field));
+    if !keeps_type {
+        return failed("the policy changed the apiVersion or kind of the object".to_owned());
     }
     drop(shown);
-    replace(&dynamic.converter, subject, form, new, validation, object).await.map(|_| Ok(()))
+    replace(&dynamic.converter, subject, form, new, validation, object).await?;
+    Ok(MutationOutcome::Done)
 }
 
 /// Fails with the first failure that is not ignored, with all of them as causes.

@@ -15,9 +15,9 @@ pub(super) struct Cost {
     kind: Kind,
     old: Option<Value>,
     /// All that the object costs.
-    whole: Amounts,
+    total: Amounts,
     /// The increase over the old object.
-    more: Amounts,
+    increase: Amounts,
 }
 
 /// A write needs a quota that its namespace lacks.
@@ -29,20 +29,33 @@ pub(super) enum Uncovered {
     Scopes(Vec<String>),
 }
 
+/// Why a quota rejects a write.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QuotaError {
+    #[error("failed quota: {quota}: {detail}")]
+    MissingRequests { quota: String, detail: String },
+    #[error("status unknown for quota: {quota}, resources: {resources}")]
+    StatusUnknown { quota: String, resources: String },
+    #[error("quota usage is negative for resource(s): {resources}")]
+    NegativeUsage { resources: String },
+    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+    Exceeded { quota: String, requested: String, used: String, limited: String },
+}
+
 impl Cost {
     pub(super) fn of(kind: Kind, object: &Value, old: Option<&Value>, now: Timestamp) -> Cost {
-        let whole = kind.usage(object, now);
+        let total = kind.usage(object, now);
         let before = old.map(|old| kind.usage(old, now)).unwrap_or_default();
-        let more = |(name, amount): (&String, &Quantity)| {
-            let more = amount.minus(before.get(name).copied().unwrap_or(Quantity::ZERO));
-            (name.clone(), if more.is_negative() { Quantity::ZERO } else { more })
+        let increase = |(name, amount): (&String, &Quantity)| {
+            let increase = amount.minus(before.get(name).copied().unwrap_or(Quantity::ZERO));
+            (name.clone(), if increase.is_negative() { Quantity::ZERO } else { increase })
         };
         Cost {
-            more: whole.iter().map(more).collect_btree(),
+            increase: total.iter().map(increase).collect_btree(),
             object: object.clone(),
             kind,
             old: old.cloned(),
-            whole,
+            total,
         }
     }
 
@@ -52,13 +65,13 @@ impl Cost {
         limited: &[LimitedResource],
         quotas: &[Quota],
     ) -> Result<(), Uncovered> {
-        if self.more.values().all(|amount| amount.is_zero()) {
+        if self.increase.values().all(|amount| amount.is_zero()) {
             return Ok(());
         }
-        let Cost { kind, object, whole, .. } = self;
+        let Cost { kind, object, total, .. } = self;
         let names: BTreeSet<&str> = limited
             .iter()
-            .flat_map(|entry| entry.uncovered_names(kind, object, whole, quotas))
+            .flat_map(|entry| entry.uncovered_names(kind, object, total, quotas))
             .collect_btree();
         if !names.is_empty() {
             return Err(Uncovered::Resources(names.into_iter().map(str::to_owned).collect()));
@@ -69,50 +82,52 @@ impl Cost {
     }
 
     /// The quota's usage after the write; `None` if the quota does not apply.
-    pub(super) fn used(&self, quota: &Quota) -> Result<Option<Amounts>, String> {
+    pub(super) fn used(&self, quota: &Quota) -> Result<Option<Amounts>, QuotaError> {
         let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts(name));
         if counted().next().is_none() || !quota.has(&self.kind, &self.object) {
             return Ok(None);
         }
-        if let Some(why) = missing_requests(&self.object, counted()).filter(|_| self.kind == Kind::Pod) {
-            return Err(format!("failed quota: {}: {why}", quota.name));
+        if let Some(detail) = missing_requests(&self.object, counted()).filter(|_| self.kind == Kind::Pod) {
+            return Err(QuotaError::MissingRequests { quota: quota.name.clone(), detail });
         }
         if !counted().all(|name| quota.used.contains_key(name)) {
             let names: Vec<&str> = counted().collect();
-            return Err(format!("status unknown for quota: {}, resources: {}", quota.name, names.join(",")));
+            return Err(QuotaError::StatusUnknown { quota: quota.name.clone(), resources: names.join(",") });
         }
         let negative: Vec<&str> = self
-            .whole
+            .total
             .iter()
             .filter(|(_, amount)| amount.is_negative())
             .map(|(name, _)| name.as_str())
             .collect();
         if !negative.is_empty() {
-            return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
+            return Err(QuotaError::NegativeUsage { resources: negative.join(",") });
         }
-        let knows = self.old.as_ref().is_some_and(|old| quota.has(&self.kind, old));
-        let mut wanted = if knows { self.more.clone() } else { self.whole.clone() };
-        wanted.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
-        if wanted.is_empty() {
+        // An object that enters the quota's scope is charged in full; one that was in it only for its increase.
+        let was_in_scope = self.old.as_ref().is_some_and(|old| quota.has(&self.kind, old));
+        let mut requested = if was_in_scope { self.increase.clone() } else { self.total.clone() };
+        requested.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
+        if requested.is_empty() {
             return Ok(None);
         }
         let mut used = quota.used.clone();
-        amounts::add(&mut used, &wanted);
-        wanted.retain(|name, _| used[name] > quota.hard[name]);
-        if wanted.is_empty() {
+        amounts::add(&mut used, &requested);
+        requested.retain(|name, _| used[name] > quota.hard[name]);
+        if requested.is_empty() {
             return Ok(Some(used));
         }
-        let of = |from: &Amounts| {
-            let shown = wanted
+        let describe = |from: &Amounts| {
+            let shown = requested
                 .keys()
                 .map(|name| format!("{name}={}", from.get(name).copied().unwrap_or(Quantity::ZERO)));
             shown.collect::<Vec<_>>().join(",")
         };
-        let requested = of(&wanted);
-        let before = of(&quota.used);
-        let limited = of(&quota.hard);
-        let name = &quota.name;
-        Err(format!("exceeded quota: {name}, requested: {requested}, used: {before}, limited: {limited}"))
+        Err(QuotaError::Exceeded {
+            quota: quota.name.clone(),
+            requested: describe(&requested),
+            used: describe(&quota.used),
+            limited: describe(&quota.hard),
+        })
     }
 }
 
@@ -129,7 +144,7 @@ mod tests {
         let kind = Kind::of(kind.0, kind.1).expect("counted");
         match Cost::of(kind, object, old, Timestamp::UNIX_EPOCH).used(quota) {
             Ok(used) => used.map_or(Value::Null, |used| amounts::write(&used)),
-            Err(why) => why.into(),
+            Err(error) => error.to_string().into(),
         }
     }
 

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use store::{Compare, Outcome, Txn};
 use tokio::sync::MutexGuard;
 
-use self::evaluate::{Cost, Uncovered};
+use self::evaluate::{Cost, QuotaError, Uncovered};
 use super::context::{Registry, SERVER_FIELD_MANAGER, status_of};
 use super::field_manager::FieldManager;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
@@ -36,7 +36,7 @@ struct PendingCharge<'a> {
     cost: Cost,
     quotas: Vec<Box<str>>,
     charged: Vec<ChargedQuota>,
-    _turn: MutexGuard<'a, ()>,
+    _namespace_lock: MutexGuard<'a, ()>,
 }
 
 /// A quota with its new usage.
@@ -55,7 +55,7 @@ fn kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
         return None;
     }
     let kind = Kind::of(&call.stored.group, &call.stored.plural)?;
-    let looks = match (&kind, call.info.subresource.as_str()) {
+    let is_counted = match (&kind, call.info.subresource.as_str()) {
         (Kind::Service | Kind::Claim, "") => matches!(operation, Operation::Create | Operation::Update),
         // A deadline moves a pod from the `NotTerminating` scope into `Terminating`.
         (Kind::Pod, "") if operation == Operation::Update => {
@@ -66,7 +66,7 @@ fn kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
         (Kind::Pod, "resize") => operation == Operation::Update,
         _ => false,
     };
-    looks.then_some(kind)
+    is_counted.then_some(kind)
 }
 
 /// Charges an otherwise admitted write, or rejects it. Without a quota this costs one cache lookup.
@@ -76,28 +76,28 @@ pub async fn charge<'a>(
     admission: &AdmissionAttributes<'_>,
     object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
-    let nothing = Ok(Charge::nothing());
-    let Some(kind) = kind(admission, object) else { return nothing };
+    let no_charge = Ok(Charge::nothing());
+    let Some(kind) = kind(admission, object) else { return no_charge };
     let cache = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0);
     let found = cache.map(|cache| cache.list(&Selection::all(&call.namespace))).unwrap_or_default();
     let has_rules = !found.is_empty() || !registry.gate.limited_resources().is_empty();
     if !has_rules || !registry.gate.runs_plugin("ResourceQuota") {
-        return nothing;
+        return no_charge;
     }
     let cost = Cost::of(kind, object, admission.old, registry.clock.now());
     if found.is_empty() {
-        return check_coverage(registry, call, &cost, &[]).and(nothing);
+        return check_coverage(registry, call, &cost, &[]).and(no_charge);
     }
-    let mut due = PendingCharge {
+    let mut pending = PendingCharge {
         registry,
         call,
         cost,
         quotas: found.iter().map(|quota| quota.name().into()).collect(),
         charged: Vec::new(),
-        _turn: registry.quota_locks.take(&call.namespace).await,
+        _namespace_lock: registry.quota_locks.take(&call.namespace).await,
     };
-    due.evaluate().await?;
-    Ok(Charge(Some(due)))
+    pending.evaluate().await?;
+    Ok(Charge(Some(pending)))
 }
 
 /// Rejects a write that `limitedResources` allows only under a quota that is not among these.
@@ -122,16 +122,19 @@ impl Charge<'_> {
     }
 
     pub async fn commit(self, backend: &StorageBackend, txn: Txn) -> Result<Committed, ApiError> {
-        let Some(mut due) = self.0 else { return backend.commit(txn).await };
+        let Some(mut pending) = self.0 else { return backend.commit(txn).await };
         for _ in 0..MAX_ATTEMPTS {
-            let whole = due.charged.iter().fold(txn.clone(), |txn, quota| {
-                txn.when(quota.key.clone(), Compare::ModRevision(quota.revision))
-                    .put(quota.key.clone(), quota.bytes.clone())
-            });
-            match backend.attempt(whole).await? {
+            let mut with_quotas = txn.clone();
+            for quota in &pending.charged {
+                with_quotas = with_quotas
+                    .when(quota.key.clone(), Compare::ModRevision(quota.revision))
+                    .put(quota.key.clone(), quota.bytes.clone());
+            }
+            match backend.attempt(with_quotas).await? {
                 Outcome::Committed { revision } => return Ok(Committed::Done(revision)),
-                Outcome::Conflict { key, .. } if due.charged.iter().any(|quota| quota.key == key) => {
-                    due.evaluate().await?;
+                // A quota has changed, which calls for a new evaluation but not for another round of admission.
+                Outcome::Conflict { key, .. } if pending.charged.iter().any(|quota| quota.key == key) => {
+                    pending.evaluate().await?;
                 }
                 Outcome::Conflict { .. } => return Ok(Committed::Conflict),
             }
@@ -141,9 +144,9 @@ impl Charge<'_> {
 }
 
 impl PendingCharge<'_> {
-    fn forbidden(&self, why: String) -> ApiError {
+    fn forbidden(&self, error: QuotaError) -> ApiError {
         let (group, plural) = self.call.names();
-        ApiError::forbidden(group, plural, meta::name(&self.cost.object), why)
+        ApiError::forbidden(group, plural, meta::name(&self.cost.object), error)
     }
 
     /// Evaluates the write against the quotas currently in the store.
@@ -160,7 +163,7 @@ impl PendingCharge<'_> {
             let stored = Cached::new(&target.key(), item.value, item.mod_revision);
             let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
             let quota = Quota::of(&old);
-            if let Some(used) = self.cost.used(&quota).map_err(|why| self.forbidden(why))? {
+            if let Some(used) = self.cost.used(&quota).map_err(|error| self.forbidden(error))? {
                 let bytes = self.charged_bytes(&target, &old, &used)?;
                 charged.push(ChargedQuota { key, revision: item.mod_revision, bytes });
             }

@@ -146,12 +146,12 @@ fn definition(spec: &mut Value) {
     }
     if let Some(conversion) = fields.get_mut("conversion").and_then(Value::as_object_mut) {
         let mut webhook = Map::new();
-        webhook.extend(
-            conversion.remove("webhookClientConfig").map(|client| ("clientConfig".to_owned(), client)),
-        );
-        let reviews = conversion.remove("conversionReviewVersions");
-        if !webhook.is_empty() {
-            webhook.extend(reviews.map(|versions| ("conversionReviewVersions".to_owned(), versions)));
+        let review_versions = conversion.remove("conversionReviewVersions");
+        if let Some(client_config) = conversion.remove("webhookClientConfig") {
+            webhook.insert("clientConfig".to_owned(), client_config);
+            if let Some(versions) = review_versions {
+                webhook.insert("conversionReviewVersions".to_owned(), versions);
+            }
             conversion.insert("webhook".to_owned(), webhook.into());
         }
     }

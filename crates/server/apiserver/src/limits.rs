@@ -76,24 +76,27 @@ struct InflightLimiter {
     free: Arc<Semaphore>,
     /// The queue.
     waiting: Semaphore,
-    /// The sizes of `free` and `waiting`.
-    limits: [usize; 2],
+    max_executing: usize,
+    max_waiting: usize,
 }
 
 impl InflightLimiter {
     fn new(limit: usize, waiting: usize) -> InflightLimiter {
-        let limits = [limit, waiting].map(|count| count.min(Semaphore::MAX_PERMITS));
+        let max_executing = limit.min(Semaphore::MAX_PERMITS);
+        let max_waiting = waiting.min(Semaphore::MAX_PERMITS);
         InflightLimiter {
-            free: Arc::new(Semaphore::new(limits[0])),
-            waiting: Semaphore::new(limits[1]),
-            limits,
+            free: Arc::new(Semaphore::new(max_executing)),
+            waiting: Semaphore::new(max_waiting),
+            max_executing,
+            max_waiting,
         }
     }
 
     /// The requests that execute, and those that wait.
     fn requests(&self) -> [u32; 2] {
-        [self.limits[0] - self.free.available_permits(), self.limits[1] - self.waiting.available_permits()]
-            .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+        let executing = self.max_executing - self.free.available_permits();
+        let waiting = self.max_waiting - self.waiting.available_permits();
+        [executing, waiting].map(|count| u32::try_from(count).unwrap_or(u32::MAX))
     }
 
     async fn enter(&self) -> Option<OwnedSemaphorePermit> {

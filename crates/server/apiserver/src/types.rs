@@ -198,9 +198,11 @@ pub trait Lookup: Send + Sync {
     /// The readable objects of a namespace that have a label.
     async fn labelled(
         &self,
-        (group, plural): (&str, &str),
+        group: &str,
+        plural: &str,
         namespace: &str,
-        (key, value): (&str, &str),
+        key: &str,
+        value: &str,
     ) -> Result<Vec<Arc<Value>>, ApiError> {
         let objects = self.scan(group, plural, Some(namespace), "").await?.flatten();
         Ok(objects.filter(|object| api_machinery::meta::label(object, key) == Some(value)).collect())

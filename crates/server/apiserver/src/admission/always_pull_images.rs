@@ -9,18 +9,28 @@ use super::{forbidden, is};
 use crate::references::{items, spec, text};
 use crate::types::{AdmissionRequest, Operation};
 
-/// The lists of a pod's spec, and the pointers from an item to the object with the image, and to its two fields.
-const PLACES: [(&str, &str, &str, &str); 4] = [
-    ("initContainers", "", "/image", "imagePullPolicy"),
-    ("containers", "", "/image", "imagePullPolicy"),
-    ("ephemeralContainers", "", "/image", "imagePullPolicy"),
-    ("volumes", "/image", "/reference", "pullPolicy"),
+/// A list in a pod's spec whose items name images.
+struct ImageFields {
+    list: &'static str,
+    /// The pointer from an item to the object with the image.
+    holder: &'static str,
+    /// The pointer from that object to the image.
+    image: &'static str,
+    /// The field of that object with the pull policy.
+    policy: &'static str,
+}
+
+const IMAGE_FIELDS: [ImageFields; 4] = [
+    ImageFields { list: "initContainers", holder: "", image: "/image", policy: "imagePullPolicy" },
+    ImageFields { list: "containers", holder: "", image: "/image", policy: "imagePullPolicy" },
+    ImageFields { list: "ephemeralContainers", holder: "", image: "/image", policy: "imagePullPolicy" },
+    ImageFields { list: "volumes", holder: "/image", image: "/reference", policy: "pullPolicy" },
 ];
 
 pub fn admit(request: &mut AdmissionRequest<'_>) {
-    let known = known_images(request);
-    let (Some(known), Some(pod)) = (known, request.object.as_deref_mut()) else { return };
-    for (list, holder, image, policy) in PLACES {
+    let Some(known) = known_images(request) else { return };
+    let Some(pod) = request.object.as_deref_mut() else { return };
+    for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
         let list = pod.pointer_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut);
         for holder in list.into_iter().flatten().filter_map(|item| item.pointer_mut(holder)) {
             if holder.is_object() && !known.contains(&identity(holder, image)) {
@@ -31,8 +41,9 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
 }
 
 pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let (Some(known), Some(pod)) = (known_images(request), request.object.as_deref()) else { return Ok(()) };
-    for (list, holder, image, policy) in PLACES {
+    let Some(known) = known_images(request) else { return Ok(()) };
+    let Some(pod) = request.object.as_deref() else { return Ok(()) };
+    for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
         for (index, item) in items(spec(pod), list).enumerate() {
             let Some(found) = item.pointer(holder).filter(|found| found.is_object()) else { continue };
             if found[policy] != "Always" && !known.contains(&identity(found, image)) {
@@ -57,8 +68,8 @@ fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, Stri
         return None;
     }
     let mut known = BTreeSet::new();
-    for (old, (list, holder, image, _)) in request.old.iter().flat_map(|old| PLACES.map(|place| (old, place)))
-    {
+    let Some(old) = request.old else { return Some(known) };
+    for ImageFields { list, holder, image, .. } in IMAGE_FIELDS {
         known.extend(items(spec(old), list).filter_map(|item| Some(identity(item.pointer(holder)?, image))));
     }
     Some(known)

@@ -209,15 +209,9 @@ fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
     if !request.info.name.is_empty() {
         return &request.info.name;
     }
-    let object = request.object.as_deref();
-    object
-        .map(
-            |object| {
-                if meta::name(object).is_empty() { meta::generate_name(object) } else { meta::name(object) }
-            },
-        )
-        .filter(|name| !name.is_empty())
-        .unwrap_or("Unknown")
+    let Some(object) = request.object.as_deref() else { return "Unknown" };
+    let candidates = [meta::name(object), meta::generate_name(object)];
+    candidates.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown")
 }
 
 fn forbidden(request: &AdmissionRequest<'_>, why: impl Display) -> ApiError {

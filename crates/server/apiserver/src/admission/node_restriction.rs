@@ -492,19 +492,21 @@ async fn certificate(
         }
     }
     let signer = spec_text("/signerName");
-    let wants = items(references::spec(&pod), "volumes").any(|volume| {
-        let mut sources =
-            volume.get("projected").into_iter().flat_map(|projected| items(projected, "sources"));
-        sources.any(|source| text(source, "/podCertificate/signerName") == signer)
-    });
+
     // As in the names of trust bundles, which have no slashes either.
     let verb = "request-serviceaccounts-podcertificate-signer";
     let what = signer.replace('/', ":");
-    if wants || is_granted(authorizer, request, verb, &what, account).await? {
+    if mounts_pod_certificate(&pod, signer) || is_granted(authorizer, request, verb, &what, account).await? {
         return Ok(());
     }
     let why = format!("pod {full:?} does not mount a podCertificate projected volume for signer {signer:?}");
     refuse(request, why)
+}
+
+fn mounts_pod_certificate(pod: &Value, signer: &str) -> bool {
+    let mut sources =
+        pod.array_at("/spec/volumes").iter().flat_map(|volume| volume.array_at("/projected/sources"));
+    sources.any(|source| text(source, "/podCertificate/signerName") == signer)
 }
 
 fn named(node: &str, request: &AdmissionRequest<'_>, why: &str) -> Result<(), ApiError> {

@@ -220,6 +220,7 @@ impl AdmissionSettings {
                 }
             }
         }
+        // The plugin has taken its own fields, so any that remain belong to another.
         let left = [
             ("defaults", file.defaults.is_some()),
             ("exemptions", file.exemptions.is_some()),
@@ -227,9 +228,10 @@ impl AdmissionSettings {
             ("limits", file.limits.is_some()),
             ("podNodeSelectorPluginConfig", file.pod_node_selector_plugin_config.is_some()),
         ];
-        left.iter()
-            .find(|(_, is_set)| *is_set)
-            .map_or(Ok(()), |(field, _)| bail!("{field}: not a field of this plugin"))
+        if let Some((field, _)) = left.iter().find(|(_, is_set)| *is_set) {
+            bail!("{field}: not a field of this plugin");
+        }
+        Ok(())
     }
 }
 

@@ -38,13 +38,10 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), PROBE_INTERV
 /// Reconciles APIServices until cancelled.
 pub async fn run(context: ControllerContext, index: Arc<ApiServiceIndex>, backends: Arc<BackendClient>) {
     let cache = |group, plural| context.cache.by_name(group, plural);
-    let caches = (
-        cache(GROUP, PLURAL),
-        cache("apiextensions.k8s.io", "customresourcedefinitions"),
-        cache("", "services"),
-        cache("discovery.k8s.io", "endpointslices"),
-    );
-    let (Some(own), Some(definitions), Some(services), Some(slices)) = caches else { return };
+    let Some(own) = cache(GROUP, PLURAL) else { return };
+    let Some(definitions) = cache("apiextensions.k8s.io", "customresourcedefinitions") else { return };
+    let Some(services) = cache("", "services") else { return };
+    let Some(slices) = cache("discovery.k8s.io", "endpointslices") else { return };
 
     let prober = AvailabilityProber { context, index, backends, own: own.clone(), services, slices };
     let known = BTreeMap::new();
@@ -105,8 +102,9 @@ impl Controller {
         let mut before = std::mem::take(&mut self.known);
         for object in all {
             let known = before.remove(object.name()).filter(|known| known.revision == object.revision);
-            let known = known.or_else(|| ObservedApiService::of(object));
-            self.known.extend(known.map(|known| (object.name().to_owned(), known)));
+            if let Some(observed) = known.or_else(|| ObservedApiService::of(object)) {
+                self.known.insert(object.name().to_owned(), observed);
+            }
         }
     }
 
@@ -155,7 +153,11 @@ impl Controller {
                 writes.push(self.prober.write(name, Availability::local()).await.map(drop));
             }
         }
-        writes.into_iter().try_fold(false, |_, write| write.map(|()| true))
+        let has_written = !writes.is_empty();
+        for result in writes {
+            result?;
+        }
+        Ok(has_written)
     }
 }
 

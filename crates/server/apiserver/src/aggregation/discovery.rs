@@ -8,7 +8,7 @@ use api_catalog::custom;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
-use super::local::{CRD_PRIORITY, priority};
+use super::local::{CRD_GROUP_PRIORITY, CRD_VERSION_PRIORITY, priority};
 use super::remote::RemoteApiService;
 use crate::catalog::Catalog;
 use crate::discovery::{GroupDiscovery, RootDiscovery};
@@ -41,7 +41,7 @@ pub fn merge<'a>(
     let name = |described: &GroupDiscovery| described.group["name"].as_str().unwrap_or_default().to_owned();
     // Groups of its own that have the same priority stay in their order.
     all.stable_sort_by(|(a, first), (b, second)| {
-        let custom = *a <= CRD_PRIORITY.0 && *b <= CRD_PRIORITY.0;
+        let custom = *a <= CRD_GROUP_PRIORITY && *b <= CRD_GROUP_PRIORITY;
         b.cmp(a).then_with(|| if custom { name(first).cmp(&name(second)) } else { Ordering::Equal })
     });
     let (core, named): (Vec<_>, Vec<_>) =
@@ -55,7 +55,7 @@ fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiSer
     let mut versions: Vec<(i64, Value)> = Vec::new();
     for version in known["versions"].as_array().into_iter().flatten() {
         if !others.iter().any(|remote| version["version"] == *remote.version) {
-            versions.push((CRD_PRIORITY.1, version.clone()));
+            versions.push((CRD_VERSION_PRIORITY, version.clone()));
         }
     }
     versions.extend(others.iter().map(|remote| (remote.version_priority, of_other(remote))));

@@ -44,9 +44,10 @@ const PRIORITIES: [(&str, i64); 24] = [
     ("metrics.k8s.io", 100),
     ("why.skiff.dev", 50),
 ];
-/// The group and version priority of CRDs. Local versions have the latter in a group that is shared with aggregated
-/// servers.
-pub const CRD_PRIORITY: (i64, i64) = (1000, 100);
+/// The group priority of CRDs.
+pub const CRD_GROUP_PRIORITY: i64 = 1000;
+/// The version priority of CRDs, and of local versions in a group that is shared with aggregated servers.
+pub const CRD_VERSION_PRIORITY: i64 = 100;
 
 pub fn priority(group: &str) -> i64 {
     let known = PRIORITIES.iter().find(|(known, _)| *known == group);
@@ -54,7 +55,7 @@ pub fn priority(group: &str) -> i64 {
         Some((_, priority)) => *priority,
         // It is listed first, and has no APIService of its own.
         None if group == GROUP => 20_000,
-        None => CRD_PRIORITY.0,
+        None => CRD_GROUP_PRIORITY,
     }
 }
 
@@ -93,7 +94,7 @@ pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
 }
 
 pub fn of_definition(group: &str, version: &str) -> Value {
-    registration(group, version, CRD_PRIORITY.1, ALWAYS)
+    registration(group, version, CRD_VERSION_PRIORITY, ALWAYS)
 }
 
 fn is_built_in(group: &Group, version: &str) -> bool {
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn every_built_in_group_has_a_priority() {
         let catalog = Catalog::built_in();
-        let unknown = |group: &&str| priority(group) == CRD_PRIORITY.0;
+        let unknown = |group: &&str| priority(group) == CRD_GROUP_PRIORITY;
         let groups: Vec<&str> = catalog.groups().iter().map(|group| group.name()).filter(unknown).collect();
         assert!(groups.is_empty(), "{groups:?}");
         let all = built_in(&catalog);

@@ -190,11 +190,11 @@ pub(super) async fn update(
         if allocate && slots.iter().any(|slot| bitmaps.get(*slot) == Some(true)) {
             return Ok(false);
         }
-        for (bitmap, slot) in
-            (0..bitmaps.0.len()).flat_map(|index| slots.iter().map(move |slot| (index, *slot)))
-        {
-            if let Some(offset) = bitmaps.0[bitmap].offset(slot) {
-                bitmaps.0[bitmap].set(offset, allocate);
+        for bitmap in &mut bitmaps.0 {
+            for slot in slots {
+                if let Some(offset) = bitmap.offset(*slot) {
+                    bitmap.set(offset, allocate);
+                }
             }
         }
         if bitmaps.write(backend).await? {

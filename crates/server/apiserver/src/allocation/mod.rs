@@ -167,9 +167,9 @@ async fn plan_service(
     }
     reservation.new_ports = after.ports.difference(&before.ports).copied().collect();
     if reservation.new_ports.len() <= MAX_INLINE_PORTS {
-        claims
-            .claim
-            .extend(reservation.new_ports.drain(..).map(|port| (ports::key(port), owner(service).into())));
+        for port in reservation.new_ports.drain(..) {
+            claims.claim.push((ports::key(port), owner(service).into()));
+        }
     }
     reservation.old_ports = before.ports.difference(&after.ports).copied().collect();
     if reservation.old_ports.len() <= MAX_INLINE_PORTS {

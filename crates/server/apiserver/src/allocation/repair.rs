@@ -34,7 +34,8 @@ const ADDRESS_GRACE: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
 /// A bit is set before its Service is stored, so it is cleared only when comparisons have found it unused for this long.
 const BIT_GRACE: Duration = Duration::from_secs(300);
 /// The count and bytes of deletion events that are processed together.
-const BATCH: (usize, usize) = (256, 1 << 20);
+const BATCH_EVENTS: usize = 256;
+const BATCH_BYTES: usize = 1 << 20;
 /// Upstream's name of the reporting controller.
 const REPORTER: &str = "ipallocator-repair-controller";
 
@@ -100,7 +101,7 @@ impl Repair {
                 () = sleep_until(due) => return Ok(known),
                 () = gone.wait() => {}
             }
-            match gone.take(BATCH.0, BATCH.1) {
+            match gone.take(BATCH_EVENTS, BATCH_BYTES) {
                 Next::Events(events) => {
                     for event in events.iter().filter(|event| event.deleted) {
                         self.handle_deletion(event, &services).await?;

@@ -90,7 +90,9 @@ impl Reservation {
             });
             let count = batch.len();
             match allocator.backend.attempt(txn).await? {
-                Outcome::Committed { .. } => drop(keys.drain(..count)),
+                Outcome::Committed { .. } => {
+                    keys.drain(..count);
+                }
                 // A repair was faster.
                 Outcome::Conflict { key: changed, .. } => keys.retain(|(key, _)| **key != *changed),
             }

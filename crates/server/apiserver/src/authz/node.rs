@@ -130,8 +130,7 @@ impl NodeAuthorizer {
         match (info.subresource.as_str(), info.verb.as_str()) {
             ("", "get") => self.related(node, info).await,
             ("", "list" | "watch") => {
-                let selector = FieldSelector::parse(&info.field_selector);
-                if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
+                if selects_only_node(node, info) {
                     return yes();
                 }
                 if !info.name.is_empty() {
@@ -154,8 +153,7 @@ impl NodeAuthorizer {
             "create" => yes(),
             "get" | "update" | "patch" | "delete" => self.related(node, info).await,
             "list" | "watch" | "deletecollection" => {
-                let selector = FieldSelector::parse(&info.field_selector);
-                if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
+                if selects_only_node(node, info) {
                     return yes();
                 }
                 no("can only list/watch/deletecollection resourceslices with nodeName field selector")
@@ -172,8 +170,7 @@ impl NodeAuthorizer {
             ("", "create") => yes(),
             ("", "get") => self.related(node, info).await,
             ("", "list" | "watch") => {
-                let selector = FieldSelector::parse(&info.field_selector);
-                if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
+                if selects_only_node(node, info) {
                     return yes();
                 }
                 no("can only list/watch podcertificaterequests with nodeName field selector")
@@ -286,6 +283,12 @@ impl NodeAuthorizer {
     }
 }
 
+/// Whether a field selector restricts the request to the objects of this node.
+fn selects_only_node(node: &str, info: &RequestInfo) -> bool {
+    FieldSelector::parse(&info.field_selector)
+        .is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node))
+}
+
 fn own_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
     match (info.subresource.as_str(), info.verb.as_str()) {
         // Admission checks that it is the node's own.
@@ -349,8 +352,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn objects_related_to_a_node() {
+    fn authorizer_with_related_objects() -> NodeAuthorizer {
         let pod = json!({"metadata": {"name": "p", "namespace": "x"}, "spec": {
             "nodeName": "a", "serviceAccountName": "sa",
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "claim"}}],
@@ -373,7 +375,12 @@ mod tests {
             slice("a"),
             slice("b"),
         ];
-        let authorizer = NodeAuthorizer::new(Objects::of(&objects));
+        NodeAuthorizer::new(Objects::of(&objects))
+    }
+
+    #[tokio::test]
+    async fn objects_related_to_a_node() {
+        let authorizer = authorizer_with_related_objects();
         let table = [
             ("get - x persistentvolumeclaims claim", true),
             ("get - y persistentvolumeclaims claim", false),

@@ -27,10 +27,10 @@ impl Lens {
             "scale" => {
                 resource.subresources.scale.clone().map(Lens::Scale).ok_or_else(ApiError::no_such_path)
             }
-            other if resource.part(other).is_some() => {
-                Ok(Lens::Part(resource.part(other).map_or("", |part| part.name)))
-            }
             other => {
+                if let Some(part) = resource.part(other) {
+                    return Ok(Lens::Part(part.name));
+                }
                 let text = format!("the subresource {other} is not served by this server yet");
                 Err(ApiError::new(Reason::Unknown, text).with_code(501))
             }

@@ -28,7 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// The label of API server Leases, as upstream.
-const LABEL: (&str, &str) = ("apiserver.kubernetes.io/identity", "kube-apiserver");
+const IDENTITY_LABEL: &str = "apiserver.kubernetes.io/identity";
+const IDENTITY: &str = "kube-apiserver";
 /// The annotation that holds the server's port.
 const PORT_ANNOTATION: &str = "skiff.dev/port";
 const DEFAULT_PORT: u16 = 6443;
@@ -42,15 +43,23 @@ struct ObservedLease {
     since: Instant,
 }
 
+/// What the Lease of an API server says.
+#[derive(Debug, PartialEq, Eq)]
+struct ServerLease {
+    name: String,
+    address: SocketAddr,
+    revision: String,
+}
+
 /// The observed servers, by Lease name.
 #[derive(Debug, Default)]
 struct Servers(BTreeMap<String, ObservedLease>);
 
 impl Servers {
     /// Records the current name, address and revision of each Lease.
-    fn observe(&mut self, leases: Vec<(String, SocketAddr, String)>, now: Instant) {
+    fn observe(&mut self, leases: Vec<ServerLease>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
-        for (name, address, revision) in leases {
+        for ServerLease { name, address, revision } in leases {
             let known = before.remove(&name).filter(|seen| seen.revision == revision);
             let seen = known.unwrap_or(ObservedLease { address, revision, since: now });
             self.0.insert(name, ObservedLease { address, ..seen });
@@ -185,10 +194,10 @@ impl EndpointReconciler {
             Ok(())
         };
         let outcome = held.await;
-        if outcome.is_ok() && std::mem::take(&mut self.failing) {
+        if outcome.is_ok() && self.failing {
             self.servers.restart_timeouts(Instant::now());
         }
-        self.failing |= outcome.is_err();
+        self.failing = outcome.is_err();
         self.renew = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
         outcome
     }
@@ -197,7 +206,7 @@ impl EndpointReconciler {
         json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {
-                "name": self.name, "namespace": "kube-system", "labels": {LABEL.0: LABEL.1},
+                "name": self.name, "namespace": "kube-system", "labels": {IDENTITY_LABEL: IDENTITY},
                 "annotations": {PORT_ANNOTATION: self.address.port().to_string()},
             },
             "spec": {
@@ -289,23 +298,31 @@ fn name(address: IpAddr) -> String {
 }
 
 /// Name, address and revision of a server's Lease; `None` for other Leases. Older versions record no port.
-fn entry(lease: &Value, own_port: u16) -> Option<(String, SocketAddr, String)> {
-    if lease["metadata"]["labels"][LABEL.0] != LABEL.1 {
+fn entry(lease: &Value, own_port: u16) -> Option<ServerLease> {
+    if lease["metadata"]["labels"][IDENTITY_LABEL] != IDENTITY {
         return None;
     }
     let port = lease["metadata"]["annotations"][PORT_ANNOTATION].as_str().and_then(|port| port.parse().ok());
     let port = port.filter(|port| *port > 0).unwrap_or(own_port);
     let address = SocketAddr::new(lease["spec"]["holderIdentity"].as_str()?.parse().ok()?, port);
-    Some((meta::name(lease).to_owned(), address, meta::resource_version(lease).to_owned()))
+    Some(ServerLease {
+        name: meta::name(lease).to_owned(),
+        address,
+        revision: meta::resource_version(lease).to_owned(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lease(last: u8, revision: u64) -> (String, SocketAddr, String) {
+    fn lease(last: u8, revision: u64) -> ServerLease {
         let address = IpAddr::from([192, 0, 2, last]);
-        (name(address), SocketAddr::new(address, DEFAULT_PORT), revision.to_string())
+        ServerLease {
+            name: name(address),
+            address: SocketAddr::new(address, DEFAULT_PORT),
+            revision: revision.to_string(),
+        }
     }
 
     #[test]
@@ -333,30 +350,30 @@ mod tests {
     fn leases_expire_by_the_observers_clock() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
-        let own = lease(1, 1).0;
+        let own = lease(1, 1).name;
         let mut servers = Servers::default();
         servers.observe(vec![lease(1, 1), lease(2, 2), lease(3, 3)], at(0));
         servers.observe(vec![lease(1, 1), lease(2, 4), lease(3, 3)], at(10));
         assert_eq!(servers.next(&own), Some(at(15)));
         assert_eq!(servers.gone(&own, at(14)), []);
-        assert_eq!(servers.gone(&own, at(20)), [(lease(3, 3).0, "3".to_owned())]);
+        assert_eq!(servers.gone(&own, at(20)), [(lease(3, 3).name, "3".to_owned())]);
         // No server could write in between.
         servers.restart_timeouts(at(20));
         assert_eq!(servers.gone(&own, at(34)), []);
         servers.observe(vec![lease(2, 4)], at(21));
-        assert_eq!(servers.addresses(lease(1, 1).1), [lease(1, 1).1, lease(2, 4).1]);
+        assert_eq!(servers.addresses(lease(1, 1).address), [lease(1, 1).address, lease(2, 4).address]);
     }
 
     #[test]
     fn leases_of_others_do_not_count() {
         let of = |label: &str, holder: &str| {
             entry(
-                &json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {LABEL.0: label}},
+                &json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {IDENTITY_LABEL: label}},
                 "spec": {"holderIdentity": holder}}),
                 DEFAULT_PORT,
             )
         };
-        assert_eq!(of("kube-apiserver", "192.0.2.1").map(|(_, _, revision)| revision).as_deref(), Some("7"));
+        assert_eq!(of("kube-apiserver", "192.0.2.1").map(|lease| lease.revision).as_deref(), Some("7"));
         assert_eq!(of("kube-apiserver", "somebody"), None);
         assert_eq!(of("other", "192.0.2.1"), None);
         assert_eq!(name("2001:db8::1".parse().expect("an address")), "apiserver-2001-db8-0-0-0-0-0-1");

@@ -100,8 +100,9 @@ impl ConversionCache {
             replies: self,
             objects,
         };
-        let (turn, own, others) = batch.begin();
+        let Assignment { turn, own, others } = batch.begin();
         batch.fill(&own, &send_request).await?;
+        // Released before waiting, since this is what wakes the requests that wait for these conversions.
         drop(turn);
         self.settled(&batch.questions, &others).await;
         let left = batch.missing();
@@ -112,6 +113,7 @@ impl ConversionCache {
     /// Waits until the conversions that were in progress have finished or been abandoned.
     async fn settled(&self, questions: &[ConversionKey], others: &[(usize, u64)]) {
         loop {
+            // Created before the check, so that no notification in between is lost.
             let changed = self.changed.notified();
             let is_open = |(at, by): &(usize, u64)| matches!(self.lock().all.get(&questions[*at]), Some(Slot::Requested(number)) if number == by);
             if !others.iter().any(is_open) {
@@ -146,9 +148,18 @@ struct Batch<'a> {
     found: Vec<Option<Arc<Cached>>>,
 }
 
+/// Who converts the objects of a batch that are not cached. Objects are named by their index in the batch.
+struct Assignment<'a> {
+    turn: ConversionGuard<'a>,
+    /// Claimed by this request.
+    own: Vec<usize>,
+    /// In progress elsewhere, each with the ID of that request.
+    others: Vec<(usize, u64)>,
+}
+
 impl<'a> Batch<'a> {
     /// Takes the cached results, claims the unclaimed conversions, and returns the owners of the rest.
-    fn begin(&mut self) -> (ConversionGuard<'a>, Vec<usize>, Vec<(usize, u64)>) {
+    fn begin(&mut self) -> Assignment<'a> {
         let mut own = Vec::new();
         let mut others = Vec::new();
         let mut places = self.replies.lock();
@@ -165,14 +176,17 @@ impl<'a> Batch<'a> {
             }
         }
         let questions = own.iter().map(|at| self.questions[*at].clone()).collect();
-        (ConversionGuard { replies: self.replies, number, questions }, own, others)
+        let turn = ConversionGuard { replies: self.replies, number, questions };
+        Assignment { turn, own, others }
     }
 
     /// The objects that are still unconverted after checking the cache again.
     fn missing(&mut self) -> Vec<usize> {
         let places = self.replies.lock();
         for (question, found) in self.questions.iter().zip(&mut self.found) {
-            if let (None, Some(Slot::Known(object))) = (&found, places.all.get(question)) {
+            if found.is_none()
+                && let Some(Slot::Known(object)) = places.all.get(question)
+            {
                 *found = Some(object.clone());
             }
         }
@@ -181,14 +195,14 @@ impl<'a> Batch<'a> {
 
     async fn fill<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
         &mut self,
-        places: &[usize],
+        indexes: &[usize],
         send_request: impl Fn(Vec<Arc<Cached>>) -> A,
     ) -> Result<(), ApiError> {
-        if places.is_empty() {
+        if indexes.is_empty() {
             return Ok(());
         }
-        let converted = send_request(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
-        for (at, object) in places.iter().zip(converted) {
+        let converted = send_request(indexes.iter().map(|at| self.objects[*at].clone()).collect()).await?;
+        for (at, object) in indexes.iter().zip(converted) {
             self.replies.keep(&self.questions[*at], &object);
             self.found[*at] = Some(object);
         }

@@ -74,8 +74,7 @@ async fn serving(
     port: &str,
     trust: Trust,
 ) -> Result<Vec<Destination>, ApiError> {
-    let slices =
-        lookup.labelled(("discovery.k8s.io", "endpointslices"), namespace, (SERVICE_NAME, name)).await?;
+    let slices = lookup.labelled("discovery.k8s.io", "endpointslices", namespace, SERVICE_NAME, name).await?;
     let mut found = Vec::new();
     for slice in &slices {
         let Some(port) = served_at(slice, port) else { continue };

@@ -80,12 +80,12 @@ impl MemoryBudgets {
 
     /// Waits for working memory, or fails with 429. A request for more than there is runs alone.
     pub async fn reserve(&self, tenant: Tenant, bytes: usize) -> Result<Reservation, ApiError> {
-        let pool = match bytes <= MAX_SMALL_REQUEST_BYTES {
-            // Flow control bounds their number, and a Lease must not wait for users.
-            true if tenant.is_system => return Ok(Reservation::default()),
-            true => &self.small,
-            false => &self.large,
-        };
+        let is_small = bytes <= MAX_SMALL_REQUEST_BYTES;
+        // Flow control bounds their number, and a Lease must not wait for users.
+        if is_small && tenant.is_system {
+            return Ok(Reservation::default());
+        }
+        let pool = if is_small { &self.small } else { &self.large };
         let permit = pool.acquire(tenant, bytes).await.ok_or_else(|| exhausted("decoding requests"))?;
         Ok(Reservation(Some(permit)))
     }

@@ -265,7 +265,9 @@ impl Drop for UnsentFrame {
             let mut frames = lock(&outbox.large_frames);
             let key = (self.data.as_ptr().addr(), size);
             let others = frames.remove(&key).map_or(0, |holders| holders - 1);
-            frames.extend((others > 0).then_some((key, others)));
+            if others > 0 {
+                frames.insert(key, others);
+            }
             others == 0
         };
         if was_last {

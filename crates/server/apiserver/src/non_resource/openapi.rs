@@ -63,7 +63,7 @@ impl CachedSpec {
 enum Spec {
     V2,
     V2Protobuf,
-    V3(String, String),
+    V3 { group: String, version: String },
 }
 
 pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Response<Body>, ApiError> {
@@ -129,7 +129,7 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
         .iter()
         .filter(unknown)
         .flat_map(|group| group.versions().into_iter().map(|version| (group.name(), version)))
-        .map(|(group, version)| Spec::V3(group.to_owned(), version.to_owned()))
+        .map(|(group, version)| Spec::V3 { group: group.to_owned(), version: version.to_owned() })
         .collect();
     let made = if specs.is_empty() {
         Vec::new()
@@ -141,7 +141,7 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
     };
     for group in groups.iter().filter(unknown) {
         let own = made.iter().filter_map(|(spec, tag)| match spec {
-            Spec::V3(name, version) if name == group.name() => Some((version.clone(), tag.clone())),
+            Spec::V3 { group: name, version } if name == group.name() => Some((version.clone(), tag.clone())),
             _ => None,
         });
         let own: BTreeMap<String, String> = own.collect_btree();
@@ -177,7 +177,7 @@ async fn of_version(
     if let Some(known) = last.as_ref().filter(|last| last.is_of(group, version)) {
         return Ok(known.document.clone());
     }
-    let spec = Spec::V3(group.name().to_owned(), version.to_owned());
+    let spec = Spec::V3 { group: group.name().to_owned(), version: version.to_owned() };
     let document = Arc::new(document(openapi, Value::Null, spec).await?);
     let group = Arc::downgrade(group);
     let version = version.to_owned();
@@ -207,7 +207,7 @@ async fn generate<T: Send + 'static>(
         let one = |spec: &Spec| match spec {
             Spec::V2 => documents.v2(),
             Spec::V2Protobuf => documents.v2_protobuf(),
-            Spec::V3(group, version) => documents.v3(group, version),
+            Spec::V3 { group, version } => documents.v3(group, version),
         };
         specs.iter().map(|spec| keep(spec, one(spec))).collect()
     };

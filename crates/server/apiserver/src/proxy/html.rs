@@ -109,10 +109,11 @@ fn rewrite(page: &[u8], links: &Redirects<'_>) -> Option<Vec<u8>> {
             return None;
         }
     }
-    (copied > 0).then(|| {
-        out.extend_from_slice(&page[copied..]);
-        out
-    })
+    if copied == 0 {
+        return None;
+    }
+    out.extend_from_slice(&page[copied..]);
+    Some(out)
 }
 
 /// As much of an HTML tokenizer as finds the attributes of start tags.
@@ -149,7 +150,9 @@ impl Scanner<'_> {
     /// The value behind an attribute's name, without its quotes.
     fn value(&mut self) -> Option<Range<usize>> {
         self.take_while(|byte| byte.is_ascii_whitespace());
-        self.peek().filter(|byte| *byte == b'=')?;
+        if self.peek() != Some(b'=') {
+            return None;
+        }
         self.position += 1;
         self.take_while(|byte| byte.is_ascii_whitespace());
         let Some(quote) = self.peek().filter(|byte| matches!(byte, b'"' | b'\'')) else {
@@ -181,7 +184,11 @@ impl Scanner<'_> {
                 break;
             }
             let attribute = self.name();
-            urls.extend(self.value().filter(|_| url_attributes(&element).contains(&attribute.as_str())));
+            if let Some(value) = self.value()
+                && url_attributes(&element).contains(&attribute.as_str())
+            {
+                urls.push(value);
+            }
         }
         if RAW_TEXT.contains(&element.as_str()) {
             self.skip_past(format!("</{element}").as_bytes());

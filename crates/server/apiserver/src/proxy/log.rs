@@ -38,9 +38,9 @@ pub(crate) async fn log(
             kubelets.cache.resource(&call.stored).and_then(|pods| pods.get(&call.key()))
         }
     };
-    pod.iter().try_for_each(|pod| pod.require_readable(&call.stored))?;
-    let pod = pod.and_then(|pod| pod.value());
     let pod = pod.ok_or_else(|| call.not_found())?;
+    pod.require_readable(&call.stored)?;
+    let pod = pod.value().ok_or_else(|| call.not_found())?;
     let container = container(call, &pod)?;
     if crate::references::node_name(&pod).is_empty() {
         let empty = http::Response::new(full(Bytes::new()));

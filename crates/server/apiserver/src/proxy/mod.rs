@@ -273,9 +273,7 @@ pub(crate) async fn carry(
     };
     if let Some(translation) = translation {
         translation.carry(Box::new(client), backend).await;
-        return drop(permit);
-    }
-    if let Err(error) = relay(client, backend).await {
+    } else if let Err(error) = relay(client, backend).await {
         tracing::debug!(%error, "upgraded connection closed with an error");
     }
     drop(permit);

@@ -93,15 +93,15 @@ async fn store(
             Err(error) => {
                 if states.is_final(&stored, Err(&error)).await? {
                     return Err(error);
-                } else {
-                    continue;
                 }
+                // The error was about an outdated state from the watch cache.
+                continue;
             }
         };
         registry.sections.carry_over(&pod.stored, &stored.bytes(), &bytes);
         let txn = storage::replacement(&pod.store_key(), stored.revision, bytes.clone());
         if let Committed::Done(revision) = registry.backend.commit(txn).await? {
-            changes::record(registry, pod, (&pod.store_key(), revision), Some(&stored), Some(&bytes));
+            changes::record(registry, pod, &pod.store_key(), revision, Some(&stored), Some(&bytes));
             return Ok(());
         }
     }

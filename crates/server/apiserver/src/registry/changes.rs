@@ -58,7 +58,8 @@ pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
 pub fn record(
     registry: &Registry,
     call: &ResourceCall,
-    (key, revision): (&str, u64),
+    key: &str,
+    revision: u64,
     before: Option<&Cached>,
     after: Option<&Bytes>,
 ) {

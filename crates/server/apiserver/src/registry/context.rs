@@ -69,8 +69,10 @@ pub async fn current(backend: &StorageBackend, call: &ResourceCall) -> Result<Op
     let key = call.key();
     let _span = crate::telemetry::span("Store get");
     let found = backend.store.get(&call.store_key()).await.map_err(store_error)?;
-    let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision));
-    found.map(|object| object.require_readable(&call.stored).map(|()| object)).transpose()
+    let Some(item) = found else { return Ok(None) };
+    let object = Cached::new(&key, item.value, item.mod_revision);
+    object.require_readable(&call.stored)?;
+    Ok(Some(object))
 }
 
 /// Upstream's field manager for the server's own writes.
@@ -81,7 +83,9 @@ pub const SERVER_FIELD_MANAGER: &str = "kube-apiserver";
 pub fn status_of(
     cache: &Cache,
     call: &ResourceCall,
-    (group, version, plural): (&str, &str, &str),
+    group: &str,
+    version: &str,
+    plural: &str,
     name: &str,
 ) -> Result<ResourceCall, ApiError> {
     let mut target = call.about(&call.namespace, name);

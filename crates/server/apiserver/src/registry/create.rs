@@ -44,12 +44,12 @@ pub struct DesiredObject {
 
 impl From<Value> for DesiredObject {
     fn from(object: Value) -> DesiredObject {
-        (object, EmptyFields::default()).into()
+        DesiredObject::new(object, EmptyFields::default())
     }
 }
 
-impl From<(Value, EmptyFields)> for DesiredObject {
-    fn from((object, empty): (Value, EmptyFields)) -> DesiredObject {
+impl DesiredObject {
+    pub fn new(object: Value, empty: EmptyFields) -> DesiredObject {
         DesiredObject { object, empty, owners: None }
     }
 }
@@ -74,13 +74,16 @@ pub async fn create(
     };
     // The audit record is filled in while the body is decoded.
     let is_shareable = !telemetry::wants(audit::Level::Metadata);
-    let (prepared, _defaults) = match is_shareable.then(|| registry.creates.get(request)).flatten() {
+    let recent = if is_shareable { registry.creates.get(request) } else { None };
+    let (prepared, _defaults) = match recent {
         Some(prepared) => (prepared, Reservation::default()),
         None => {
             let before = warnings.len();
-            let sent = decode::object(call, body, None, options.field_validation, warnings)?;
-            let defaults = intake::reserve_defaults(registry, call, &sent.0).await?;
-            let prepared = Arc::new(prepare_object(call, &owner, sent.into(), warnings)?);
+            let (object, empty) = decode::object(call, body, None, options.field_validation, warnings)?;
+            let defaults = intake::reserve_defaults(registry, call, &object).await?;
+            let prepared =
+                Arc::new(prepare_object(call, &owner, DesiredObject::new(object, empty), warnings)?);
+            // Only a request with `generateName` can succeed twice, and a shared result would not repeat warnings.
             if is_shareable && warnings.len() == before && meta::name(&prepared.object).is_empty() {
                 registry.creates.add(request, &prepared);
             }
@@ -170,13 +173,14 @@ async fn create_prepared(
         empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
         let name = meta::name(&object).to_owned();
         let made =
-            create_named(registry, &admission, (object, &empty), &owners, has_revision, warnings).await?;
-        match (made, spare) {
-            (Some(made), _) => return Ok(made),
-            (None, _) if !is_generated => return Err(ApiError::already_exists(group, plural, &name)),
-            (None, Some(spare)) => prepared = spare,
-            (None, None) => return Err(ApiError::generate_name_conflict(group, plural, &name, 1)),
+            create_named(registry, &admission, object, &empty, &owners, has_revision, warnings).await?;
+        if let Some(made) = made {
+            return Ok(made);
         }
+        if !is_generated {
+            return Err(ApiError::already_exists(group, plural, &name));
+        }
+        prepared = spare.ok_or_else(|| ApiError::generate_name_conflict(group, plural, &name, 1))?;
     }
 }
 
@@ -213,14 +217,8 @@ fn prepare(call: &ResourceCall, object: &mut Value) {
 fn identify(registry: &Registry, object: &mut Value) {
     let prefix = meta::generate_name(object);
     if meta::name(object).is_empty() && !prefix.is_empty() {
-        let cut = prefix
-            .char_indices()
-            .map(|(at, _)| at)
-            .take_while(|at| *at <= MAX_GENERATED_PREFIX)
-            .last()
-            .unwrap_or(0);
-        let cut = if prefix.len() <= MAX_GENERATED_PREFIX { prefix.len() } else { cut };
-        let name = format!("{}{}", &prefix[..cut], registry.entropy.suffix(GENERATED_SUFFIX_LENGTH));
+        let prefix = &prefix[..prefix.floor_char_boundary(MAX_GENERATED_PREFIX)];
+        let name = format!("{prefix}{}", registry.entropy.suffix(GENERATED_SUFFIX_LENGTH));
         meta::set_name(object, &name);
     }
     meta::set_uid(object, &registry.entropy.uuid());
@@ -272,10 +270,8 @@ async fn is_taken(
     let Some(item) = registry.backend.store.get(store_key).await.map_err(storage::store_error)? else {
         return Ok(false);
     };
-    if !Cached::new(name, item.value, item.mod_revision)
-        .value()
-        .is_some_and(|value| meta::is_deleting(&value))
-    {
+    let existing = Cached::new(name, item.value, item.mod_revision);
+    if !existing.value().is_some_and(|value| meta::is_deleting(&value)) {
         return Ok(true);
     }
     let (group, plural) = call.names();
@@ -289,7 +285,8 @@ async fn is_taken(
 async fn create_named(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
-    (mut attempt, empty): (Value, &EmptyFields),
+    mut attempt: Value,
+    empty: &EmptyFields,
     owners: &Tracked,
     has_revision: bool,
     warnings: &mut Vec<String>,
@@ -315,6 +312,7 @@ async fn create_named(
         warnings.truncate(before);
         let claims = allocation::plan(&registry.allocator, admission, &mut attempt).await?;
         registry.admission.check(admission, Some(&mut attempt), warnings).await?;
+        // Quota comes last, as upstream, so that it counts only what all other admission has accepted.
         let charge = quota::charge(registry, call, admission, &attempt).await?;
         if has_revision && !admission.dry_run {
             return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
@@ -337,7 +335,7 @@ async fn create_named(
         let txn = storage::creation(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
         if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
-            changes::record(registry, call, (&store_key, revision), None, Some(&bytes));
+            changes::record(registry, call, &store_key, revision, None, Some(&bytes));
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
         if is_taken(registry, call, &store_key, &name).await? {

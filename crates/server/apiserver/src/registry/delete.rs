@@ -36,18 +36,18 @@ pub async fn delete(
 ) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     warnings.extend(propagation_warning(call, &options));
-    let (removed, object) = match delete_object(registry, call, &options, warnings).await {
+    let Deletion { is_removed, object } = match delete_object(registry, call, &options, warnings).await {
         Err(error) if error.reason() == Reason::StorageReadError => {
             return Box::pin(unreadable::delete(registry, call, &options, error)).await;
         }
         deleted => deleted?,
     };
-    if removed && !call.stored.rules.return_deleted_object {
+    if is_removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
             .map_err(ApiError::internal)?;
         return Ok(Reply::value(success(call, &value)));
     }
-    let accepted = !removed && options.cascades;
+    let accepted = !is_removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok(Reply::object(object.into()).with_code(code))
 }
@@ -66,23 +66,31 @@ fn success(call: &ResourceCall, object: &Value) -> Value {
     json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details})
 }
 
-/// Deletes an object or starts its deletion. The flag is whether it is gone.
+/// The outcome of a deletion.
+pub struct Deletion {
+    /// False if the object is terminating: it waits for finalizers or for its grace period.
+    pub is_removed: bool,
+    /// Its last state.
+    pub object: Cached,
+}
+
+/// Deletes an object or starts its deletion.
 pub async fn delete_object(
     registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
-) -> Result<(bool, Cached), ApiError> {
+) -> Result<Deletion, ApiError> {
     let built_in_only = options.admitted || !registry.admission.dynamic.may_match(call, Operation::Delete);
     let mut states = States::new(registry, call, built_in_only && !options.dry_run);
     let before = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(before);
         let stored = states.read().await?;
-        if let Some(outcome) =
-            attempt(registry, call, options, &stored, built_in_only, warnings).await.transpose()
-            && states.is_final(&stored, outcome.as_ref().map(|(_, object)| object.revision)).await?
-        {
+        let attempted = attempt(registry, call, options, &stored, built_in_only, warnings).await;
+        let Some(outcome) = attempted.transpose() else { continue };
+        let revision = outcome.as_ref().map(|deletion| deletion.object.revision);
+        if states.is_final(&stored, revision).await? {
             return outcome;
         }
     }
@@ -98,7 +106,7 @@ async fn attempt(
     stored: &Cached,
     built_in_only: bool,
     warnings: &mut Vec<String>,
-) -> Result<Option<(bool, Cached)>, ApiError> {
+) -> Result<Option<Deletion>, ApiError> {
     let key = call.key();
     let store_key = call.store_key();
     let outline = Outline::of(&stored.bytes(), call.stored.rules.section);
@@ -126,34 +134,35 @@ async fn attempt(
         registry.admission.mutate(&admission, None, warnings).await?;
         registry.admission.check(&admission, None, warnings).await?;
     }
-    let (new, gone) = match plan(call, &old, options, registry.clock.now()) {
-        Step::Nothing => return Ok(Some((false, stored.at(stored.revision)))),
+    let (new, is_removed) = match plan(call, &old, options, registry.clock.now()) {
+        Step::Nothing => return Ok(Some(Deletion { is_removed: false, object: stored.at(stored.revision) })),
         Step::Mark(new) => (new, false),
         Step::Remove(last) => (last, true),
     };
     let bytes = match &outline {
-        _ if gone && new == *old => stored.bytes(),
+        _ if is_removed && new == *old => stored.bytes(),
         Some(outline) => {
             sections::encode(&call.stored, &new, outline.managed_fields().unwrap_or_default(), Some(outline))?
         }
         None => storage::encode(&new)?,
     };
     if options.dry_run {
-        return Ok(Some((gone, Cached::new(&key, bytes, stored.revision))));
+        return Ok(Some(Deletion { is_removed, object: Cached::new(&key, bytes, stored.revision) }));
     }
-    let (claims, txn) = if gone {
+    let (claims, txn) = if is_removed {
         let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
         (released, storage::removal(&store_key, stored.revision))
     } else {
         (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
     };
+    // Free the decoded values before waiting for the disk.
     drop((shown, old, new));
     let commit = |txn| registry.backend.commit(txn);
     let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
         return Ok(None);
     };
-    changes::record(registry, call, (&store_key, revision), Some(stored), (!gone).then_some(&bytes));
-    Ok(Some((gone, Cached::new(&key, bytes, revision))))
+    changes::record(registry, call, &store_key, revision, Some(stored), (!is_removed).then_some(&bytes));
+    Ok(Some(Deletion { is_removed, object: Cached::new(&key, bytes, revision) }))
 }
 
 /// What a deletion does to an object.
@@ -174,23 +183,25 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
     let grace = rules.graceful_delete.map_or(0, |grace| grace(old, options.grace)).max(0);
     match meta::deletion_timestamp(old) {
         Some(deadline) => {
-            let before = meta::deletion_grace_period_seconds(old).unwrap_or(0);
+            let old_grace = meta::deletion_grace_period_seconds(old).unwrap_or(0);
             // A grace period can only be shortened, and only explicitly.
-            let shorter = options.grace.is_some() && grace < before;
-            if (before > 0 && !shorter) || has_spec_finalizers(old) {
+            let shorter = options.grace.is_some() && grace < old_grace;
+            if (old_grace > 0 && !shorter) || has_spec_finalizers(old) {
                 return Step::Nothing;
             }
             if shorter {
-                let earlier = SignedDuration::from_secs(before - grace);
+                let earlier = SignedDuration::from_secs(old_grace - grace);
                 // The deadline of a huge grace period was capped, so subtracting can overshoot.
                 let deadline = deadline.checked_sub(earlier).ok().filter(timestamp::is_in_range);
                 mark(&mut new, deadline.unwrap_or(now), grace);
             }
-            let left = if shorter { grace } else { before };
-            match (left == 0 && !waits, new == *old) {
-                (true, _) => Step::Remove(if shorter { new } else { old.clone() }),
-                (false, true) => Step::Nothing,
-                (false, false) => Step::Mark(new),
+            let left = if shorter { grace } else { old_grace };
+            if left == 0 && !waits {
+                Step::Remove(if shorter { new } else { old.clone() })
+            } else if new == *old {
+                Step::Nothing
+            } else {
+                Step::Mark(new)
             }
         }
         // The first deletion of a CRD or a namespace sets neither a grace period nor a new generation.

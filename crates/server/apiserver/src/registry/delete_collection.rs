@@ -6,7 +6,7 @@ use api_machinery::partial;
 use api_machinery::status::{ApiError, Reason};
 
 use super::context::Registry;
-use super::delete::{delete_object, propagation_warning};
+use super::delete::{Deletion, delete_object, propagation_warning};
 use super::delete_options::DeleteOptions;
 use super::intake::STORED_COPIES;
 use super::reply::{Page, Reply};
@@ -57,7 +57,7 @@ pub async fn delete_collection(
         };
         let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
         match delete_object(registry, &call.about(namespace, name), &options, warnings).await {
-            Ok((_, object)) => {
+            Ok(Deletion { object, .. }) => {
                 whole_bytes += object.size();
                 let fits = whole_bytes <= memory.share(32) && claim.grow(object.size());
                 is_abridged |= !fits;
@@ -75,8 +75,11 @@ pub async fn delete_collection(
     if is_abridged {
         warnings.insert(0, ABRIDGED.to_owned());
     }
-    let page = Page { claim: Some(claim), ..Page::whole(deleted, revision) };
-    read_error.map_or_else(|| Ok(Reply::list(page)), Err)
+    // Reported last, so that one unreadable object does not keep the others from being deleted.
+    if let Some(error) = read_error {
+        return Err(error);
+    }
+    Ok(Reply::list(Page { claim: Some(claim), ..Page::whole(deleted, revision) }))
 }
 
 /// An object with only what identifies it.

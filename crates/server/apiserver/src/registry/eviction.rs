@@ -48,23 +48,28 @@ pub async fn evict(
     let mut delete = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
     delete.dry_run |= options.dry_run;
     delete.admitted = true;
-    let mut rounds = MAX_ATTEMPTS;
-    while !attempt(registry, call, &delete, warnings).await? {
-        rounds -= 1;
-        if rounds == 0 {
-            return Err(ApiError::stale("", "pods", &call.info.name));
+    for _ in 0..MAX_ATTEMPTS {
+        match attempt(registry, call, &delete, warnings).await? {
+            EvictionAttempt::Evicted => return Ok(Reply::created()),
+            EvictionAttempt::PodChanged => {}
         }
     }
-    Ok(Reply::created())
+    Err(ApiError::stale("", "pods", &call.info.name))
 }
 
-/// Checks the pod's budget and deletes the pod. Returns `false` if the pod changed meanwhile.
+enum EvictionAttempt {
+    Evicted,
+    /// The pod changed after its budget was checked.
+    PodChanged,
+}
+
+/// Checks the pod's budget and deletes the pod.
 async fn attempt(
     registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
-) -> Result<bool, ApiError> {
+) -> Result<EvictionAttempt, ApiError> {
     let mut delete = options.clone();
     let pod = current(&registry.backend, call)
         .await?
@@ -96,13 +101,17 @@ async fn attempt(
     let deleted = async {
         if !delete.dry_run {
             let revision = mark_disrupted(registry, call, &delete).await?;
-            delete.resource_version = delete.resource_version.as_ref().map(|_| revision.to_string());
+            // That write has checked the precondition, and has changed the revision.
+            if delete.resource_version.is_some() {
+                delete.resource_version = Some(revision.to_string());
+            }
         }
         delete_object(registry, &target, &delete, warnings).await
     };
     match deleted.await {
-        Err(error) if unasked && error.code() == 409 => Ok(false),
-        deleted => deleted.map(|_| true),
+        Err(error) if unasked && error.code() == 409 => Ok(EvictionAttempt::PodChanged),
+        Err(error) => Err(error),
+        Ok(_) => Ok(EvictionAttempt::Evicted),
     }
 }
 
@@ -112,7 +121,7 @@ async fn mark_disrupted(
     call: &ResourceCall,
     options: &DeleteOptions,
 ) -> Result<u64, ApiError> {
-    let target = status_of(&registry.cache, call, ("", "v1", "pods"), &call.info.name)?;
+    let target = status_of(&registry.cache, call, "", "v1", "pods", &call.info.name)?;
     let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
@@ -207,8 +216,8 @@ async fn consume_disruption(
     budget: &Value,
     options: &DeleteOptions,
 ) -> Result<(), ApiError> {
-    let kind = ("policy", "v1", "poddisruptionbudgets");
-    let target = status_of(&registry.cache, call, kind, meta::name(budget))?;
+    let target =
+        status_of(&registry.cache, call, "policy", "v1", "poddisruptionbudgets", meta::name(budget))?;
     let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
@@ -220,10 +229,8 @@ async fn consume_disruption(
     };
     let pod = call.info.name.as_str();
     let now = registry.clock.now();
-    match change
-        .run(registry, &mut Vec::new(), &|budget| taken(budget.clone(), pod, now).map(DesiredObject::from))
-        .await
-    {
+    let decrement = |budget: &Value| taken(budget.clone(), pod, now).map(DesiredObject::from);
+    match change.run(registry, &mut Vec::new(), &decrement).await {
         Ok(_) => Ok(()),
         // The budget was deleted meanwhile.
         Err(error) if error.code() == 404 => Ok(()),

@@ -38,20 +38,25 @@ const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to di
 /// requested list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContinueToken {
-    v: String,
+    #[serde(rename = "v")]
+    api_version: String,
     /// `None` resumes at the newest revision.
-    rv: Option<u64>,
+    #[serde(rename = "rv")]
+    revision: Option<u64>,
+    /// The key of the last object that was sent.
     start: String,
-    of: String,
+    /// The key prefix of the list.
+    #[serde(rename = "of")]
+    prefix: String,
 }
 
 impl ContinueToken {
-    fn new(of: &str, revision: u64, after: &str) -> ContinueToken {
+    fn new(prefix: &str, revision: u64, after: &str) -> ContinueToken {
         ContinueToken {
-            v: "meta.k8s.io/v1".to_owned(),
-            rv: Some(revision),
+            api_version: "meta.k8s.io/v1".to_owned(),
+            revision: Some(revision),
             start: after.to_owned(),
-            of: of.to_owned(),
+            prefix: prefix.to_owned(),
         }
     }
 
@@ -60,7 +65,7 @@ impl ContinueToken {
         URL_SAFE_NO_PAD.encode(json)
     }
 
-    fn decode(text: &str, of: &str) -> Result<ContinueToken, ApiError> {
+    fn decode(text: &str, prefix: &str) -> Result<ContinueToken, ApiError> {
         let bad = |why: &str| {
             ApiError::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
         };
@@ -73,10 +78,10 @@ impl ContinueToken {
         })?;
         let token: ContinueToken =
             serde_json::from_slice(&bytes).map_err(|_| bad("not a token of this server"))?;
-        if token.v != "meta.k8s.io/v1" || token.rv == Some(0) || token.start.is_empty() {
+        if token.api_version != "meta.k8s.io/v1" || token.revision == Some(0) || token.start.is_empty() {
             return Err(bad("not a token of this server"));
         }
-        if token.of != of {
+        if token.prefix != prefix {
             return Err(bad("the token belongs to another list"));
         }
         if token.start.split('/').any(|part| matches!(part, "" | "." | "..")) || token.start.contains('\0') {
@@ -100,6 +105,7 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     } else {
         match (options.resource_version, options.version_match) {
             (Some(revision), Match::Exact) => list.read_store(revision, None).await?,
+            // With a limit, an unset `resourceVersionMatch` means `Exact`, as upstream.
             (Some(revision), Match::Default) if revision > 0 && options.limit.is_some() => {
                 list.read_store(revision, None).await?
             }
@@ -139,7 +145,7 @@ impl List<'_> {
 
     /// The next page. If its revision is compacted, the error carries a token that goes on without consistency.
     async fn resume(&self, token: ContinueToken) -> Result<Page, ApiError> {
-        let revision = match token.rv {
+        let revision = match token.revision {
             Some(revision) => revision,
             None => {
                 let options = store::ListOptions { at: None, limit: 1, after: None };
@@ -154,7 +160,7 @@ impl List<'_> {
         self.registry.cache.reach(revision).await.map_err(future)?;
         match self.read_store(revision, Some(&token.start)).await {
             Err(error) if error.reason() == Reason::Expired => {
-                let newest = ContinueToken { rv: None, ..token };
+                let newest = ContinueToken { revision: None, ..token };
                 Err(ApiError::expired(EXPIRED_CONTINUE).with_continue_token(newest.encode()))
             }
             page => page,

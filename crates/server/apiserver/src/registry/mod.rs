@@ -116,9 +116,10 @@ pub async fn write(
         }
         (_, "update") => replace::replace(registry, call, body, warnings).await,
         (_, "patch") => patch::patch(registry, call, body, warnings).await,
-        (subresource, _) => match Lens::of(&call.stored, subresource) {
-            Ok(_) => Err(ApiError::method_not_allowed()),
-            Err(error) => Err(error),
-        },
+        (subresource, _) => {
+            // The error for a subresource that is not served comes first.
+            Lens::of(&call.stored, subresource)?;
+            Err(ApiError::method_not_allowed())
+        }
     }
 }

@@ -57,7 +57,7 @@ pub async fn patch(
     let options = WriteOptions::parse_patch(&call.query, false)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let (patch, findings) = Patch::read(call, body)?;
-    let read = ParsedPatch { patch, findings, validation: options.field_validation };
+    let parsed = ParsedPatch { patch, findings, validation: options.field_validation };
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
         call,
@@ -67,7 +67,7 @@ pub async fn patch(
         admit: true,
         owner: &owner,
     };
-    let patching = Patching { call, lens: &lens, read, unknown: Mutex::default() };
+    let patching = Patching { call, lens: &lens, parsed, unknown: Mutex::default() };
     let changed = change.edit(registry, warnings, &patching).await;
     warnings.extend(patching.unknown.into_inner().unwrap_or_else(PoisonError::into_inner));
     reply(registry, call, &lens, changed?.into_object()).await
@@ -77,7 +77,7 @@ pub async fn patch(
 struct Patching<'a> {
     call: &'a ResourceCall,
     lens: &'a Lens,
-    read: ParsedPatch,
+    parsed: ParsedPatch,
     /// The warnings about unknown fields, which follow all others.
     unknown: Mutex<Vec<String>>,
 }
@@ -85,8 +85,8 @@ struct Patching<'a> {
 impl Edit for Patching<'_> {
     fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline> {
         let mut outline =
-            Outline::of(stored, section.filter(|section| !self.read.patch.touches(section.path)))?;
-        if self.read.patch.touches(&["metadata", "managedFields"]) {
+            Outline::of(stored, section.filter(|section| !self.parsed.patch.touches(section.path)))?;
+        if self.parsed.patch.touches(&["metadata", "managedFields"]) {
             outline.include_managed_fields();
         }
         Some(outline)
@@ -99,9 +99,9 @@ impl Edit for Patching<'_> {
         _: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
         let mut found = Vec::new();
-        let (view, empty) = self.read.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
+        let (view, empty) = self.parsed.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
         *self.unknown.lock().unwrap_or_else(PoisonError::into_inner) = found;
-        Ok((self.lens.put(view, old)?, empty).into())
+        Ok(DesiredObject::new(self.lens.put(view, old)?, empty))
     }
 }
 
@@ -110,13 +110,13 @@ impl Patch {
         let object = || decode::patch_object(body);
         match body.media.as_str() {
             JSON => {
-                let read = api_machinery::patch::json::Patch::read(&body.bytes);
-                let exceeded =
-                    body.max_decoded_bytes.filter(|limit| memory::estimate::exceeds(&body.bytes, *limit));
-                if let (Ok(_), Some(limit)) = (&read, exceeded) {
+                let (patch, findings) = api_machinery::patch::json::Patch::read(&body.bytes)?;
+                if let Some(limit) = body.max_decoded_bytes
+                    && memory::estimate::exceeds(&body.bytes, limit)
+                {
                     return Err(memory::too_many_values(limit));
                 }
-                read.map(|(patch, findings)| (Patch::Json(patch), findings))
+                Ok((Patch::Json(patch), findings))
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
             // Custom resources have no patch strategies.

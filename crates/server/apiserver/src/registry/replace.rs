@@ -36,8 +36,9 @@ pub async fn replace(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
+    // An audit record of the level `Request` needs the whole decoded body.
     let is_reducible = lens.is_whole() && body.is_json() && !telemetry::wants(audit::Level::Request);
-    let sent = is_reducible.then(|| Outline::of(&body.bytes, call.stored.rules.section)).flatten();
+    let sent = if is_reducible { Outline::of(&body.bytes, call.stored.rules.section) } else { None };
     let replacement = Replacement { call, lens: &lens, body, validation: options.field_validation, sent };
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
@@ -53,11 +54,12 @@ pub async fn replace(
         Err(error) if error.code() == 404 && error.message() == call.not_found().message() => {
             // An error in the body comes first.
             warnings.truncate(before);
-            let sent = replacement.decode(None, None, warnings)?;
+            let (object, empty) = replacement.decode(None, None, warnings)?;
             if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
                 return Err(error);
             }
-            Box::pin(create_instead(registry, call, sent.into(), &options, warnings)).await
+            let desired = DesiredObject::new(object, empty);
+            Box::pin(create_instead(registry, call, desired, &options, warnings)).await
         }
         changed => reply(registry, call, &lens, changed?.into_object()).await,
     }
@@ -75,7 +77,7 @@ impl Replacement<'_> {
             sent.intersect(stored);
             sent
         });
-        let sent = match common.filter(|common| !common.is_whole()) {
+        let (object, empty) = match common.filter(|common| !common.is_whole()) {
             // With any finding the update is repeated with the whole body, which reports it as requested.
             Some(common) => {
                 let reduced = self.body.with_bytes(common.reduced().into());
@@ -86,7 +88,8 @@ impl Replacement<'_> {
             }
             None => (decode::untyped(self.body)?, EmptyFields::default()),
         };
-        check_name(self.call, &sent.0).map(|()| sent)
+        check_name(self.call, &object)?;
+        Ok((object, empty))
     }
 }
 
@@ -114,7 +117,7 @@ impl Edit for Replacement<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
         let (view, empty) = self.decode(Some(old), outline, warnings)?;
-        Ok((self.lens.put(view, old)?, empty).into())
+        Ok(DesiredObject::new(self.lens.put(view, old)?, empty))
     }
 }
 

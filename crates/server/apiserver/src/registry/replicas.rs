@@ -44,8 +44,9 @@ pub struct CreateRequest<'a> {
 
 struct Entry {
     resource: Arc<Resource>,
-    /// The namespace, the manager and the media type.
-    names: [String; 3],
+    namespace: String,
+    manager: String,
+    media: String,
     second: i64,
     validation: FieldValidation,
     body: Vec<u8>,
@@ -67,8 +68,11 @@ impl RecentCreates {
         let is_same = |entry: &&Entry| {
             Arc::ptr_eq(&entry.resource, request.resource)
                 && entry.body == request.body
-                && entry.names == [request.namespace, request.manager, request.media]
-                && (entry.second, entry.validation) == (request.second, request.validation)
+                && entry.namespace == request.namespace
+                && entry.manager == request.manager
+                && entry.media == request.media
+                && entry.second == request.second
+                && entry.validation == request.validation
         };
         entries.iter().find(is_same).map(|entry| entry.prepared.clone())
     }
@@ -80,7 +84,9 @@ impl RecentCreates {
         }
         let entry = Entry {
             resource: request.resource.clone(),
-            names: [request.namespace, request.manager, request.media].map(str::to_owned),
+            namespace: request.namespace.to_owned(),
+            manager: request.manager.to_owned(),
+            media: request.media.to_owned(),
             second: request.second,
             validation: request.validation,
             body: request.body.to_vec(),

@@ -51,7 +51,10 @@ pub async fn review(
         "SelfSubjectReview" => {
             object["metadata"] = json!({"creationTimestamp": registry.clock.now_rfc3339()})
         }
-        "SelfSubjectRulesReview" => (object["metadata"], object["spec"]) = (json!({}), json!({})),
+        "SelfSubjectRulesReview" => {
+            object["metadata"] = json!({});
+            object["spec"] = json!({});
+        }
         _ if owners.json.is_empty() => {}
         _ => {
             object["metadata"]["managedFields"] =
@@ -92,8 +95,8 @@ pub async fn token(
     registry.admission.check(&admission, Some(&mut request), warnings).await?;
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
     registry.gate.token(&call.user, &account, &mut request).await?;
-    if let (Some(requested), Some(granted)) =
-        (requested_seconds, request["spec"]["expirationSeconds"].as_i64())
+    if let Some(requested) = requested_seconds
+        && let Some(granted) = request["spec"]["expirationSeconds"].as_i64()
         && granted < requested
     {
         warnings.push(format!("requested expiration of {requested} seconds shortened to {granted} seconds"));

@@ -45,6 +45,7 @@ impl KnownSections {
 
     pub fn get(&self, resource: &Resource, section: &[u8]) -> Option<Known> {
         let (slot, tag) = self.slot(resource, section);
+        // The lowest bit of a slot says that the section causes no warnings.
         match slot.load(Relaxed) ^ tag {
             0 => Some(Known::Normal),
             1 => Some(Known::NormalWithoutWarnings),

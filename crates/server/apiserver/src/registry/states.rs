@@ -31,7 +31,8 @@ impl<'a> States<'a> {
 
     /// The state for the next attempt, or a 404.
     pub async fn read(&mut self) -> Result<Cached, ApiError> {
-        let cached = std::mem::take(&mut self.may_use_cache).then(|| self.cached()).flatten();
+        let cached = if self.may_use_cache { self.cached() } else { None };
+        self.may_use_cache = false;
         self.is_from_cache = cached.is_some();
         match cached.or_else(|| self.newer.take()) {
             Some(stored) => Ok(stored),

@@ -84,6 +84,14 @@ impl Base<'_> {
     }
 }
 
+/// The two states of the object in one attempt.
+struct OldAndNew {
+    old: Arc<Value>,
+    new: Value,
+    /// The fields that the request sent empty.
+    empty: EmptyFields,
+}
+
 type IsIndependent = fn(&Value, &Value) -> bool;
 
 enum Attempt {
@@ -203,6 +211,7 @@ impl Change<'_> {
                     Ok(Attempt::Done(changed)) => break Some(Ok(changed)),
                     Ok(Attempt::Conflict) => break None,
                     Ok(Attempt::NeedsWhole) => base.outline = None,
+                    // The error may be about a withheld part, or must be worded for the whole object.
                     Err(error) if base.outline.is_some() && matches!(error.code(), 400 | 422) => {
                         base.outline = None
                     }
@@ -261,7 +270,7 @@ impl Change<'_> {
     }
 
     /// The `managedFields` after the update; `None` if that needs the withheld ones decoded.
-    fn track(&self, base: &Base<'_>, (new, empty): (&Value, &EmptyFields), old: &Value) -> Option<Tracked> {
+    fn track(&self, base: &Base<'_>, new: &Value, empty: &EmptyFields, old: &Value) -> Option<Tracked> {
         let compared = empty_fields::for_field_manager(&self.call.stored, empty, new);
         let new = &*compared;
         let sends_list =
@@ -311,7 +320,7 @@ impl Change<'_> {
         if owners.is_none() && owns_sent {
             keep_metadata(&mut new, &old);
             normalize::decoded_with_defaults(&self.call.stored, &mut new);
-            owners = self.track(base, (&new, &empty), &old);
+            owners = self.track(base, &new, &empty, &old);
             if owners.is_none() {
                 return Ok(Attempt::NeedsWhole);
             }
@@ -320,11 +329,11 @@ impl Change<'_> {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
         self.prepare(&mut new, &old)?;
-        let Some(owners) = owners.or_else(|| self.track(base, (&new, &empty), &old)) else {
+        let Some(owners) = owners.or_else(|| self.track(base, &new, &empty, &old)) else {
             return Ok(Attempt::NeedsWhole);
         };
         meta::metadata_mut(&mut new).remove("managedFields");
-        self.finish(registry, warnings, (base, old), (new, empty), &owners).await
+        self.finish(registry, warnings, base, OldAndNew { old, new, empty }, &owners).await
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
@@ -406,14 +415,16 @@ impl Change<'_> {
     async fn mutate(
         &self,
         registry: &Registry,
-        admission: &AdmissionAttributes<'_>,
-        (new, empty, old): (&mut Value, &mut EmptyFields, &Value),
+        new: &mut Value,
+        empty: &mut EmptyFields,
+        old: &Value,
         base: &Base<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
         if self.admit {
-            if registry.admission.mutate(admission, Some(&mut *new), warnings).await? {
+            let admission = self.admission(base, old);
+            if registry.admission.mutate(&admission, Some(&mut *new), warnings).await? {
                 // A patch is applied to JSON, which omits them.
                 *empty = EmptyFields::default();
                 self.prepare(new, old)?;
@@ -439,11 +450,11 @@ impl Change<'_> {
         owners: &Tracked,
     ) -> Result<Bytes, ApiError> {
         let resource = &*self.call.stored;
-        let before = base.stored.bytes();
+        let old_bytes = base.stored.bytes();
         let storable = registry.converter.storable(self.call, new).await?;
         let bytes = sections::encode(resource, &storable, owners.json.as_bytes(), base.outline.as_ref())?;
-        storable::check_limits(&bytes, &before)?;
-        registry.memory.check_stored(&bytes, &before, *self.lens == Lens::Status)?;
+        storable::check_limits(&bytes, &old_bytes)?;
+        registry.memory.check_stored(&bytes, &old_bytes, *self.lens == Lens::Status)?;
         if !base.withholds_section() {
             registry.sections.add(resource, &bytes, || sections::has_warnings(resource, new));
         }
@@ -455,19 +466,20 @@ impl Change<'_> {
         &self,
         registry: &Registry,
         warnings: &mut Vec<String>,
-        (base, before): (&Base<'_>, Arc<Value>),
-        (mut new, mut empty): (Value, EmptyFields),
+        base: &Base<'_>,
+        objects: OldAndNew,
         owners: &Tracked,
     ) -> Result<Attempt, ApiError> {
+        let OldAndNew { old: decoded_old, mut new, mut empty } = objects;
         let call = self.call;
-        let old = &*before;
+        let old = &*decoded_old;
         let stored = base.stored;
         let admission = self.admission(base, old);
-        self.mutate(registry, &admission, (&mut new, &mut empty, old), base, warnings).await?;
+        self.mutate(registry, &mut new, &mut empty, old, base, warnings).await?;
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);
         }
-        warnings.extend(validate::updated(registry, &admission, self.lens, (&new, &empty), old).await?);
+        warnings.extend(validate::updated(registry, &admission, self.lens, &new, &empty, old).await?);
         type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
@@ -504,13 +516,13 @@ impl Change<'_> {
         let is_recorded =
             changes::is_recorded(registry, call) && (done || changes::is_notable(call, &new, old));
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
-        drop((before, new));
+        drop((decoded_old, new));
         let commit = |txn| charge.commit(&registry.backend, txn);
         let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
             return Ok(Attempt::Conflict);
         };
         if is_recorded {
-            changes::record(registry, call, (&store_key, revision), Some(stored), (!done).then_some(&bytes));
+            changes::record(registry, call, &store_key, revision, Some(stored), (!done).then_some(&bytes));
         }
         let object = Cached::new(&key, bytes, revision);
         Ok(Attempt::Done(if done { Changed::Removed(object) } else { Changed::Stored(object) }))

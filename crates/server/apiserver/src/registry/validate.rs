@@ -43,7 +43,8 @@ pub async fn updated(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     lens: &Lens,
-    (new, empty): (&Value, &EmptyFields),
+    new: &Value,
+    empty: &EmptyFields,
     old: &Value,
 ) -> Result<Vec<String>, ApiError> {
     let resource = &*admission.call.stored;
@@ -54,7 +55,8 @@ pub async fn updated(
     let new = sent.as_ref().unwrap_or(new);
     let (errors, warnings) = findings_of_update(admission.call, lens, new, old);
     let validate = |new: &Value| findings_of_update(admission.call, lens, new, old).0;
-    verdict(registry, admission, new, errors, &validate).await.map(|()| warnings)
+    verdict(registry, admission, new, errors, &validate).await?;
+    Ok(warnings)
 }
 
 /// Adds the errors that depend on other objects to those that `validate` has found in `object`.
@@ -69,7 +71,10 @@ async fn verdict(
     if (admission.dry_run || !errors.is_empty())
         && let Some(service) = allocation::preview(&registry.allocator, admission, object).await?
     {
-        errors = Some(validate(&service)).filter(|found| !found.is_empty()).unwrap_or(errors);
+        let errors_after_allocation = validate(&service);
+        if !errors_after_allocation.is_empty() {
+            errors = errors_after_allocation;
+        }
     }
     let forbidden = devices::admin_access(&*registry.cache, &admission.request(None), object).await?;
     let all: Vec<FieldError> = forbidden.into_iter().chain(errors.into_vec()).collect();

@@ -175,7 +175,10 @@ impl FlowStage {
             connection.authenticate(&user.name);
         }
         if limits::is_stream(info) {
-            return self.inflight.as_ref().map_or(Ok(Permit::free()), |inflight| inflight.enter_stream(user));
+            return match &self.inflight {
+                Some(inflight) => inflight.enter_stream(user),
+                None => Ok(Permit::free()),
+            };
         }
         let is_controller = OTHER_CONTROLLERS.contains(&user.name.as_str());
         let is_system = is_controller || limits::is_system(user);
@@ -290,6 +293,7 @@ impl FlowStage {
         let Some(mut paced) = state.paced.clone() else { return work };
         let mut started = false;
         Box::pin(poll_fn(move |context| {
+            // Moves the seats into the closure, so that they are held until the write is done.
             let _held = &seats;
             if !started {
                 ready!(paced.poll_turn(&pacer, context));

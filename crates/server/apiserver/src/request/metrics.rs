@@ -75,9 +75,19 @@ thread_local! {
     static CACHE: RefCell<Vec<Option<CacheEntry>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// What determines the labels of a request, besides its subresource.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct CacheKey {
+    resource_address: usize,
+    status: StatusCode,
+    verb: &'static str,
+    scope: &'static str,
+    is_dry_run: bool,
+    is_authorized: bool,
+}
+
 struct CacheEntry {
-    /// The resource's address, the status, the verb, the scope, and whether the request is a dry run and is authorized.
-    key: (usize, StatusCode, &'static str, &'static str, bool, bool),
+    key: CacheKey,
     subresource: Text,
     /// Keeps another resource from getting the same address.
     _resource: Option<Weak<Resource>>,
@@ -131,10 +141,12 @@ impl RequestMetrics {
             self.subresource = PATHS.into_iter().find(covers).unwrap_or_default().into();
             return;
         }
-        self.scope = match (info.name.is_empty() && info.verb != "create", info.namespace.is_empty()) {
-            (false, _) => "resource",
-            (true, false) => "namespace",
-            (true, true) => "cluster",
+        self.scope = if !info.name.is_empty() || info.verb == "create" {
+            "resource"
+        } else if !info.namespace.is_empty() {
+            "namespace"
+        } else {
+            "cluster"
         };
         let is_apply = || {
             let media = parts.headers.get(CONTENT_TYPE);
@@ -186,7 +198,9 @@ impl RequestMetrics {
         let is_shed = status == StatusCode::TOO_MANY_REQUESTS
             && !(self.is_authorized && self.subresource == "eviction");
         if !self.is_authorized && (self.is_anonymous || !is_shed) {
-            (self.resource, self.subresource, self.is_dry_run) = (None, Text::default(), false);
+            self.resource = None;
+            self.subresource = Text::default();
+            self.is_dry_run = false;
         }
         if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
             let [component, group, resource, scope, subresource, verb, version] = self.labels();
@@ -201,7 +215,9 @@ impl RequestMetrics {
         let series = self.cached_series(status);
         series.requests.inc();
         for (histogram, value) in series.histograms.into_iter().zip(values) {
-            histogram.into_iter().for_each(|histogram| histogram.observe(value));
+            if let Some(histogram) = histogram {
+                histogram.observe(value);
+            }
         }
     }
 
@@ -236,7 +252,14 @@ impl RequestMetrics {
     /// Like [`Self::series`], from the thread's cache if the labels were used recently.
     fn cached_series(&self, status: StatusCode) -> RequestSeries {
         let address = self.resource.as_ref().map_or(0, |resource| Arc::as_ptr(resource).addr());
-        let key = (address, status, self.verb, self.scope, self.is_dry_run, self.is_authorized);
+        let key = CacheKey {
+            resource_address: address,
+            status,
+            verb: self.verb,
+            scope: self.scope,
+            is_dry_run: self.is_dry_run,
+            is_authorized: self.is_authorized,
+        };
         let verb = self.verb.bytes().fold(0, |sum, byte| sum * 3 + usize::from(byte));
         let slot =
             (address / 64 + verb + self.scope.len() + self.subresource.len() + usize::from(status.as_u16()))

@@ -140,6 +140,7 @@ impl RequestHandler {
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
                 .await;
         }
+        // The query of a proxied request belongs to its backend.
         let query = if path::is_passed_on(parts.uri.path()) {
             Query::default()
         } else {
@@ -148,6 +149,7 @@ impl RequestHandler {
         let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
         state.observation.parsed(&parsed.info);
         let user = self.authenticate(&parts).await;
+        // A failed authentication is audited too, so its error is returned only afterwards.
         telemetry::authenticated(&parts, &parsed.info, user.as_ref().ok()).await?;
         let user = user?;
         state.observation.authenticated(&user, &parsed.info);
@@ -163,6 +165,7 @@ impl RequestHandler {
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
         }
+        // Before routing, so that a client without permission cannot learn which resources exist.
         authz::require(&*self.gate, &user, &parsed.info).await?;
         state.observation.metrics.authorized();
         if parsed.info.tunnel_node().is_some() {
@@ -181,12 +184,10 @@ impl RequestHandler {
                 self.flow.dump(&call, self.registry.clock.now())
             }
             Route::Document(call) => {
-                self.flow
-                    .pace(&state.flow)
-                    .run(Box::pin(non_resource::serve(&self.non_resource, &call)).as_mut())
-                    .await
+                let mut serving = Box::pin(non_resource::serve(&self.non_resource, &call));
+                self.flow.pace(&state.flow).run(serving.as_mut()).await
             }
-            Route::Proxy(call, tail) => {
+            Route::Proxy { call, tail } => {
                 let passing = ProxyRequest { call, tail, parts, body, permit };
                 Box::pin(proxy::pass(&self.proxy, passing)).await
             }

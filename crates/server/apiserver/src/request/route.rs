@@ -29,7 +29,7 @@ pub enum Route {
     /// Discovery, OpenAPI, version, health.
     Document(Call),
     /// A proxied request or a pod stream, with the path after the subresource.
-    Proxy(ResourceCall, String),
+    Proxy { call: ResourceCall, tail: String },
     /// Get, list, watch and logs.
     Read(ResourceCall),
     /// Everything that may change something, and reviews.
@@ -73,7 +73,7 @@ pub async fn find(
         // The backend chooses the format.
         let call =
             ResourceCall { call, resource, stored, custom, deprecation, accept: Accept::PLAIN, namespace };
-        return Ok(Route::Proxy(call, tail));
+        return Ok(Route::Proxy { call, tail });
     }
     // Negotiated first, so that a client that cannot read the response changes nothing.
     let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };

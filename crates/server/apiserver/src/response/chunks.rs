@@ -71,6 +71,7 @@ impl ListEncoder {
         Ok(match self.format {
             Media::Json => {
                 let mut head = serde_json::to_vec(list).map_err(ApiError::internal)?;
+                // Reopen the object by removing its closing brace.
                 head.pop();
                 [&head, &b",\""[..], field.as_bytes(), b"\":["].concat().into()
             }
@@ -110,9 +111,12 @@ impl ListEncoder {
     /// Encodes the next items.
     pub fn chunk(&mut self, objects: &[Arc<Cached>]) -> Result<Bytes, ApiError> {
         let stored: usize = objects.iter().map(|object| object.size()).sum();
-        if let ([object], Some((sharing, time)), true) = (objects, &self.sharing, stored > CHUNK_BYTES) {
+        if stored > CHUNK_BYTES
+            && let [object] = objects
+            && let Some((sharing, time)) = &self.sharing
+        {
             let role = if self.is_first { "first item" } else { "item" };
-            let encoded = sharing.get(object, (role, *time), &mut |out| self.write(object, out));
+            let encoded = sharing.get(object, role, *time, &mut |out| self.write(object, out));
             self.is_first = false;
             return encoded;
         }

@@ -76,7 +76,9 @@ impl EventRenderer {
             let head = format!(
                 r#"{{"apiVersion":"meta.k8s.io/{version}","columnDefinitions":null,"kind":"Table","metadata":{{"resourceVersion":"{revision}"}},"rows":["#
             );
-            [head.as_bytes(), &row[..], &b"]}"[..]].iter().for_each(|part| out.extend_from_slice(part));
+            out.extend_from_slice(head.as_bytes());
+            out.extend_from_slice(&row);
+            out.extend_from_slice(b"]}");
         } else {
             out.extend_from_slice(self.shaped(object).to_string().as_bytes());
         }
@@ -117,7 +119,7 @@ impl EventRenderer {
             self.write(kind, object, live, out);
             Ok(())
         };
-        self.sharing.get(object, (kind, time), &mut encode).ok()
+        self.sharing.get(object, kind, time, &mut encode).ok()
     }
 }
 

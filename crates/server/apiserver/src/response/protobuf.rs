@@ -89,10 +89,10 @@ impl Protobuf {
 
     /// The length of what [`Protobuf::write_item`] appends.
     pub fn item_size(&self, object: &Cached) -> Option<usize> {
-        let size = self
-            .known(object)
-            .map(|known| known.size)
-            .or_else(|| Some(self.message(object, true)?.size()))?;
+        let size = match self.known(object) {
+            Some(known) => known.size,
+            None => self.message(object, true)?.size(),
+        };
         Some(api_protobuf::list::item_head(size).len() + size)
     }
 
@@ -104,12 +104,14 @@ impl Protobuf {
         if let Some((kept, _)) = self.known(object).and_then(|known| known.kept.as_ref()) {
             return Some(kept.clone());
         }
+        if object.is_unreadable() || (self.is_metadata && object.revision == 0) {
+            return None;
+        }
         let mut json = BytesMut::new();
-        match self.is_metadata {
-            _ if object.is_unreadable() => return None,
-            true if object.revision == 0 => return None,
-            true => write_metadata(object, &mut json),
-            false => object.write_json(&mut json),
+        if self.is_metadata {
+            write_metadata(object, &mut json);
+        } else {
+            object.write_json(&mut json);
         }
         let message = self.transcoder.message(&json)?;
         if keep && !self.is_metadata {

@@ -78,7 +78,8 @@ impl Sharing {
     pub fn get(
         &self,
         object: &Cached,
-        (role, time): (&'static str, i64),
+        role: &'static str,
+        time: i64,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), ApiError>,
     ) -> Result<Bytes, ApiError> {
         let key = EncodingKey {

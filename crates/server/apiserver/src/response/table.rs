@@ -43,7 +43,10 @@ pub fn row_writer(call: &ResourceCall) -> Option<RowWriter> {
 
 /// An object's row in JSON, unless that takes the whole decoded object.
 pub fn stored_row(rows: &RowWriter, resource: &Resource, object: &Cached, now: Timestamp) -> Option<Vec<u8>> {
-    (object.revision > 0).then(|| rows.row(&resource.columns, &object.bytes(), object.revision, now))?
+    if object.revision == 0 {
+        return None;
+    }
+    rows.row(&resource.columns, &object.bytes(), object.revision, now)
 }
 
 /// An object as a value in the version of the path.
@@ -62,7 +65,9 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
     let (version, kind) = match call.accept.transform {
         Transform::Table => {
             let mut list = table(clock, call, &[], Some(page));
-            list.as_object_mut().map(|list| list.remove(ROWS));
+            if let Some(fields) = list.as_object_mut() {
+                fields.remove(ROWS);
+            }
             return list;
         }
         Transform::None => (call.resource.api_version(), &*call.resource.list_kind),
@@ -80,35 +85,42 @@ type RenderItem = Box<dyn Fn(&Cached) -> Value + Send + Sync>;
 pub struct Items {
     /// The field of the list that holds them.
     pub field: &'static str,
-    shown: ItemForm,
+    form: ItemForm,
     /// Whether they go without `apiVersion` and `kind`.
     is_untyped: bool,
-    /// For JSON rows, with their resource and the time of their ages.
-    rows: Option<(RowWriter, Arc<Resource>, Timestamp)>,
+    rows: Option<StoredRows>,
+}
+
+/// Writes the JSON rows of a table from stored bytes.
+struct StoredRows {
+    writer: RowWriter,
+    resource: Arc<Resource>,
+    /// The time from which ages are computed.
+    now: Timestamp,
 }
 
 enum ItemForm {
     Stored,
     Metadata,
-    Made(RenderItem),
+    Rendered(RenderItem),
 }
 
 impl Items {
     pub fn stored() -> Items {
-        Items { field: "items", shown: ItemForm::Stored, is_untyped: false, rows: None }
+        Items { field: "items", form: ItemForm::Stored, is_untyped: false, rows: None }
     }
 
     /// Whether items are the stored objects as they are.
     pub fn is_stored(&self) -> bool {
-        matches!(self.shown, ItemForm::Stored)
+        matches!(self.form, ItemForm::Stored)
     }
 
     pub fn value(&self, object: &Cached) -> Value {
         let stored = || object.value().map(Arc::unwrap_or_clone).unwrap_or_default();
-        let mut value = match &self.shown {
+        let mut value = match &self.form {
             ItemForm::Stored => stored(),
             ItemForm::Metadata => table::partial_metadata(&stored(), "v1"),
-            ItemForm::Made(shown) => shown(object),
+            ItemForm::Rendered(render) => render(object),
         };
         if self.is_untyped {
             remove_type(&mut value);
@@ -117,12 +129,12 @@ impl Items {
     }
 
     pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
-        if let Some(row) =
-            self.rows.as_ref().and_then(|(rows, resource, now)| stored_row(rows, resource, object, *now))
+        if let Some(rows) = &self.rows
+            && let Some(row) = stored_row(&rows.writer, &rows.resource, object, rows.now)
         {
             return out.extend_from_slice(&row);
         }
-        match &self.shown {
+        match &self.form {
             ItemForm::Stored if self.is_untyped => object.write_untyped_json(out),
             ItemForm::Stored => object.write_json(out),
             ItemForm::Metadata if self.is_untyped => {
@@ -131,7 +143,7 @@ impl Items {
                 out.extend_from_slice(b"}");
             }
             ItemForm::Metadata => write_metadata(object, out),
-            ItemForm::Made(_) => write(out, &self.value(object)),
+            ItemForm::Rendered(_) => write(out, &self.value(object)),
         }
     }
 }
@@ -157,13 +169,13 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
         return Items { is_untyped, ..Items::stored() };
     }
     if is_metadata(call) {
-        return Items { field: "items", shown: ItemForm::Metadata, is_untyped, rows: None };
+        return Items { field: "items", form: ItemForm::Metadata, is_untyped, rows: None };
     }
     let call = call.clone();
     let now = clock.now();
-    let rows = row_writer(&call).map(|rows| (rows, call.resource.clone(), now));
+    let rows = row_writer(&call).map(|writer| StoredRows { writer, resource: call.resource.clone(), now });
     let field = if call.accept.transform == Transform::Table { ROWS } else { "items" };
-    let shown = move |object: &Cached| {
+    let render = move |object: &Cached| {
         let value = view(&call, object).unwrap_or_else(|error| error.to_value());
         match call.accept.transform {
             Transform::None => value,
@@ -175,7 +187,7 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
             }
         }
     };
-    Items { field, shown: ItemForm::Made(Box::new(shown)), is_untyped, rows }
+    Items { field, form: ItemForm::Rendered(Box::new(render)), is_untyped, rows }
 }
 
 pub fn is_plain(call: &ResourceCall) -> bool {

@@ -113,6 +113,14 @@ type Resources = BTreeMap<String, Arc<ResourceCache>>;
 /// The objects of each resource, by prefix.
 type Listed = BTreeMap<String, Vec<Arc<Cached>>>;
 
+/// A key of the store, split at the prefix of its resource.
+struct LocatedKey<'a> {
+    cache: Arc<ResourceCache>,
+    prefix: &'a str,
+    /// `namespace/name` or `name`.
+    key: &'a str,
+}
+
 impl Cache {
     /// Fills the caches from the store. `stale` lets consistent reads use the last known state while the store has no
     /// quorum.
@@ -267,12 +275,15 @@ impl Cache {
         {
             return Ok(Some(object));
         }
-        Ok(self.store.get(store_key).await?.map(|item| {
-            // The cache's buffer is shared, and what etcd sent is a copy.
-            let same = (item.value.len() > MAX_COPIED_BYTES).then(cached).flatten();
-            let same = same.filter(|object| object.revision == item.mod_revision);
-            same.unwrap_or_else(|| Arc::new(Cached::new(key, item.value, item.mod_revision)))
-        }))
+        let Some(item) = self.store.get(store_key).await? else { return Ok(None) };
+        // The cache's buffer is shared, and what etcd sent is a copy.
+        if item.value.len() > MAX_COPIED_BYTES
+            && let Some(object) = cached()
+            && object.revision == item.mod_revision
+        {
+            return Ok(Some(object));
+        }
+        Ok(Some(Arc::new(Cached::new(key, item.value, item.mod_revision))))
     }
 
     /// A failure is left to the read of the store that follows.
@@ -323,8 +334,8 @@ impl Cache {
         self.define_all(&definitions, revision);
         let mut listed = Listed::new();
         self.each(REGISTRY, Some(revision), |item| {
-            if let Some((prefix, _, key)) = self.place(&item.key) {
-                let object = self.packed(&item.key, key, (item.value, item.mod_revision), None);
+            if let Some(LocatedKey { prefix, key, .. }) = self.place(&item.key) {
+                let object = self.packed(&item.key, key, item.value, item.mod_revision, None);
                 listed.entry(prefix.to_owned()).or_default().push(object);
             }
         })
@@ -337,7 +348,8 @@ impl Cache {
         &self,
         store_key: &str,
         key: &str,
-        (value, revision): (Bytes, u64),
+        value: Bytes,
+        revision: u64,
         cache: Option<&ResourceCache>,
     ) -> Arc<Cached> {
         let shared = self.store.packed(store_key, revision).filter(|packed| packed.is(&value));
@@ -364,21 +376,24 @@ impl Cache {
                 usize::try_from(page.remaining / 128).unwrap_or(usize::MAX).clamp(PAGE_SIZE, MAX_PAGE_SIZE);
             at = Some(page.revision);
             after = page.items.last().map(|item| item.key.clone());
-            page.items.into_iter().for_each(&mut visit);
+            for item in page.items {
+                visit(item);
+            }
             if !page.more {
                 return Ok(page.revision);
             }
         }
     }
 
-    /// The resource that a key belongs to, its prefix, and the key below that.
-    fn place<'a>(&self, key: &'a str) -> Option<(&'a str, Arc<ResourceCache>, &'a str)> {
-        let found =
-            places(key).find_map(|(prefix, below)| Some((prefix, self.built_in.get(prefix)?.clone(), below)));
-        found.or_else(|| {
-            let custom = self.custom();
-            places(key).find_map(|(prefix, below)| Some((prefix, custom.get(prefix)?.clone(), below)))
-        })
+    /// The resource that a key of the store belongs to.
+    fn place<'a>(&self, store_key: &'a str) -> Option<LocatedKey<'a>> {
+        let find_in = |resources: &Resources| {
+            places(store_key).find_map(|(prefix, key)| {
+                let cache = resources.get(prefix)?.clone();
+                Some(LocatedKey { cache, prefix, key })
+            })
+        };
+        find_in(&self.built_in).or_else(|| find_in(&self.custom()))
     }
 
     /// Applies all CRDs at once. New resources get empty caches, which the caller fills.
@@ -411,7 +426,9 @@ impl Cache {
                 let cache = Arc::new(ResourceCache::new(custom.cached.clone(), self.retention.clone()));
                 cache.fill(objects, revision);
                 let replaced = self.custom_mut().insert(prefix.clone(), cache);
-                replaced.into_iter().for_each(|old| old.end());
+                if let Some(replaced) = replaced {
+                    replaced.end();
+                }
             }
             None => {}
         }
@@ -421,7 +438,9 @@ impl Cache {
             *catalog = Arc::new(catalog.with(group, plural, custom));
         }
         if gone {
-            self.custom_mut().remove(&prefix).into_iter().for_each(|old| old.end());
+            if let Some(removed) = self.custom_mut().remove(&prefix) {
+                removed.end();
+            }
             self.remove_stale_metrics();
         }
     }
@@ -436,11 +455,11 @@ impl Cache {
         let change = CrdChange::of(&self.catalog(), name, value.map(|bytes| (bytes, revision)));
         let Some(CrdChange { custom, reload }) = change else { return Ok(()) };
         let mut objects = Vec::new();
-        if let (Some(custom), true) = (&custom, reload) {
+        if reload && let Some(custom) = &custom {
             let prefix = custom.prefix();
             let add = |item: store::Item| {
                 let key = item.key.strip_prefix(prefix.as_str()).unwrap_or_default();
-                objects.push(self.packed(&item.key, key, (item.value, item.mod_revision), None));
+                objects.push(self.packed(&item.key, key, item.value, item.mod_revision, None));
             };
             self.each(&prefix, Some(revision), add).await?;
         }
@@ -475,15 +494,17 @@ impl Cache {
                 {
                     return error;
                 }
-                if let Some((_, cache, key)) = self.place(&event.key) {
+                if let Some(LocatedKey { cache, key, .. }) = self.place(&event.key) {
                     match event.value {
                         Some(value) => {
-                            cache.put(self.packed(&event.key, key, (value, event.revision), Some(&*cache)))
+                            cache.put(self.packed(&event.key, key, value, event.revision, Some(&*cache)))
                         }
                         None => cache.delete(key, event.revision),
                     }
                 }
             }
+            // Only after the whole batch: a reader that sees this revision relies on every resource having reached
+            // it.
             self.revision.send_replace(batch.revision);
             self.shed();
         }
@@ -502,10 +523,11 @@ impl Cache {
         };
         for (prefix, cache) in self.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
-            match cache.oldest() == revision && cache.changed_at() == revision {
-                // The cache was created by this relist.
-                true => cache.fill(objects, revision),
-                false => cache.catch_up_with(objects, revision),
+            let is_created_by_this_relist = cache.oldest() == revision && cache.changed_at() == revision;
+            if is_created_by_this_relist {
+                cache.fill(objects, revision);
+            } else {
+                cache.catch_up_with(objects, revision);
             }
         }
         self.revision.send_replace(revision);

@@ -112,7 +112,9 @@ impl FieldIndex {
         let Some(value) = value else { return };
         let entry = Entry(object.clone());
         match self.by_value.get_mut(value) {
-            Some(entries) => drop(entries.replace(entry)),
+            Some(entries) => {
+                entries.replace(entry);
+            }
             None => {
                 self.by_value.insert(value.into(), BTreeSet::from([entry]));
             }

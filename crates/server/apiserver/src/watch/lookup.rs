@@ -73,10 +73,9 @@ impl Lookup for Cache {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
         let Some(cache) = self.by_name(group, plural) else { return Ok(None) };
-        let found = self.find(&cache, &key(namespace, name)).await?;
-        found
-            .map(|found| self.decode_recent(&found).ok_or_else(|| found.read_error(cache.resource())))
-            .transpose()
+        let Some(object) = self.find(&cache, &key(namespace, name)).await? else { return Ok(None) };
+        let value = self.decode_recent(&object).ok_or_else(|| object.read_error(cache.resource()))?;
+        Ok(Some(value))
     }
 
     async fn list(
@@ -109,9 +108,11 @@ impl Lookup for Cache {
 
     async fn labelled(
         &self,
-        (group, plural): (&str, &str),
+        group: &str,
+        plural: &str,
         namespace: &str,
-        (key, value): (&str, &str),
+        key: &str,
+        value: &str,
     ) -> Result<Vec<Arc<Value>>, ApiError> {
         let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
         let selection = Selection::parse(cache.resource(), namespace, &format!("{key}={value}"), "")?;

@@ -95,18 +95,21 @@ pub(crate) struct ProtobufMessage {
 
 /// Adds to a count of bytes until it is dropped.
 #[derive(Debug)]
-pub(crate) struct RetainedBytes(Arc<AtomicUsize>, usize);
+pub(crate) struct RetainedBytes {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
 
 impl RetainedBytes {
     pub fn new(total: &Arc<AtomicUsize>, bytes: usize) -> RetainedBytes {
         total.fetch_add(bytes, Relaxed);
-        RetainedBytes(total.clone(), bytes)
+        RetainedBytes { total: total.clone(), bytes }
     }
 }
 
 impl Drop for RetainedBytes {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Relaxed);
+        self.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 

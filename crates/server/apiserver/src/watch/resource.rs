@@ -171,6 +171,7 @@ impl ResourceCache {
     pub fn first(&self, selection: &Selection, limit: usize) -> Found {
         let mut inner = self.lock();
         let revision = inner.changed;
+        // Selectors are evaluated outside the lock, so with one the limit can only be applied afterwards.
         let most = if selection.is_filtered() { usize::MAX } else { limit };
         let (found, more) = inner.candidates(&self.resource, selection, most);
         drop(inner);
@@ -237,7 +238,9 @@ impl ResourceCache {
 
     fn put_locked(&self, inner: &mut Inner, object: Arc<Cached>) {
         let previous = inner.objects.replace(Entry(object.clone())).map(|entry| entry.0);
-        previous.iter().for_each(|previous| self.retention.retire(previous));
+        if let Some(previous) = &previous {
+            self.retention.retire(previous);
+        }
         let event = Event { revision: object.revision, object, previous, deleted: false };
         inner.publish(&self.resource, event);
     }
@@ -319,8 +322,8 @@ impl Inner {
             (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()))
         });
         let indexed = match &interest {
-            Interest::Field(at, value) => {
-                let attribute = Attribute::Field(*at);
+            Interest::Field { position, value } => {
+                let attribute = Attribute::Field(*position);
                 self.by_field
                     .prepare(resource, &self.objects, &attribute, value)
                     .map(|_| (attribute, value.as_str()))
@@ -349,8 +352,10 @@ impl Inner {
         selection: &'a Selection,
         range: (Bound<&str>, Bound<&str>),
     ) -> Option<(Attribute, &'a str)> {
-        selection.required_labels().next()?;
-        self.objects.range::<str, _>(range).nth(MAX_SCANNED_OBJECTS)?;
+        let has_labels = selection.required_labels().next().is_some();
+        if !has_labels || self.objects.range::<str, _>(range).nth(MAX_SCANNED_OBJECTS).is_none() {
+            return None;
+        }
         let counted = selection.required_labels().filter_map(|(key, value)| {
             let attribute = Attribute::Label(key.into());
             Some((self.by_field.prepare(resource, &self.objects, &attribute, value)?, attribute, value))
@@ -365,7 +370,8 @@ impl Inner {
         if !matches!(wide, Interest::All | Interest::Namespace(_)) {
             return wide;
         }
-        let rings = selection.required_labels().map(|label| Interest::label(&selection.namespace, label));
+        let rings =
+            selection.required_labels().map(|(key, value)| Interest::label(&selection.namespace, key, value));
         rings.min_by_key(|ring| self.channels.get(ring).map_or(0, |channel| channel.watchers)).unwrap_or(wide)
     }
 
@@ -396,11 +402,12 @@ impl Inner {
         if resource.namespaced() {
             self.deliver(&Interest::Namespace(event.object.namespace().to_owned()), &event);
         }
+        // The old or the new state is unreadable, so the event may concern any field or label.
         if fields_unknown {
             let by_field = self
                 .channels
                 .keys()
-                .filter(|interest| matches!(interest, Interest::Field(..) | Interest::Label(_)));
+                .filter(|interest| matches!(interest, Interest::Field { .. } | Interest::Label(_)));
             for interest in by_field.cloned().collect::<Vec<_>>() {
                 self.deliver(&interest, &event);
             }
@@ -410,15 +417,18 @@ impl Inner {
         if !event.object.namespace().is_empty() {
             self.deliver_by_label(resource, event.object.namespace(), &event);
         }
-        for at in 0..resource.selectable.len() {
-            let watched =
-                self.channels.range(Interest::Field(at, String::new())..).next().is_some_and(
-                    |(interest, _)| matches!(interest, Interest::Field(field, _) if *field == at),
-                );
-            if watched {
-                self.deliver_by_field(resource, at, &event);
+        for position in 0..resource.selectable.len() {
+            if self.is_field_watched(position) {
+                self.deliver_by_field(resource, position, &event);
             }
         }
+    }
+
+    /// Whether any ring is for a value of the selectable field at this position.
+    fn is_field_watched(&self, position: usize) -> bool {
+        let lowest = Interest::Field { position, value: String::new() };
+        let next = self.channels.range(lowest..).next();
+        matches!(next, Some((Interest::Field { position: watched, .. }, _)) if *watched == position)
     }
 
     /// An event concerns the labels that its object has, and those that it had. `namespace` is that of the rings.
@@ -431,23 +441,23 @@ impl Inner {
         let now = (!event.deleted).then(|| event.object.selected(resource));
         let before = event.previous.iter().flat_map(|previous| previous.selected(resource).labels());
         let removed = before.filter(|(key, value)| now.is_none_or(|now| now.label(key) != Some(*value)));
-        for label in removed.chain(now.into_iter().flat_map(|now| now.labels())) {
-            self.deliver(&Interest::label(namespace, label), event);
+        for (key, value) in removed.chain(now.into_iter().flat_map(|now| now.labels())) {
+            self.deliver(&Interest::label(namespace, key, value), event);
         }
     }
 
     /// An event concerns the value that a field has, and the one that it had.
-    fn deliver_by_field(&mut self, resource: &Resource, at: usize, event: &Arc<Event>) {
-        let value = |object: &Cached| object.selected(resource).field(at).map(str::to_owned);
+    fn deliver_by_field(&mut self, resource: &Resource, position: usize, event: &Arc<Event>) {
+        let value = |object: &Cached| object.selected(resource).field(position).map(str::to_owned);
         let now = if event.deleted { None } else { value(&event.object) };
         let before = event.previous.as_deref().and_then(value);
         if before != now
             && let Some(before) = before
         {
-            self.deliver(&Interest::Field(at, before), event);
+            self.deliver(&Interest::Field { position, value: before }, event);
         }
         if let Some(now) = now {
-            self.deliver(&Interest::Field(at, now), event);
+            self.deliver(&Interest::Field { position, value: now }, event);
         }
     }
 

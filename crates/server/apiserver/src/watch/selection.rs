@@ -141,9 +141,9 @@ impl Selection {
         {
             return Interest::Object(format!("{}{name}", self.key_prefix()));
         }
-        for (at, field) in resource.selectable.iter().enumerate() {
+        for (position, field) in resource.selectable.iter().enumerate() {
             if let Some(value) = self.fields.exact(&field.field) {
-                return Interest::Field(at, value.to_owned());
+                return Interest::Field { position, value: value.to_owned() };
             }
         }
         if self.namespace.is_empty() { Interest::All } else { Interest::Namespace(self.namespace.clone()) }
@@ -165,11 +165,15 @@ impl Selection {
                     .exact("metadata.namespace")
                     .is_none_or(|namespace| namespace == object.namespace());
         }
-        fields_match(&self.fields, resource, object)
-            && (self.labels.is_empty() || {
-                let index = object.selected(resource);
-                self.labels.matches_with(|key| index.label(key))
-            })
+        if !fields_match(&self.fields, resource, object) {
+            return false;
+        }
+        // Without a label selector, the object's index need not be built.
+        if self.labels.is_empty() {
+            return true;
+        }
+        let index = object.selected(resource);
+        self.labels.matches_with(|key| index.label(key))
     }
 }
 
@@ -178,8 +182,8 @@ fn fields_match(fields: &FieldSelector, resource: &Resource, object: &Cached) ->
         "metadata.name" => Some(object.name()),
         "metadata.namespace" => Some(object.namespace()),
         other => {
-            let at = resource.selectable.iter().position(|field| field.field == other)?;
-            object.selected(resource).field(at)
+            let position = resource.selectable.iter().position(|field| field.field == other)?;
+            object.selected(resource).field(position)
         }
     })
 }
@@ -194,14 +198,14 @@ pub(super) enum Interest {
     /// One object, by key.
     Object(String),
     /// One value of the selectable field at this position, such as the pods of a node.
-    Field(usize, String),
+    Field { position: usize, value: String },
     /// One value of a label in one namespace or all, as `namespace/key=value`.
     Label(String),
 }
 
 impl Interest {
     /// `namespace` is empty for all.
-    pub(super) fn label(namespace: &str, (key, value): (&str, &str)) -> Interest {
+    pub(super) fn label(namespace: &str, key: &str, value: &str) -> Interest {
         Interest::Label([namespace, "/", key, "=", value].concat())
     }
 }

@@ -301,16 +301,20 @@ impl Watcher {
         if objects.is_empty() {
             return error;
         }
+        // The previous states are converted in the same call, and split off again below.
         objects.extend(previous);
         if let Some(converting) = self.request.render.converted(&objects) {
             let converted = self.request.shutdown.run_until_cancelled(converting).await;
             match converted {
                 Some(Ok(converted)) => objects = converted,
-                failed => {
+                Some(Err(error)) => {
                     self.ended = true;
-                    return failed
-                        .and_then(Result::err)
-                        .map(|error| self.request.render.frame(frame_of(&error)));
+                    return Some(self.request.render.frame(frame_of(&error)));
+                }
+                // The server is stopping.
+                None => {
+                    self.ended = true;
+                    return None;
                 }
             }
         }
@@ -346,10 +350,10 @@ impl Watcher {
         self.sent = self.sent.max(event.revision);
         let selected =
             |object: &Cached| self.request.plan.selection.matches(self.request.plan.cache.resource(), object);
-        let now = !event.deleted && selected(&event.object);
-        let before = event.previous.as_deref().is_some_and(selected);
+        let is_selected = !event.deleted && selected(&event.object);
+        let was_selected = event.previous.as_deref().is_some_and(selected);
         let hidden = |object: &Cached| object.is_unreadable() && !self.request.plan.placeholders;
-        match (before, now, &event.previous) {
+        match (was_selected, is_selected, &event.previous) {
             // The client keeps the last state that it saw.
             (_, true, _) if hidden(&event.object) => {}
             // A DELETED event needs the last state, so the client has to list again.

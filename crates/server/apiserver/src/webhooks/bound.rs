@@ -52,13 +52,17 @@ pub enum Action {
 }
 
 pub fn compile([policies, bindings]: [Vec<Arc<Value>>; 2]) -> Vec<BoundPolicy> {
-    let of = |policy: &Value| {
+    let mut bound = Vec::new();
+    for policy in &policies {
         let name = meta::name(policy);
-        let own = bindings.iter().filter(|binding| text(binding, "/spec/policyName") == name);
-        let bindings: Vec<Binding> = own.map(|binding| Binding::of(binding)).collect();
-        (!bindings.is_empty()).then(|| BoundPolicy::of(policy, bindings))
-    };
-    policies.iter().filter_map(|policy| of(policy)).collect()
+        let matching = bindings.iter().filter(|binding| text(binding, "/spec/policyName") == name);
+        let policy_bindings: Vec<Binding> = matching.map(|binding| Binding::of(binding)).collect();
+        // A policy without a binding has no effect.
+        if !policy_bindings.is_empty() {
+            bound.push(BoundPolicy::of(policy, policy_bindings));
+        }
+    }
+    bound
 }
 
 impl BoundPolicy {

@@ -70,13 +70,11 @@ impl DynamicAdmission {
 
     /// Whether a webhook or policy may match a request about a named object, going by its rules alone.
     pub fn may_match(&self, call: &ResourceCall, operation: Operation) -> bool {
-        let hooks = (self.mutating.current(), self.validating.current());
-        let ((Ok(mutating), Ok(validating)), Ok(mutations), Ok(policies)) =
-            (hooks, self.mutations.current(), self.policies.current())
-        else {
-            // Admission reports the error.
-            return true;
-        };
+        // An unreadable configuration counts as a match, so that admission runs and reports the error.
+        let Ok(mutating) = self.mutating.current() else { return true };
+        let Ok(validating) = self.validating.current() else { return true };
+        let Ok(mutations) = self.mutations.current() else { return true };
+        let Ok(policies) = self.policies.current() else { return true };
         if mutating.is_none() && validating.is_none() && mutations.is_none() && policies.is_none() {
             return false;
         }

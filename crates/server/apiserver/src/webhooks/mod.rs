@@ -47,6 +47,7 @@ enum CallOutcome {
     Allowed(Vec<u8>),
     /// A denial, or another error that the failure policy does not cover.
     Denied(ApiError),
+    /// The call itself failed, with this message. The failure policy decides what follows.
     Failed(String),
 }
 
@@ -57,8 +58,10 @@ pub struct Mutation<'a> {
     policies: Option<Mutations>,
     hooks: Arc<[Hook]>,
     /// Called webhooks that want reinvocation and have seen the current object.
-    requested: BTreeSet<usize>,
-    again: BTreeSet<usize>,
+    up_to_date: BTreeSet<usize>,
+    /// Those that want it and have not: the object changed after their call.
+    to_reinvoke: BTreeSet<usize>,
+    /// The object after the first round, if that changed it.
     output: Option<Value>,
     /// 1 during reinvocation.
     round: u8,
@@ -85,8 +88,8 @@ impl<'a> Mutation<'a> {
             admission,
             policies,
             hooks: hooks.unwrap_or_default(),
-            requested: BTreeSet::new(),
-            again: BTreeSet::new(),
+            up_to_date: BTreeSet::new(),
+            to_reinvoke: BTreeSet::new(),
             output: None,
             round: 0,
         }))
@@ -121,11 +124,12 @@ impl<'a> Mutation<'a> {
             policies.run(self.dynamic, self.admission, object, true).await?;
         }
         self.round = 1;
+        // The built-in plugins or the policies have changed the object since the first round.
         if object.as_deref() != self.output.as_ref() {
-            self.again.append(&mut self.requested);
+            self.to_reinvoke.append(&mut self.up_to_date);
         }
         for index in 0..self.hooks.len() {
-            if self.again.contains(&index) {
+            if self.to_reinvoke.contains(&index) {
                 self.one(index, object, warnings).await?;
             }
         }
@@ -165,10 +169,10 @@ impl<'a> Mutation<'a> {
         invocation.mutated(matches!(changed, Ok(true)));
         let changed = changed?;
         if changed {
-            self.again.append(&mut self.requested);
+            self.to_reinvoke.append(&mut self.up_to_date);
         }
         if hook.reinvoke {
-            self.requested.insert(index);
+            self.up_to_date.insert(index);
         }
         Ok(changed)
     }

@@ -38,7 +38,7 @@ impl<'a> Subject<'a> {
         let about_namespaces = stored.group.is_empty() && stored.plural == "namespaces";
         let namespace = if about_namespaces { name } else { &info.namespace };
         Subject {
-            lens: changed.then(|| Lens::of(stored, &info.subresource).ok()).flatten(),
+            lens: if changed { Lens::of(stored, &info.subresource).ok() } else { None },
             name: name.to_owned(),
             namespace: namespace.to_owned(),
             others: OnceLock::new(),
@@ -218,7 +218,9 @@ impl<'a> Subject<'a> {
         let resource =
             |of: &Resource| json!({"group": of.group, "version": of.version, "resource": of.plural});
         let mut request = Map::new();
-        let mut set = |field: &str, value: Value| drop(request.insert(field.to_owned(), value));
+        let mut set = |field: &str, value: Value| {
+            request.insert(field.to_owned(), value);
+        };
         set("kind", self.kind(form));
         set("resource", resource(form));
         set("requestKind", self.kind(self.resource()));

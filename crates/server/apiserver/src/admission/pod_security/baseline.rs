@@ -7,26 +7,23 @@ use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
 use super::violation::{
-    self, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
+    self, Check, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
 };
 use crate::references::{containers, items, spec, text};
 
-type Check = (&'static str, u32, fn(&Value, u32) -> Option<Violation>);
-
-/// Each check with its name and the minor version that introduced it.
 pub(super) static CHECKS: [Check; 12] = [
-    ("appArmorProfile", 0, app_armor),
-    ("capabilities_baseline", 0, capabilities),
-    ("hostNamespaces", 0, host_namespaces),
-    ("hostPathVolumes", 0, host_paths),
-    ("hostPorts", 0, host_ports),
-    ("hostProbesAndHostLifecycle", 34, probes),
-    ("privileged", 0, privileged),
-    ("procMount", 0, proc_mount),
-    ("seLinuxOptions", 0, se_linux),
-    ("seccompProfile_baseline", 0, seccomp),
-    ("sysctls", 0, sysctls),
-    ("windowsHostProcess", 0, host_process),
+    Check { id: "appArmorProfile", since: 0, evaluate: app_armor },
+    Check { id: "capabilities_baseline", since: 0, evaluate: capabilities },
+    Check { id: "hostNamespaces", since: 0, evaluate: host_namespaces },
+    Check { id: "hostPathVolumes", since: 0, evaluate: host_paths },
+    Check { id: "hostPorts", since: 0, evaluate: host_ports },
+    Check { id: "hostProbesAndHostLifecycle", since: 34, evaluate: probes },
+    Check { id: "privileged", since: 0, evaluate: privileged },
+    Check { id: "procMount", since: 0, evaluate: proc_mount },
+    Check { id: "seLinuxOptions", since: 0, evaluate: se_linux },
+    Check { id: "seccompProfile_baseline", since: 0, evaluate: seccomp },
+    Check { id: "sysctls", since: 0, evaluate: sysctls },
+    Check { id: "windowsHostProcess", since: 0, evaluate: host_process },
 ];
 
 const CAPABILITIES: [&str; 13] = [

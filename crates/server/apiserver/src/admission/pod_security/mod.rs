@@ -139,12 +139,13 @@ fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
     }
     let restricted = restricted::CHECKS.iter().filter(|_| standard.level == Level::Restricted);
     let checks = baseline::CHECKS.iter().chain(restricted);
-    let stricter = |id: &str| {
-        let overriding = restricted::OVERRIDES.iter().find(|(_, _, overridden)| *overridden == id);
-        standard.level == Level::Restricted && overriding.is_some_and(|(_, since, _)| *since <= minor)
+    // A `baseline` check with a stricter counterpart would report the same field twice.
+    let is_overridden = |id: &str| {
+        standard.level == Level::Restricted
+            && restricted::OVERRIDES.iter().any(|(overridden, since)| *overridden == id && *since <= minor)
     };
-    let due = checks.filter(|(id, since, _)| *since <= minor && !stricter(id));
-    due.filter_map(|(_, _, check)| check(pod, minor)).collect()
+    let applicable = checks.filter(|check| check.since <= minor && !is_overridden(check.id));
+    applicable.filter_map(|check| (check.evaluate)(pod, minor)).collect()
 }
 
 /// Whether an update changes images, containers or legacy annotations, which the checks read.

@@ -6,28 +6,25 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 use super::baseline::{added, masked_proc, seccomp_fields};
-use super::violation::{Violation, has_own_users, named, plural, quoted, security, setters, which};
+use super::violation::{Check, Violation, has_own_users, named, plural, quoted, security, setters, which};
 use crate::references::{items, spec, text};
 
-type Check = (&'static str, u32, fn(&Value, u32) -> Option<Violation>);
-
-/// Each check with its name and the minor version that introduced it.
 pub(super) static CHECKS: [Check; 7] = [
-    ("allowPrivilegeEscalation", 8, escalation),
-    ("capabilities_restricted", 22, capabilities),
-    ("procMount_restricted", 35, masked_proc),
-    ("restrictedVolumes", 0, volumes),
-    ("runAsNonRoot", 0, non_root),
-    ("runAsUser", 23, user),
-    ("seccompProfile_restricted", 19, seccomp),
+    Check { id: "allowPrivilegeEscalation", since: 8, evaluate: escalation },
+    Check { id: "capabilities_restricted", since: 22, evaluate: capabilities },
+    Check { id: "procMount_restricted", since: 35, evaluate: masked_proc },
+    Check { id: "restrictedVolumes", since: 0, evaluate: volumes },
+    Check { id: "runAsNonRoot", since: 0, evaluate: non_root },
+    Check { id: "runAsUser", since: 23, evaluate: user },
+    Check { id: "seccompProfile_restricted", since: 19, evaluate: seccomp },
 ];
 
 /// The `baseline` checks that these replace, and since which version.
-pub(super) const OVERRIDES: [(&str, u32, &str); 4] = [
-    ("capabilities_restricted", 22, "capabilities_baseline"),
-    ("procMount_restricted", 35, "procMount"),
-    ("restrictedVolumes", 0, "hostPathVolumes"),
-    ("seccompProfile_restricted", 19, "seccompProfile_baseline"),
+pub(super) const OVERRIDES: [(&str, u32); 4] = [
+    ("capabilities_baseline", 22),
+    ("procMount", 35),
+    ("hostPathVolumes", 0),
+    ("seccompProfile_baseline", 19),
 ];
 
 const VOLUMES: [&str; 9] = [

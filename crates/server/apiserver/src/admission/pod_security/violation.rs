@@ -8,6 +8,16 @@ use crate::references::{containers, text};
 pub(super) const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(super) const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
 
+/// One control of the Pod Security Standards.
+pub(super) struct Check {
+    /// Upstream's name.
+    pub id: &'static str,
+    /// The minor version of Kubernetes that introduced it.
+    pub since: u32,
+    /// Evaluates a pod as of a minor version.
+    pub evaluate: fn(&Value, u32) -> Option<Violation>,
+}
+
 /// A failed check and its details.
 pub(super) struct Violation {
     reason: String,

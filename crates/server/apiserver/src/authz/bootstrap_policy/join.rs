@@ -6,10 +6,17 @@ use serde_json::{Value, json};
 use super::AUTOUPDATE;
 use crate::authz::rbac::GROUP;
 
-const BOOTSTRAPPERS: (&str, &str) = ("Group", "system:bootstrappers");
-const NODES: (&str, &str) = ("Group", "system:nodes");
+/// The user or group of a binding.
+struct Subject {
+    kind: &'static str,
+    name: &'static str,
+}
+
+const CONTROLLER_MANAGER: Subject = Subject { kind: "User", name: super::CONTROLLER_MANAGER };
+const BOOTSTRAPPERS: Subject = Subject { kind: "Group", name: "system:bootstrappers" };
+const NODES: Subject = Subject { kind: "Group", name: "system:nodes" };
 /// The group of kube-proxy, DNS and the pod network on joined nodes. A node is issued a certificate for it.
-const NETWORK: (&str, &str) = ("Group", "skiff:node-network");
+const NETWORK: Subject = Subject { kind: "Group", name: "skiff:node-network" };
 const SIGNING: &str = "system:certificates.k8s.io:certificatesigningrequests";
 
 fn metadata(name: &str) -> Value {
@@ -18,11 +25,11 @@ fn metadata(name: &str) -> Value {
     })
 }
 
-fn bound(name: &str, role: &str, (kind, subject): (&str, &str)) -> Value {
+fn bound(name: &str, role: &str, subject: Subject) -> Value {
     json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRoleBinding", "metadata": metadata(name),
         "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": role},
-        "subjects": [{"apiGroup": GROUP, "kind": kind, "name": subject}],
+        "subjects": [{"apiGroup": GROUP, "kind": subject.kind, "name": subject.name}],
     })
 }
 
@@ -83,6 +90,6 @@ pub fn objects() -> Vec<Value> {
         network,
         bound("skiff:node-network", "skiff:node-network", NETWORK),
         approver,
-        bound("skiff:node-approver", "skiff:node-approver", ("User", super::CONTROLLER_MANAGER)),
+        bound("skiff:node-approver", "skiff:node-approver", CONTROLLER_MANAGER),
     ]
 }

@@ -60,9 +60,10 @@ fn union<'a>(rules: impl Iterator<Item = &'a Rule>) -> Vec<Rule> {
 /// Fills aggregated roles with the rules of their parts, innermost first.
 fn aggregate(entries: &mut [Entry]) {
     for sum in ["view", "edit", "admin"] {
-        let parts = entries.iter().filter(|entry| entry.into.as_deref() == Some(sum));
+        let parts = entries.iter().filter(|entry| entry.aggregates_to.as_deref() == Some(sum));
         let rules = union(parts.flat_map(|entry| &entry.rules));
-        if let Some(entry) = entries.iter_mut().find(|entry| entry.of.as_deref() == Some(sum)) {
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.aggregation_label.as_deref() == Some(sum))
+        {
             entry.rules = rules;
         }
     }
@@ -90,10 +91,10 @@ fn role(entry: &Entry) -> Value {
     let mut role = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": kind, "metadata": metadata(entry, &entry.name), "rules": rules,
     });
-    if let Some(sum) = &entry.of {
+    if let Some(sum) = &entry.aggregation_label {
         role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {label(sum): "true"}}]});
     }
-    if let Some(sum) = &entry.into {
+    if let Some(sum) = &entry.aggregates_to {
         role["metadata"]["labels"][label(sum)] = "true".into();
     }
     role

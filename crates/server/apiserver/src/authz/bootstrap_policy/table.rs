@@ -19,9 +19,9 @@ pub struct Entry {
     /// `None` for roles without a binding.
     pub subjects: Option<Vec<Subject>>,
     /// The aggregated role that includes it.
-    pub into: Option<String>,
+    pub aggregates_to: Option<String>,
     /// The aggregation label that it selects.
-    pub of: Option<String>,
+    pub aggregation_label: Option<String>,
     pub rules: Vec<Rule>,
 }
 
@@ -29,8 +29,7 @@ pub struct Entry {
 pub enum Subject {
     User(String),
     Group(String),
-    /// By namespace and name.
-    ServiceAccount(String, String),
+    ServiceAccount { namespace: String, name: String },
 }
 
 impl Subject {
@@ -41,7 +40,7 @@ impl Subject {
             "group" => Subject::Group(name.to_owned()),
             "sa" => {
                 let (namespace, name) = name.split_once('/')?;
-                Subject::ServiceAccount(namespace.to_owned(), name.to_owned())
+                Subject::ServiceAccount { namespace: namespace.to_owned(), name: name.to_owned() }
             }
             _ => return None,
         })
@@ -52,7 +51,7 @@ impl Subject {
         match self {
             Subject::User(name) => json!({"apiGroup": GROUP, "kind": "User", "name": name}),
             Subject::Group(name) => json!({"apiGroup": GROUP, "kind": "Group", "name": name}),
-            Subject::ServiceAccount(namespace, name) => {
+            Subject::ServiceAccount { namespace, name } => {
                 json!({"kind": "ServiceAccount", "name": name, "namespace": namespace})
             }
         }
@@ -102,19 +101,23 @@ fn entry(line: &str, words: &[&str]) -> Entry {
     let mut entry = Entry { name: name.to_owned(), ..Entry::default() };
     if kind == "controller" {
         entry.name = format!("system:controller:{name}");
-        entry.subjects = Some(vec![Subject::ServiceAccount("kube-system".to_owned(), name.to_owned())]);
+        entry.subjects = Some(vec![Subject::ServiceAccount {
+            namespace: "kube-system".to_owned(),
+            name: name.to_owned(),
+        }]);
         if words.get(2) == Some(&"events") {
             entry.rules.push(rule(EVENTS));
         }
         return entry;
     }
     if let Some((namespace, name)) = name.split_once('/') {
-        (entry.namespace, entry.name) = (Some(namespace.to_owned()), name.to_owned());
+        entry.namespace = Some(namespace.to_owned());
+        entry.name = name.to_owned();
     }
     for pair in words[2..].chunks(2) {
         match pair {
-            ["of", sum] => entry.of = Some((*sum).to_owned()),
-            ["into", sum] => entry.into = Some((*sum).to_owned()),
+            ["of", sum] => entry.aggregation_label = Some((*sum).to_owned()),
+            ["into", sum] => entry.aggregates_to = Some((*sum).to_owned()),
             ["as", name] => entry.binding = Some((*name).to_owned()),
             _ => panic!("not understood: {line}"),
         }

@@ -99,10 +99,11 @@ pub fn desired_status<'a>(
             );
         }
         (false, false) => conditions.set("Established", false, "NotAccepted", "not all names are accepted"),
+        // An established CRD stays so: after a name conflict it is served under the names accepted before.
         (_, true) => {}
     }
     if let Some(approval) = &summary.approval {
-        let (is_approved, reason, message) = approved(approval);
+        let Approval { is_approved, reason, message } = approved(approval);
         conditions.set("KubernetesAPIApprovalPolicyConformant", is_approved, reason, &message);
     }
     if summary.cleanup {
@@ -186,18 +187,30 @@ fn set(names: &mut Value, field: &str, wanted: &Value) {
     }
 }
 
-fn approved(annotation: &str) -> (bool, &'static str, String) {
+/// The `KubernetesAPIApprovalPolicyConformant` condition.
+struct Approval {
+    is_approved: bool,
+    reason: &'static str,
+    message: String,
+}
+
+fn approved(annotation: &str) -> Approval {
+    let unapproved = |reason, message| Approval { is_approved: false, reason, message };
     let wanted = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     let review = "see https://github.com/kubernetes/enhancements/pull/1111";
     if annotation.is_empty() {
-        (false, "MissingAnnotation", format!("{wanted}, {review}"))
+        unapproved("MissingAnnotation", format!("{wanted}, {review}"))
     } else if annotation.starts_with("unapproved") {
-        (false, "UnapprovedAnnotation", format!("not approved: {}", go_quote(annotation)))
+        unapproved("UnapprovedAnnotation", format!("not approved: {}", go_quote(annotation)))
     } else if annotation.contains("://") {
-        (true, "ApprovedAnnotation", format!("approved in {annotation}"))
+        Approval {
+            is_approved: true,
+            reason: "ApprovedAnnotation",
+            message: format!("approved in {annotation}"),
+        }
     } else {
         let detail = "with either a URL or a reason starting with \"unapproved\"";
-        (false, "InvalidAnnotation", format!("{wanted} {detail}, {review}"))
+        unapproved("InvalidAnnotation", format!("{wanted} {detail}, {review}"))
     }
 }
 

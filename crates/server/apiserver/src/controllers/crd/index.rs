@@ -35,7 +35,7 @@ impl CrdIndex {
         });
         for one in all {
             let is_known = self.0.get(one.name()).is_some_and(|known| known.revision == one.revision);
-            if let Some(definition) = (!is_known).then(|| one.content()).flatten() {
+            if !is_known && let Some(definition) = one.content() {
                 let summary = CrdSummary::of(&definition);
                 groups.insert(summary.group.clone());
                 let known = ObservedCrd { revision: one.revision, summary, settled: false };

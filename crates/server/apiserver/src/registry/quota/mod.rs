@@ -155,7 +155,7 @@ impl PendingCharge<'_> {
         let mut charged = Vec::new();
         let mut quotas = Vec::new();
         for name in &self.quotas {
-            let target = status_of(&self.registry.cache, self.call, ("", "v1", "resourcequotas"), name)?;
+            let target = status_of(&self.registry.cache, self.call, "", "v1", "resourcequotas", name)?;
             let key: Arc<str> = target.store_key().into();
             let found = self.registry.backend.store.get(&key).await.map_err(store_error)?;
             // Deleted meanwhile.

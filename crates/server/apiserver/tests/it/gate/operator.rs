@@ -173,6 +173,12 @@ fn operate(machine: &Machine, stop: CancellationToken) -> impl Future<Output = V
     controller.filter_map(|result| async move { result.err().map(|error| error.to_string()) }).collect()
 }
 
+fn moon(version: &str, name: &str, field: &str, size: i64) -> DynamicObject {
+    let mut moon = DynamicObject::new(name, &resource(version));
+    moon.data = json!({field: size, "note": "first"});
+    moon
+}
+
 #[tokio::test]
 async fn an_operator_on_kube_rs_converges() {
     let machine = Machine::start(local()).await;
@@ -184,11 +190,6 @@ async fn an_operator_on_kube_rs_converges() {
     let of = |version: &str| Api::<DynamicObject>::all_with(user.clone(), &resource(version));
     let v1 = of("v1");
     let v2 = of("v2");
-    let moon = |version: &str, name: &str, field: &str, size: i64| {
-        let mut moon = DynamicObject::new(name, &resource(version));
-        moon.data = json!({field: size, "note": "first"});
-        moon
-    };
     v2.create(&PostParams::default(), &moon("v2", "io", "diameter", 36)).await.expect("made");
     let made = v1.create(&PostParams::default(), &moon("v1", "luna", "radius", 17)).await.expect("made");
     assert_eq!(made.labels().get("label").map(String::as_str), Some("yes"), "its webhook has seen it in v2");

@@ -499,6 +499,19 @@ async fn a_response_is_streamed_until_the_client_leaves() {
     machine.stop().await;
 }
 
+fn forged_endpoints() -> [(&'static str, Value); 8] {
+    [
+        ("unready", endpoint(POD, "default", "web", false)),
+        ("not the pod's address", endpoint("10.42.7.9", "default", "web", true)),
+        ("another namespace", endpoint(POD, "kube-system", "web", true)),
+        ("nobody's", json!({"addresses": [POD], "conditions": {"ready": true}})),
+        ("the server itself", endpoint("127.0.0.1", "default", "web", true)),
+        ("the server itself, as its pod says", endpoint("127.0.0.1", "default", "inward", true)),
+        ("metadata, as its pod says", endpoint("169.254.169.254", "default", "metadata", true)),
+        ("a name", endpoint("web.localhost", "default", "inward", true)),
+    ]
+}
+
 #[tokio::test]
 async fn services_are_proxied_only_to_their_ready_pods() {
     let machine = Machine::start(local()).await;
@@ -549,17 +562,7 @@ async fn services_are_proxied_only_to_their_ready_pods() {
 
     // A crafted EndpointSlice cannot redirect the server.
     drop((backend.requested(), secured.requested(), node.dialed()));
-    let forged = [
-        ("unready", endpoint(POD, "default", "web", false)),
-        ("not the pod's address", endpoint("10.42.7.9", "default", "web", true)),
-        ("another namespace", endpoint(POD, "kube-system", "web", true)),
-        ("nobody's", json!({"addresses": [POD], "conditions": {"ready": true}})),
-        ("the server itself", endpoint("127.0.0.1", "default", "web", true)),
-        ("the server itself, as its pod says", endpoint("127.0.0.1", "default", "inward", true)),
-        ("metadata, as its pod says", endpoint("169.254.169.254", "default", "metadata", true)),
-        ("a name", endpoint("web.localhost", "default", "inward", true)),
-    ];
-    for (what, forged) in forged {
+    for (what, forged) in forged_endpoints() {
         endpoints(&machine, loopback, json!([forged])).await;
         assert_eq!(get("web:80").await, none, "{what}");
     }

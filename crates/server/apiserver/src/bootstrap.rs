@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::resource::Resource;
+use api_machinery::value_ext::ValueExt;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::task::{JoinError, JoinSet};
@@ -238,7 +239,7 @@ fn collection(resource: &Resource, namespace: &str) -> String {
 fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
     let field = match meta::kind(wanted) {
         "ServiceCIDR" => {
-            let ranges = |object: &Value| object["spec"]["cidrs"].as_array().cloned().unwrap_or_default();
+            let ranges = |object: &Value| object.array_at("/spec/cidrs").to_vec();
             let wanted = ranges(wanted);
             let existing_ones = ranges(existing);
             let grows = wanted.len() == 2 && existing_ones == wanted[..1];

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use api_catalog::custom::{Definition, define_stored};
 use api_machinery::encode;
 use api_machinery::resource::{Resource, Selectable};
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -82,7 +83,7 @@ impl Crd {
 
 /// Whether a condition of a CRD is true.
 pub fn is_true(definition: &Value, condition: &str) -> bool {
-    let conditions = definition["status"]["conditions"].as_array().into_iter().flatten();
+    let conditions = definition.array_at("/status/conditions").iter();
     conditions.filter(|one| one["type"] == condition).any(|one| one["status"] == "True")
 }
 

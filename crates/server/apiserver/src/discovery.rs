@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use api_machinery::resource::{Resource, Storage, Verbs};
+use api_machinery::value_ext::ValueExt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -54,7 +55,7 @@ impl GroupDiscovery {
     }
 
     fn versions(&self) -> impl Iterator<Item = &str> {
-        let versions = self.group["versions"].as_array().into_iter().flatten();
+        let versions = self.group.array_field("versions").iter();
         versions.filter_map(|version| version["version"].as_str())
     }
 
@@ -93,7 +94,7 @@ impl RootDiscovery {
 
     /// `/apis/GROUP`.
     pub fn group(&self, name: &str) -> Option<Value> {
-        let mut groups = self.groups["groups"].as_array().into_iter().flatten();
+        let mut groups = self.groups.array_field("groups").iter();
         groups.find(|group| group["name"] == name).map(as_group)
     }
 
@@ -122,7 +123,7 @@ fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
     paths.extend(["/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"].map(str::to_owned));
     paths.extend(core.iter().flat_map(GroupDiscovery::versions).map(|version| format!("/api/{version}")));
     for described in named {
-        let name = described.group["name"].as_str().unwrap_or_default();
+        let name = described.group.str_field("name");
         paths.push(format!("/apis/{name}"));
         paths.extend(described.versions().map(|version| format!("/apis/{name}/{version}")));
     }

@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::config::Config;
@@ -61,7 +62,7 @@ fn is_unchanged(service: &Value, slices: &[&Value]) -> bool {
 }
 
 fn cluster_ips(service: &Value) -> Vec<IpAddr> {
-    let listed = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
+    let listed = service.array_at("/spec/clusterIPs").iter();
     listed.filter_map(|address| address.as_str()?.parse().ok()).collect()
 }
 

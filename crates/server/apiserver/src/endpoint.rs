@@ -2,12 +2,11 @@
 
 use std::sync::{Arc, OnceLock};
 
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::ClientConfig;
 use serde_json::Value;
-
-use crate::references::text;
 
 /// The network location of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +64,7 @@ impl Endpoint {
             target,
             url: format!("https://{authority}{path_and_query}"),
             path_and_query: if path_and_query.is_empty() { "/".to_owned() } else { path_and_query },
-            authorities: STANDARD.decode(text(client_config, "/caBundle"))?,
+            authorities: STANDARD.decode(client_config.str_field("caBundle"))?,
             tls: OnceLock::new(),
         })
     }
@@ -109,12 +108,12 @@ fn place(client_config: &Value) -> Result<Location, ClientConfigError> {
     let service = &client_config["service"];
     let port = service["port"].as_u64().unwrap_or(443);
     let port = u16::try_from(port).map_err(|_| ClientConfigError::InvalidPort(port))?;
-    let namespace = text(service, "/namespace").to_owned();
-    let name = text(service, "/name").to_owned();
+    let namespace = service.str_field("namespace").to_owned();
+    let name = service.str_field("name").to_owned();
     if namespace.is_empty() || name.is_empty() {
         return Err(ClientConfigError::NoTarget);
     }
-    let path = text(service, "/path").trim_start_matches('/');
+    let path = service.str_field("path").trim_start_matches('/');
     let authority = format!("{name}.{namespace}.svc:{port}");
     Ok(Location { target: Target::Service { namespace, name, port }, authority, path: format!("/{path}") })
 }

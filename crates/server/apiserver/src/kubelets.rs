@@ -70,7 +70,9 @@ impl TlsKubelets {
     /// Verifies kubelets against other CAs from now on.
     pub fn trust(&self, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
         let mut roots = RootCertStore::empty();
-        authorities.iter().try_for_each(|authority| roots.add(authority.clone()))?;
+        for authority in authorities {
+            roots.add(authority.clone())?;
+        }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
         let mut tls = self.tls.write().unwrap_or_else(PoisonError::into_inner);

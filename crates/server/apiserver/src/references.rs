@@ -2,27 +2,18 @@
 //! agree.
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 /// The fields of a pod spec that hold containers.
 pub const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
-
-/// The items of a list, none if it is absent.
-pub fn items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    value.get(field).and_then(Value::as_array).into_iter().flatten()
-}
-
-/// The text at a JSON pointer, empty if it is absent.
-pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    meta::at(value, pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 pub fn spec(pod: &Value) -> &Value {
     pod.get("spec").unwrap_or(&Value::Null)
 }
 
 pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    CONTAINERS.into_iter().flat_map(|field| items(spec(pod), field))
+    CONTAINERS.into_iter().flat_map(|field| spec(pod).array_field(field))
 }
 
 /// Names at one of `environment` pointers in containers, at one of `volumes` pointers in volumes, or at `projected` in
@@ -30,13 +21,13 @@ pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 fn names<'a>(pod: &'a Value, environment: [&str; 2], volumes: &[&str], projected: &str) -> Vec<&'a str> {
     let mut found = Vec::new();
     for container in containers(pod) {
-        found.extend(items(container, "env").map(|variable| text(variable, environment[0])));
-        found.extend(items(container, "envFrom").map(|source| text(source, environment[1])));
+        found.extend(container.array_field("env").iter().map(|variable| variable.str_at(environment[0])));
+        found.extend(container.array_field("envFrom").iter().map(|source| source.str_at(environment[1])));
     }
-    for volume in items(spec(pod), "volumes") {
-        found.extend(volumes.iter().map(|pointer| text(volume, pointer)));
-        let sources = volume.get("projected").into_iter().flat_map(|projected| items(projected, "sources"));
-        found.extend(sources.map(|source| text(source, projected)));
+    for volume in pod.array_at("/spec/volumes") {
+        found.extend(volumes.iter().map(|pointer| volume.str_at(pointer)));
+        let sources = volume.array_at("/projected/sources").iter();
+        found.extend(sources.map(|source| source.str_at(projected)));
     }
     found.retain(|name| !name.is_empty());
     found
@@ -58,7 +49,7 @@ const SECRET_VOLUMES: [&str; 10] = [
 pub fn secrets(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/secretKeyRef/name", "/secretRef/name"];
     let mut found = names(pod, environment, &SECRET_VOLUMES, "/secret/name");
-    found.extend(items(spec(pod), "imagePullSecrets").map(|secret| text(secret, "/name")));
+    found.extend(pod.array_at("/spec/imagePullSecrets").iter().map(|secret| secret.str_field("name")));
     found.retain(|name| !name.is_empty());
     found
 }
@@ -71,13 +62,13 @@ pub fn config_maps(pod: &Value) -> Vec<&str> {
 /// The PVCs that a pod uses, including those of its ephemeral volumes.
 pub fn claims(pod: &Value) -> Vec<String> {
     let mut found = Vec::new();
-    for volume in items(spec(pod), "volumes") {
-        let named = text(volume, "/persistentVolumeClaim/claimName");
+    for volume in pod.array_at("/spec/volumes") {
+        let named = volume.str_at("/persistentVolumeClaim/claimName");
         if !named.is_empty() {
             found.push(named.to_owned());
         }
         if volume.get("ephemeral").is_some_and(|source| !source.is_null()) {
-            found.push(format!("{}-{}", api_machinery::meta::name(pod), text(volume, "/name")));
+            found.push(format!("{}-{}", meta::name(pod), volume.str_field("name")));
         }
     }
     found
@@ -86,20 +77,21 @@ pub fn claims(pod: &Value) -> Vec<String> {
 /// The ResourceClaims that a pod uses, including generated ones.
 pub fn device_claims(pod: &Value) -> Vec<&str> {
     let status = &pod["status"];
-    let named = items(spec(pod), "resourceClaims").chain(items(status, "resourceClaimStatuses"));
+    let named =
+        pod.array_at("/spec/resourceClaims").iter().chain(status.array_field("resourceClaimStatuses"));
     let extended = status.get("extendedResourceClaimStatus");
-    let all = named.chain(extended).map(|claim| text(claim, "/resourceClaimName"));
+    let all = named.chain(extended).map(|claim| claim.str_field("resourceClaimName"));
     all.filter(|name| !name.is_empty()).collect()
 }
 
 /// The node that a pod is bound to, or that something else is about; or empty.
 pub fn node_name(object: &Value) -> &str {
-    text(object, "/spec/nodeName")
+    object.str_at("/spec/nodeName")
 }
 
 /// Whether the pod is a copy of one that the kubelet runs from a file.
 pub fn is_mirror(pod: &Value) -> bool {
-    api_machinery::meta::annotation(pod, MIRROR).is_some()
+    meta::annotation(pod, MIRROR).is_some()
 }
 
 /// The annotation of mirror pods.

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{forbidden, is};
-use crate::references::{items, spec, text};
+use crate::references::spec;
 use crate::types::{AdmissionRequest, Operation};
 
 /// A list in a pod's spec whose items name images.
@@ -44,7 +45,7 @@ pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(known) = known_images(request) else { return Ok(()) };
     let Some(pod) = request.object.as_deref() else { return Ok(()) };
     for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
-        for (index, item) in items(spec(pod), list).enumerate() {
+        for (index, item) in spec(pod).array_field(list).iter().enumerate() {
             let Some(found) = item.pointer(holder).filter(|found| found.is_object()) else { continue };
             if found[policy] != "Always" && !known.contains(&identity(found, image)) {
                 let path = format!("spec.{list}[{index}]{}.{policy}", holder.replace('/', "."));
@@ -58,7 +59,7 @@ pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
 }
 
 fn identity(holder: &Value, image: &str) -> (String, String) {
-    (text(holder, "/name").to_owned(), text(holder, image).to_owned())
+    (holder.str_field("name").to_owned(), holder.str_at(image).to_owned())
 }
 
 /// The containers and images that the pod already had, which keep their policy; `None` for other requests.
@@ -70,7 +71,12 @@ fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, Stri
     let mut known = BTreeSet::new();
     let Some(old) = request.old else { return Some(known) };
     for ImageFields { list, holder, image, .. } in IMAGE_FIELDS {
-        known.extend(items(spec(old), list).filter_map(|item| Some(identity(item.pointer(holder)?, image))));
+        known.extend(
+            spec(old)
+                .array_field(list)
+                .iter()
+                .filter_map(|item| Some(identity(item.pointer(holder)?, image))),
+        );
     }
     Some(known)
 }

@@ -4,6 +4,7 @@
 
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -12,7 +13,6 @@ use x509_parser::prelude::FromDer;
 
 use super::forbidden;
 use crate::authz::{Authorizer, MASTERS, escalation};
-use crate::references::{items, text};
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
 const GROUP: &str = "certificates.k8s.io";
@@ -95,17 +95,17 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
 /// Whether a status change is a signer's: any change of the certificate or the conditions.
 fn signs(new: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| {
-        text(new, "/status/certificate") != text(old, "/status/certificate")
-            || !items(&new["status"], "conditions").eq(items(&old["status"], "conditions"))
+        new.str_at("/status/certificate") != old.str_at("/status/certificate")
+            || !new.array_at("/status/conditions").iter().eq(old.array_at("/status/conditions").iter())
     })
 }
 
 /// Writing a bundle for a signer needs the `attest` permission. That includes its labels, by which pods select bundles.
 async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
-    let signer = text(object, "/spec/signerName");
+    let signer = object.str_at("/spec/signerName");
     if let Some(old) = request.old {
-        if text(old, "/spec/signerName") != signer {
+        if old.str_at("/spec/signerName") != signer {
             return Err(forbidden(request, "changing signerName is forbidden"));
         }
         if escalation::only_collector_fields_changed(object, Some(old)) {
@@ -121,7 +121,7 @@ async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Resu
 async fn may(authorizer: &Authorizer, request: &AdmissionRequest<'_>, verb: &str) -> Result<(), ApiError> {
     // The stored signer counts, so that a user cannot substitute one they have permission for.
     let object = request.old.or(request.object.as_deref());
-    let signer = object.map(|object| text(object, "/spec/signerName")).unwrap_or_default();
+    let signer = object.map(|object| object.str_at("/spec/signerName")).unwrap_or_default();
     if allowed(authorizer, request, verb, signer).await? {
         return Ok(());
     }
@@ -154,10 +154,10 @@ async fn allowed(
 }
 
 fn subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiError> {
-    if text(object, "/spec/signerName") != API_CLIENT {
+    if object.str_at("/spec/signerName") != API_CLIENT {
         return Ok(());
     }
-    let bytes = STANDARD.decode(text(object, "/spec/request")).unwrap_or_default();
+    let bytes = STANDARD.decode(object.str_at("/spec/request")).unwrap_or_default();
     let block = pem::parse(&bytes);
     let parsed = block.as_ref().ok().and_then(|block| {
         X509CertificationRequest::from_der(block.contents()).ok().map(|(_, parsed)| parsed)

@@ -3,10 +3,10 @@
 use api_machinery::meta;
 use api_machinery::quantity::Quantity;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{forbidden, is};
-use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 /// Rejects an expansion that the volume does not support.
@@ -20,7 +20,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     if size(new) <= size(old) {
         return Ok(());
     }
-    if text(old, "/status/phase") != "Bound" {
+    if old.str_at("/status/phase") != "Bound" {
         return Err(forbidden(request, "Only bound persistent volume claims can be expanded"));
     }
     let class = storage_class(new);
@@ -39,7 +39,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 /// The beta annotation takes precedence over the field.
 fn storage_class(claim: &Value) -> &str {
     meta::annotation(claim, "volume.beta.kubernetes.io/storage-class")
-        .unwrap_or_else(|| text(claim, "/spec/storageClassName"))
+        .unwrap_or_else(|| claim.str_at("/spec/storageClassName"))
 }
 
 #[cfg(test)]

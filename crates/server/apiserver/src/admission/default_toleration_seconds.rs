@@ -1,5 +1,6 @@
 //! DefaultTolerationSeconds: by default a pod tolerates a not-ready or unreachable node for five minutes.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::{is, list_mut};
@@ -33,7 +34,7 @@ pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
 
 fn tolerates(toleration: &Value, key: &str) -> bool {
     let is = |field: &str, value: &str| {
-        let found = toleration.get(field).and_then(Value::as_str).unwrap_or_default();
+        let found = toleration.str_field(field);
         found.is_empty() || found == value
     };
     is("key", key) && is("effect", "NoExecute")

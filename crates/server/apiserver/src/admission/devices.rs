@@ -5,9 +5,9 @@ use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::field::{ErrorKind, FieldError, Path};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::references::items;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const GROUP: &str = "resource.k8s.io";
@@ -72,14 +72,14 @@ fn requested_by(request: &AdmissionRequest<'_>, object: &Value) -> Option<String
     let exactly = |request: &Value| request["exactly"]["adminAccess"] == true;
     let allocated = |result: &Value| result["adminAccess"] == true;
     let results =
-        |object: &Value| items(&object["status"]["allocation"]["devices"], "results").position(allocated);
+        |object: &Value| object.array_at("/status/allocation/devices/results").iter().position(allocated);
     match (&*request.resource.plural, request.operation, request.info.subresource.as_str()) {
         ("resourceclaims", Operation::Create, "") => {
-            let at = items(&object["spec"]["devices"], "requests").position(exactly)?;
+            let at = object.array_at("/spec/devices/requests").iter().position(exactly)?;
             Some(format!("spec.devices.requests[{at}].adminAccess"))
         }
         ("resourceclaimtemplates", Operation::Create, "") => {
-            let at = items(&object["spec"]["spec"]["devices"], "requests").position(exactly)?;
+            let at = object.array_at("/spec/spec/devices/requests").iter().position(exactly)?;
             Some(format!("spec.devices.requests[{at}].adminAccess"))
         }
         ("resourceclaims", Operation::Update, "status")

@@ -5,10 +5,10 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::{Mutex, PoisonError};
 
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use crate::references::text;
 use crate::types::{AdmissionRequest, Operation};
 
 const DEFAULT_CACHE_SIZE: usize = 4096;
@@ -81,7 +81,7 @@ pub fn check(limits: &[EventLimit], now: Timestamp, request: &AdmissionRequest<'
             LimitType::Server => String::new(),
             LimitType::Namespace => request.info.namespace.clone(),
             LimitType::User => request.user.name.clone(),
-            LimitType::SourceAndObject => SOURCE_AND_OBJECT.map(|pointer| text(event, pointer)).concat(),
+            LimitType::SourceAndObject => SOURCE_AND_OBJECT.map(|pointer| event.str_at(pointer)).concat(),
         };
         if !limit.take(&key, now) {
             reached.push(format!("limit reached on type {:?} for key {key}", limit.kind));

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::value_ext::ValueExt;
 use pod_rules::resources;
 use serde_json::json;
 use small_code::CollectBTree;
 
 use super::{is, list_mut};
-use crate::references::{items, text};
 use crate::types::{AdmissionRequest, Operation};
 
 pub fn admit(request: &mut AdmissionRequest<'_>) {
@@ -16,7 +16,7 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
         return;
     }
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };
-    let containers = items(spec, "containers").chain(items(spec, "initContainers"));
+    let containers = spec.array_field("containers").iter().chain(spec.array_field("initContainers"));
     let requests = containers.filter_map(|container| container["resources"]["requests"].as_object());
     let names = requests.flat_map(|requests| requests.keys());
     let extended: BTreeSet<String> =
@@ -27,7 +27,7 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
     let Some(tolerations) = list_mut(spec, "tolerations") else { return };
     for resource in extended {
         let is_tolerated = tolerations.iter().any(|toleration| {
-            text(toleration, "/key") == resource
+            toleration.str_field("key") == resource
                 && toleration["operator"] == "Exists"
                 && toleration["effect"] == "NoSchedule"
         });

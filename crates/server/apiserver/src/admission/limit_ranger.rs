@@ -3,11 +3,12 @@
 use api_machinery::meta;
 use api_machinery::quantity::Quantity;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts::{self, Amounts, Side};
 use serde_json::{Value, json};
 
 use super::{forbidden, is};
-use crate::references::{items, spec, text};
+use crate::references::spec;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
@@ -49,7 +50,7 @@ fn complete(pod: &mut Value, range: &Value) {
         let containers =
             pod.get_mut("spec").and_then(|spec| spec.get_mut(list)).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
-            let name = text(container, "/name").to_owned();
+            let name = container.str_field("name").to_owned();
             for (side, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
                 let set = fill(container, side, defaults);
                 if !set.is_empty() {
@@ -83,7 +84,7 @@ fn fill(container: &mut Value, side: &str, defaults: &Amounts) -> Vec<String> {
 }
 
 fn limits_of<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    items(spec(range), "limits").filter(move |limit| text(limit, "/type") == kind)
+    range.array_at("/spec/limits").iter().filter(move |limit| limit.str_field("type") == kind)
 }
 
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
@@ -110,10 +111,10 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 
 fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
     let mut found = Vec::new();
-    for limit in items(spec(range), "limits") {
-        match text(limit, "/type") {
+    for limit in range.array_at("/spec/limits") {
+        match limit.str_field("type") {
             "Container" => {
-                for container in CONTAINERS.iter().flat_map(|(list, _)| items(spec(pod), list)) {
+                for container in CONTAINERS.iter().flat_map(|(list, _)| spec(pod).array_field(list).iter()) {
                     let requests = Side::Requests.of(container);
                     let limits = Side::Limits.of(container);
                     evaluate("Container", limit, &requests, &limits, &mut found);

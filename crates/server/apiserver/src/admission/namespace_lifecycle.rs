@@ -1,9 +1,9 @@
 //! NamespaceLifecycle: rejects creation in a missing or terminating namespace, and deletion of the system namespaces.
 
 use api_machinery::status::{ApiError, Cause};
+use api_machinery::value_ext::ValueExt;
 
 use super::{forbidden, name};
-use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -23,7 +23,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     let Some(found) = lookup.get("", "namespaces", "", namespace).await? else {
         return Err(ApiError::not_found("", "namespaces", namespace));
     };
-    if request.operation != Operation::Create || text(&found, "/status/phase") != "Terminating" {
+    if request.operation != Operation::Create || found.str_at("/status/phase") != "Terminating" {
         return Ok(());
     }
     let why = format!("unable to create new content in namespace {namespace} because it is being terminated");

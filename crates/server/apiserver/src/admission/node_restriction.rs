@@ -6,6 +6,7 @@ use std::fmt::Display;
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -15,7 +16,7 @@ use x509_parser::prelude::{FromDer, X509CertificationRequest};
 use super::{forbidden, token_audience};
 use crate::authz::Authorizer;
 use crate::authz::node::{LEASES, identity};
-use crate::references::{self, items, text};
+use crate::references;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// The labels in Kubernetes' domains that a kubelet may set.
@@ -81,10 +82,10 @@ fn refuse(request: &AdmissionRequest<'_>, why: impl Display) -> Result<(), ApiEr
 fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signers = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
-    if request.operation != Operation::Create || !signers.contains(&text(object, "/spec/signerName")) {
+    if request.operation != Operation::Create || !signers.contains(&object.str_at("/spec/signerName")) {
         return Ok(());
     }
-    let block = STANDARD.decode(text(object, "/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
+    let block = STANDARD.decode(object.str_at("/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
     let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
     let Some((_, parsed)) = parsed else {
         return refuse(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
@@ -160,7 +161,7 @@ async fn refused_pod(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Opt
         return Err(ApiError::not_found("", "nodes", node));
     };
     if owner["uid"] != meta::uid(&found) {
-        let want = text(owner, "/uid");
+        let want = owner.str_field("uid");
         let got = meta::uid(&found);
         return Ok(Some(format!("node {node} UID mismatch: expected {want} got {got}")));
     }
@@ -182,10 +183,10 @@ fn referenced_objects(pod: &Value) -> Option<&'static str> {
     ];
     let spec = references::spec(pod);
     let direct = [
-        (!text(spec, "/serviceAccountName").is_empty(), "serviceaccounts"),
+        (!spec.str_field("serviceAccountName").is_empty(), "serviceaccounts"),
         (!references::secrets(pod).is_empty(), "secrets"),
         (!references::config_maps(pod).is_empty(), "configmaps"),
-        (items(spec, "resourceClaims").next().is_some(), "resourceclaims"),
+        (!spec.array_field("resourceClaims").is_empty(), "resourceclaims"),
     ];
     if let Some((_, what)) = direct.into_iter().find(|(is_referenced, _)| *is_referenced) {
         return Some(what);
@@ -193,8 +194,8 @@ fn referenced_objects(pod: &Value) -> Option<&'static str> {
     let set_in = |holder: &Value, sources: &[(&str, &'static str)]| {
         sources.iter().find(|(field, _)| !holder[*field].is_null()).map(|(_, what)| *what)
     };
-    items(spec, "volumes").find_map(|volume| {
-        let mut projected = items(&volume["projected"], "sources");
+    spec.array_field("volumes").iter().find_map(|volume| {
+        let mut projected = volume.array_at("/projected/sources").iter();
         set_in(volume, &VOLUME_SOURCES)
             .or_else(|| projected.find_map(|source| set_in(source, &PROJECTED_SOURCES)))
     })
@@ -393,7 +394,7 @@ async fn audience(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let spec = request.object.as_deref().map_or(&Value::Null, references::spec);
-    let requested: Vec<&str> = items(spec, "audiences").filter_map(Value::as_str).collect();
+    let requested: Vec<&str> = spec.array_field("audiences").iter().filter_map(Value::as_str).collect();
     let audience = match requested[..] {
         [] => "",
         [audience] => audience,
@@ -444,7 +445,7 @@ async fn certificate(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().map(references::spec) else { return Ok(()) };
-    let spec_text = |field: &str| text(spec, field);
+    let spec_text = |field: &str| spec.str_at(field);
     let namespace = request.info.namespace.as_str();
     if request.operation != Operation::Create {
         return refuse(request, format_args!("unexpected operation {}", request.operation.as_str()));
@@ -468,7 +469,7 @@ async fn certificate(
     if references::is_mirror(&pod) {
         return refuse(request, format_args!("pod {full:?} is a mirror pod"));
     }
-    let runs_as = text(&pod, "/spec/serviceAccountName");
+    let runs_as = pod.str_at("/spec/serviceAccountName");
     if account != runs_as {
         let why = format!(
             "PodCertificateRequest for pod {full:?} contains serviceAccountName ({account:?}) that differs from running pod ({runs_as:?})"
@@ -506,7 +507,7 @@ async fn certificate(
 fn mounts_pod_certificate(pod: &Value, signer: &str) -> bool {
     let mut sources =
         pod.array_at("/spec/volumes").iter().flat_map(|volume| volume.array_at("/projected/sources"));
-    sources.any(|source| text(source, "/podCertificate/signerName") == signer)
+    sources.any(|source| source.str_at("/podCertificate/signerName") == signer)
 }
 
 fn named(node: &str, request: &AdmissionRequest<'_>, why: &str) -> Result<(), ApiError> {

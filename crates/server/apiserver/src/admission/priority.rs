@@ -3,10 +3,10 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{forbidden, is};
-use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const GROUP: &str = "scheduling.k8s.io";
@@ -48,7 +48,7 @@ struct Resolved {
 
 async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().and_then(|pod| pod.get("spec")) else { return Ok(()) };
-    let requested = text(spec, "/priorityClassName").to_owned();
+    let requested = spec.str_field("priorityClassName").to_owned();
     let given = spec.get("priority").and_then(Value::as_i64);
     let given_policy = spec.get("preemptionPolicy").and_then(Value::as_str).map(str::to_owned);
     let resolved = match resolve(lookup, &requested).await? {
@@ -98,7 +98,7 @@ async fn resolve(lookup: &dyn Lookup, requested: &str) -> Result<Option<Resolved
     let Some(class) = class else {
         return Ok(Some(Resolved { name: String::new(), priority: 0, policy: PREEMPT.to_owned() }));
     };
-    let policy = text(&class, "/preemptionPolicy");
+    let policy = class.str_field("preemptionPolicy");
     Ok(Some(Resolved {
         name: meta::name(&class).to_owned(),
         priority: class.get("value").and_then(Value::as_i64).unwrap_or(0),

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts;
 use serde_json::{Value, json};
 
 use super::{created, forbidden, is};
-use crate::references::{items, text};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DIFFERENT: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
@@ -18,7 +18,7 @@ async fn class_of(
     request: &AdmissionRequest<'_>,
 ) -> Result<Option<Arc<Value>>, ApiError> {
     let pod = request.object.as_deref();
-    let name = pod.map(|pod| text(pod, "/spec/runtimeClassName")).unwrap_or_default();
+    let name = pod.map(|pod| pod.str_at("/spec/runtimeClassName")).unwrap_or_default();
     if request.operation != Operation::Create || !is(request, "pods", "") || name.is_empty() {
         return Ok(None);
     }
@@ -58,7 +58,7 @@ fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
     for (key, value) in wanted.into_iter().flatten() {
         let own = spec["nodeSelector"].get(key).cloned();
         if let Some(own) = own.filter(|own| own != value) {
-            let shown = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+            let shown = |value: &Value| value.str_or_empty().to_owned();
             return Some(format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; pod.spec.nodeSelector[{key}] = {}",
                 shown(value),
@@ -67,7 +67,7 @@ fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
         }
         spec["nodeSelector"][key] = value.clone();
     }
-    let tolerations = items(spec, "tolerations").chain(items(scheduling, "tolerations"));
+    let tolerations = spec.array_field("tolerations").iter().chain(scheduling.array_field("tolerations"));
     let merged = without_redundant(&tolerations.collect::<Vec<_>>());
     if !merged.is_empty() {
         spec["tolerations"] = merged.into();
@@ -91,11 +91,11 @@ fn without_redundant(tolerations: &[&Value]) -> Vec<Value> {
 
 /// Whether `wide` tolerates all that `narrow` does, and for at least as long.
 fn covers(wide: &Value, narrow: &Value) -> bool {
-    let is_same = |field| text(wide, field) == text(narrow, field);
+    let is_same = |field| wide.str_at(field) == narrow.str_at(field);
     let any_value = wide["operator"] == "Exists";
-    let covers_key = is_same("/key") || (any_value && text(wide, "/key").is_empty());
-    let covers_effect = is_same("/effect") || text(wide, "/effect").is_empty();
-    let is_equality = matches!(text(wide, "/operator"), "" | "Equal") && narrow["operator"] == "Equal";
+    let covers_key = is_same("/key") || (any_value && wide.str_field("key").is_empty());
+    let covers_effect = is_same("/effect") || wide.str_field("effect").is_empty();
+    let is_equality = matches!(wide.str_field("operator"), "" | "Equal") && narrow["operator"] == "Equal";
     let covers_value = any_value || (is_equality && is_same("/value"));
     let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64().unwrap_or(i64::MAX);
     let covers_time = wide["effect"] != "NoExecute" || seconds(wide) >= seconds(narrow);

@@ -6,10 +6,11 @@ use std::time::Duration;
 use api_machinery::entropy::Entropy;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::{created, forbidden, is, list_mut};
-use crate::references::{self, CONTAINERS, items, text};
+use crate::references::{self, CONTAINERS};
 use crate::tokens::POD_TOKEN_SECONDS;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -37,13 +38,13 @@ pub async fn admit(
         return Ok(());
     }
     let spec = &mut pod["spec"];
-    if text(spec, "/serviceAccountName").is_empty() {
-        let old = text(spec, "/serviceAccount");
+    if spec.str_field("serviceAccountName").is_empty() {
+        let old = spec.str_field("serviceAccount");
         let name = if old.is_empty() { DEFAULT } else { old }.to_owned();
         spec["serviceAccount"] = name.as_str().into();
         spec["serviceAccountName"] = name.into();
     }
-    let name = text(spec, "/serviceAccountName").to_owned();
+    let name = spec.str_field("serviceAccountName").to_owned();
     let Some(account) = find(lookup, &namespace, &name).await? else {
         return Err(missing(request, &namespace, &name));
     };
@@ -57,7 +58,7 @@ pub async fn admit(
         .get("imagePullSecrets")
         .filter(|secrets| secrets.as_array().is_some_and(|list| !list.is_empty()));
     if let Some(pull) = pull
-        && items(spec, "imagePullSecrets").next().is_none()
+        && spec.array_field("imagePullSecrets").is_empty()
     {
         spec["imagePullSecrets"] = pull.clone();
     }
@@ -86,8 +87,11 @@ fn missing(request: &AdmissionRequest<'_>, namespace: &str, name: &str) -> ApiEr
 
 /// Mounts the token, the cluster's CA and the namespace into every container that has nothing else there.
 fn mount(spec: &mut Value, entropy: &Entropy) {
-    let existing =
-        items(spec, "volumes").map(|volume| text(volume, "/name")).find(|name| name.starts_with(VOLUME));
+    let existing = spec
+        .array_field("volumes")
+        .iter()
+        .map(|volume| volume.str_field("name"))
+        .find(|name| name.starts_with(VOLUME));
     let (name, is_new) = match existing {
         Some(name) => (name.to_owned(), false),
         None => (format!("{VOLUME}{}", entropy.suffix(5)), true),
@@ -96,7 +100,8 @@ fn mount(spec: &mut Value, entropy: &Entropy) {
     for field in &CONTAINERS[..2] {
         let containers = spec.get_mut(*field).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
-            if items(container, "volumeMounts").any(|mount| text(mount, "/mountPath") == MOUNT) {
+            if container.array_field("volumeMounts").iter().any(|mount| mount.str_field("mountPath") == MOUNT)
+            {
                 continue;
             }
             if let Some(mounts) = list_mut(container, "volumeMounts") {
@@ -131,7 +136,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     if creates && references::is_mirror(pod) {
         return mirror(request, pod);
     }
-    let name = text(pod, "/spec/serviceAccountName");
+    let name = pod.str_at("/spec/serviceAccountName");
     let namespace = &request.info.namespace;
     if name.is_empty() {
         return Err(forbidden(
@@ -155,12 +160,12 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 }
 
 fn mirror(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
-    let projects_token = items(references::spec(pod), "volumes").any(|volume| {
+    let projects_token = pod.array_at("/spec/volumes").iter().any(|volume| {
         volume.get("projected").is_some_and(|projected| {
-            items(projected, "sources").any(|source| source.get("serviceAccountToken").is_some())
+            projected.array_field("sources").iter().any(|source| source.get("serviceAccountToken").is_some())
         })
     });
-    let why = if !text(pod, "/spec/serviceAccountName").is_empty() {
+    let why = if !pod.str_at("/spec/serviceAccountName").is_empty() {
         "a mirror pod may not reference service accounts"
     } else if !references::secrets(pod).is_empty() {
         "a mirror pod may not reference secrets"
@@ -173,21 +178,21 @@ fn mirror(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
 }
 
 fn lists(account: &Value, field: &str, secret: &str) -> bool {
-    items(account, field).any(|entry| text(entry, "/name") == secret)
+    account.array_field(field).iter().any(|entry| entry.str_field("name") == secret)
 }
 
 /// The first secret that the account does not list, as an error.
 fn refused(account: &Value, pod: &Value) -> Option<String> {
     let owner = meta::name(account);
-    for volume in items(references::spec(pod), "volumes") {
-        let secret = text(volume, "/secret/secretName");
+    for volume in pod.array_at("/spec/volumes") {
+        let secret = volume.str_at("/secret/secretName");
         if !secret.is_empty() && !lists(account, "secrets", secret) {
             return Some(format!(
                 "volume with secret.secretName={secret:?} is not allowed because service account {owner} does not reference that secret"
             ));
         }
-        let sources = volume.get("projected").into_iter().flat_map(|projected| items(projected, "sources"));
-        for secret in sources.map(|source| text(source, "/secret/name")) {
+        let sources = volume.array_at("/projected/sources").iter();
+        for secret in sources.map(|source| source.str_at("/secret/name")) {
             if !secret.is_empty() && !lists(account, "secrets", secret) {
                 return Some(format!(
                     "volume with projected secret {secret:?} is not allowed because service account {owner} does not reference that secret"
@@ -198,8 +203,8 @@ fn refused(account: &Value, pod: &Value) -> Option<String> {
     if let Some(why) = refused_environment(account, pod, &CONTAINERS) {
         return Some(why);
     }
-    items(references::spec(pod), "imagePullSecrets").enumerate().find_map(|(index, secret)| {
-        let secret = text(secret, "/name");
+    pod.array_at("/spec/imagePullSecrets").iter().enumerate().find_map(|(index, secret)| {
+        let secret = secret.str_field("name");
         (!lists(account, "imagePullSecrets", secret)).then(|| {
             format!(
                 "imagePullSecrets[{index}].name={secret:?} is not allowed because service account {owner} does not reference that imagePullSecret"
@@ -222,20 +227,20 @@ fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<S
             "ephemeralContainers" => "ephemeral container",
             _ => "container",
         };
-        for container in items(references::spec(pod), kind) {
-            let name = text(container, "/name");
-            for variable in items(container, "env") {
-                let secret = text(variable, "/valueFrom/secretKeyRef/name");
+        for container in references::spec(pod).array_field(kind) {
+            let name = container.str_field("name");
+            for variable in container.array_field("env") {
+                let secret = variable.str_at("/valueFrom/secretKeyRef/name");
                 if !secret.is_empty() && !lists(account, "secrets", secret) {
                     return Some(format!(
                         "{word} {name} with envVar {} {}",
-                        text(variable, "/name"),
+                        variable.str_field("name"),
                         because(secret)
                     ));
                 }
             }
-            for source in items(container, "envFrom") {
-                let secret = text(source, "/secretRef/name");
+            for source in container.array_field("envFrom") {
+                let secret = source.str_at("/secretRef/name");
                 if !secret.is_empty() && !lists(account, "secrets", secret) {
                     return Some(format!("{word} {name} with envFrom {}", because(secret)));
                 }
@@ -276,14 +281,14 @@ mod tests {
         let spec = &pod["spec"];
         assert_eq!(spec["serviceAccountName"], "default");
         assert_eq!(spec["imagePullSecrets"][0]["name"], "pull");
-        let name = text(spec, "/volumes/0/name");
+        let name = spec.str_at("/volumes/0/name");
         assert!(name.starts_with(VOLUME) && name.len() == VOLUME.len() + 5, "{name}");
         assert_eq!(
             spec["volumes"][0]["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"],
             3607
         );
         for path in ["/initContainers/0/volumeMounts/0/name", "/containers/0/volumeMounts/0/name"] {
-            assert_eq!(text(spec, path), name);
+            assert_eq!(spec.str_at(path), name);
         }
         assert_eq!(spec["containers"][1]["volumeMounts"].as_array().map(Vec::len), Some(1));
     }

@@ -2,9 +2,10 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::references::{self, items, text};
+use crate::references;
 use crate::types::Lookup;
 
 /// In-tree volume sources by field name, and the CSI drivers that they were migrated to.
@@ -21,23 +22,23 @@ const MIGRATED: [(&str, &str); 7] = [
 /// The driver that mounts what a volume of a pod or the spec of a PersistentVolume describes, or nothing.
 fn driver(source: &Value) -> &str {
     let migrated = MIGRATED.iter().find(|(field, _)| source.get(field).is_some_and(|found| !found.is_null()));
-    migrated.map_or_else(|| text(source, "/csi/driver"), |(_, driver)| driver)
+    migrated.map_or_else(|| source.str_at("/csi/driver"), |(_, driver)| driver)
 }
 
 /// Whether a pod needs a token for this audience; an empty one is the API server. Missing objects need none.
 pub async fn is_wanted(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Result<bool, ApiError> {
-    let volumes = || items(references::spec(pod), "volumes");
+    let volumes = || pod.array_at("/spec/volumes").iter();
     let sources = volumes().filter_map(|volume| volume.get("projected"));
-    let mut tokens = sources.flat_map(|projected| items(projected, "sources"));
+    let mut tokens = sources.flat_map(|projected| projected.array_field("sources"));
     if tokens.any(|source| {
-        source.get("serviceAccountToken").is_some_and(|token| text(token, "/audience") == audience)
+        source.get("serviceAccountToken").is_some_and(|token| token.str_field("audience") == audience)
     }) {
         return Ok(true);
     }
     let mut drivers: Vec<String> = volumes().map(|volume| driver(volume).to_owned()).collect();
     for claim in references::claims(pod) {
         let claim = lookup.get("", "persistentvolumeclaims", meta::namespace(pod), &claim).await?;
-        let volume = claim.as_deref().map(|claim| text(claim, "/spec/volumeName")).unwrap_or_default();
+        let volume = claim.as_deref().map(|claim| claim.str_at("/spec/volumeName")).unwrap_or_default();
         if let Some(volume) = lookup.get("", "persistentvolumes", "", volume).await? {
             drivers.push(driver(references::spec(&volume)).to_owned());
         }
@@ -46,7 +47,7 @@ pub async fn is_wanted(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Resu
     for driver in drivers {
         let driver = lookup.get("storage.k8s.io", "csidrivers", "", &driver).await?;
         let spec = driver.as_deref().map_or(&Value::Null, references::spec);
-        if items(spec, "tokenRequests").any(|request| text(request, "/audience") == audience) {
+        if spec.array_field("tokenRequests").iter().any(|request| request.str_field("audience") == audience) {
             return Ok(true);
         }
     }

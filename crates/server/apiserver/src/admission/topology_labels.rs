@@ -3,10 +3,10 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::is;
-use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
@@ -20,7 +20,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
         _ => return Ok(()),
     };
     let Some(object) = request.object.as_deref_mut() else { return Ok(()) };
-    let name = text(object, place).to_owned();
+    let name = object.str_at(place).to_owned();
     if name.is_empty() {
         return Ok(());
     }
@@ -35,6 +35,6 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
 /// The labels of a binding are its pod's from then on.
 pub fn hand_on(binding: &Value, pod: &mut Value) {
     for (label, value) in meta::labels(binding).into_iter().flatten() {
-        meta::set_label(pod, label, value.as_str().unwrap_or_default());
+        meta::set_label(pod, label, value.str_or_empty());
     }
 }

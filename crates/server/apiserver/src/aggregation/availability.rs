@@ -1,9 +1,8 @@
 //! The `Available` condition of an APIService, computed from its Service, its endpoints and the result of a probe.
 //! Pure.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
-
-use crate::references::{items, text};
 
 /// Whether an APIService is available, with reason and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,8 +35,7 @@ impl Availability {
     /// The conditions of an APIService with this availability; `None` if they are unchanged.
     pub fn conditions(&self, api_service: &Value, now: &str) -> Option<Value> {
         let status = if self.available { "True" } else { "False" };
-        let mut conditions: Vec<Value> =
-            api_service["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        let mut conditions: Vec<Value> = api_service.array_at("/status/conditions").to_vec();
         match conditions.iter_mut().find(|condition| condition["type"] == "Available") {
             Some(condition) => {
                 let is_unchanged = condition["status"] == status
@@ -60,7 +58,7 @@ impl Availability {
 
 /// Whether an APIService's `Available` condition is true.
 pub fn is_available(api_service: &Value) -> bool {
-    let mut conditions = api_service["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = api_service.array_at("/status/conditions").iter();
     conditions.any(|condition| condition["type"] == "Available" && condition["status"] == "True")
 }
 
@@ -79,18 +77,18 @@ pub fn of_service<'a>(
     service: Option<&Value>,
     slices: impl Iterator<Item = &'a Value>,
 ) -> Option<Availability> {
-    let namespace = text(spec, "/service/namespace");
-    let name = text(spec, "/service/name");
+    let namespace = spec.str_at("/service/namespace");
+    let name = spec.str_at("/service/name");
     let port = spec["service"]["port"].as_u64().unwrap_or(443);
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
         return Some(Availability::no("ServiceNotFound", message));
     };
-    if !matches!(text(service, "/spec/type"), "ClusterIP" | "") {
+    if !matches!(service.str_at("/spec/type"), "ClusterIP" | "") {
         return None;
     }
-    let mut ports = service.get("spec").into_iter().flat_map(|spec| items(spec, "ports"));
-    let Some(port_name) = ports.find(|one| one["port"] == port).map(|one| text(one, "/name")) else {
+    let mut ports = service.array_at("/spec/ports").iter();
+    let Some(port_name) = ports.find(|one| one["port"] == port).map(|one| one.str_field("name")) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
         return Some(Availability::no("ServicePortError", message));
     };
@@ -101,8 +99,8 @@ pub fn of_service<'a>(
     }
     let serves = |slice: &Value| {
         let ready = |one: &Value| one["conditions"]["ready"] != false;
-        let named = |one: &Value| text(one, "/name") == port_name && one["port"].is_u64();
-        items(slice, "endpoints").any(ready) && items(slice, "ports").any(named)
+        let named = |one: &Value| one.str_field("name") == port_name && one["port"].is_u64();
+        slice.array_field("endpoints").iter().any(ready) && slice.array_field("ports").iter().any(named)
     };
     if slices.any(serves) {
         return None;

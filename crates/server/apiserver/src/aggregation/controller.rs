@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
@@ -26,7 +27,6 @@ use super::remote::{BackendDiscovery, RemoteApiService};
 use crate::egress::service::SERVICE_NAME;
 use crate::loopback::{self, ControllerContext};
 use crate::metrics::UNAVAILABLE_API_SERVICES;
-use crate::references::text;
 use crate::watch::{Cached, ResourceCache, Selection};
 
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
@@ -166,7 +166,7 @@ impl ObservedApiService {
         let value = object.content()?;
         let spec = &value["spec"];
         let is_local = !value["spec"]["service"].is_object();
-        let wanted = local::of_definition(text(spec, "/group"), text(spec, "/version"));
+        let wanted = local::of_definition(spec.str_field("group"), spec.str_field("version"));
         Some(ObservedApiService {
             revision: object.revision,
             managed: meta::label(&value, local::MANAGED) == Some(local::ALWAYS),
@@ -197,8 +197,8 @@ struct AvailabilityProber {
 impl AvailabilityProber {
     /// Probes one backend until cancelled.
     async fn probe_forever(self, remote: Arc<RemoteApiService>) {
-        let namespace = text(&remote.spec, "/service/namespace");
-        let name = text(&remote.spec, "/service/name");
+        let namespace = remote.spec.str_at("/service/namespace");
+        let name = remote.spec.str_at("/service/name");
         let service = Selection::one(namespace, name);
         let slices =
             Selection::parse(self.slices.resource(), namespace, &format!("{SERVICE_NAME}={name}"), "");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_catalog::custom;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
@@ -38,7 +39,7 @@ pub fn merge<'a>(
         let highest = others.iter().map(|remote| remote.group_priority).max().unwrap_or_default();
         all.push((highest, merge_group(group, None, &others)));
     }
-    let name = |described: &GroupDiscovery| described.group["name"].as_str().unwrap_or_default().to_owned();
+    let name = |described: &GroupDiscovery| described.group.str_field("name").to_owned();
     // Groups of its own that have the same priority stay in their order.
     all.stable_sort_by(|(a, first), (b, second)| {
         let custom = *a <= CRD_GROUP_PRIORITY && *b <= CRD_GROUP_PRIORITY;
@@ -53,13 +54,13 @@ pub fn merge<'a>(
 fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiService]) -> GroupDiscovery {
     let known: Value = own.and_then(|own| serde_json::from_str(&own.aggregated).ok()).unwrap_or_default();
     let mut versions: Vec<(i64, Value)> = Vec::new();
-    for version in known["versions"].as_array().into_iter().flatten() {
+    for version in known.array_field("versions") {
         if !others.iter().any(|remote| version["version"] == *remote.version) {
             versions.push((CRD_VERSION_PRIORITY, version.clone()));
         }
     }
     versions.extend(others.iter().map(|remote| (remote.version_priority, of_other(remote))));
-    let text = |version: &Value| version["version"].as_str().unwrap_or_default().to_owned();
+    let text = |version: &Value| version.str_field("version").to_owned();
     versions.stable_sort_by(|(a, first), (b, second)| {
         b.cmp(a).then_with(|| custom::compare(&text(second), &text(first)))
     });

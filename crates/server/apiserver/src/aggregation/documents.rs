@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use api_machinery::value_ext::ValueExt;
 use futures::future::join_all;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
 use super::client::BackendClient;
 use super::remote::RemoteApiService;
-use crate::references::{items, text};
 
 /// The limit on resources that are republished for one version.
 const MAX_RESOURCES: usize = 5000;
@@ -17,8 +17,8 @@ const MAX_RESOURCES: usize = 5000;
 /// An `APIResourceList` as aggregated discovery has it.
 pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
     let mut all: Vec<Value> = Vec::new();
-    for entry in items(list, "resources").take(MAX_RESOURCES) {
-        let field_or = |pointer: &str, other: &str| match text(entry, pointer) {
+    for entry in list.array_field("resources").iter().take(MAX_RESOURCES) {
+        let field_or = |pointer: &str, other: &str| match entry.str_at(pointer) {
             "" => other.to_owned(),
             own => own.to_owned(),
         };
@@ -26,9 +26,9 @@ pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
             "group": field_or("/group", &remote.group), "version": field_or("/version", &remote.version), "kind": entry["kind"],
         });
         let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
-        let (resource, subresource) = match text(entry, "/name").split_once('/') {
+        let (resource, subresource) = match entry.str_field("name").split_once('/') {
             Some((resource, subresource)) => (resource, Some(subresource)),
-            None => (text(entry, "/name"), None),
+            None => (entry.str_field("name"), None),
         };
         let known = all.iter().position(|one| one["resource"] == resource);
         let at = known.unwrap_or_else(|| {
@@ -45,7 +45,7 @@ pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
             continue;
         }
         own["responseKind"] = kind;
-        own["singularResource"] = field_or("/singularName", &text(entry, "/kind").to_lowercase()).into();
+        own["singularResource"] = field_or("/singularName", &entry.str_field("kind").to_lowercase()).into();
         for field in ["verbs", "shortNames", "categories"] {
             if entry[field].is_array() {
                 own[field] = entry[field].clone();
@@ -115,7 +115,9 @@ fn add(merged: &mut Value, part: OpenApiPart) {
         names.find(|name| !taken.contains(name)).unwrap_or_default()
     };
     let name_of = |name: &str| if renamed.contains(name) { free(name) } else { name.to_owned() };
-    paths.values_mut().for_each(|item| refer(item, &name_of));
+    for item in paths.values_mut() {
+        refer(item, &name_of);
+    }
     for (name, mut definition) in definitions {
         refer(&mut definition, &name_of);
         merged["definitions"][name_of(&name)] = definition;
@@ -128,13 +130,19 @@ fn add(merged: &mut Value, part: OpenApiPart) {
 /// Rewrites references to renamed definitions.
 fn refer(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
     match value {
-        Value::Array(values) => values.iter_mut().for_each(|value| refer(value, name_of)),
+        Value::Array(values) => {
+            for value in values {
+                refer(value, name_of);
+            }
+        }
         Value::Object(fields) => {
             let name = fields.get("$ref").and_then(Value::as_str).and_then(|at| at.strip_prefix(DEFINITIONS));
             if let Some(name) = name.map(name_of) {
                 fields.insert("$ref".to_owned(), format!("{DEFINITIONS}{name}").into());
             }
-            fields.values_mut().for_each(|value| refer(value, name_of));
+            for value in fields.values_mut() {
+                refer(value, name_of);
+            }
         }
         _ => {}
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::Request;
 use http::header::{ACCEPT, HOST, HeaderMap, HeaderValue};
@@ -16,7 +17,6 @@ use crate::body::full;
 use crate::egress::webhook;
 use crate::endpoint::{ClientConfigError, Endpoint};
 use crate::exchange::{Exchanged, exchange};
-use crate::references::text;
 use crate::types::{RequestBody, UserInfo};
 
 /// The timeout of this server's own requests for discovery and OpenAPI documents.
@@ -74,8 +74,8 @@ impl RemoteApiService {
         Some(RemoteApiService {
             name: meta::name(api_service).into(),
             uid: meta::uid(api_service).into(),
-            group: text(spec, "/group").into(),
-            version: text(spec, "/version").into(),
+            group: spec.str_field("group").into(),
+            version: spec.str_field("version").into(),
             group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or_default(),
             version_priority: spec["versionPriority"].as_i64().unwrap_or_default(),
             unavailable: unavailable(api_service),
@@ -159,10 +159,12 @@ impl RemoteApiService {
 
 /// Why an APIService is unavailable. One that was never probed counts as unavailable.
 fn unavailable(api_service: &Value) -> Option<String> {
-    let mut conditions = api_service["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = api_service.array_at("/status/conditions").iter();
     match conditions.find(|condition| condition["type"] == "Available") {
         Some(condition) if condition["status"] == "True" => None,
-        Some(condition) => Some(format!("{}: {}", text(condition, "/reason"), text(condition, "/message"))),
+        Some(condition) => {
+            Some(format!("{}: {}", condition.str_field("reason"), condition.str_field("message")))
+        }
         None => Some("its availability has not been checked yet".to_owned()),
     }
 }

@@ -12,12 +12,12 @@ use api_machinery::field::Path;
 use api_machinery::meta;
 use api_machinery::range::{self, Range};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::allocator::{ServiceAllocator, ServiceWrite, pick_upper, refused};
 use super::bitmaps::{Bitmaps, Slot};
-use crate::references::{items, text};
 use crate::watch::{Cache, ResourceCache, Selection};
 use crate::{storage, storage_keys};
 
@@ -72,8 +72,8 @@ pub(super) fn is_ours(object: &Value) -> bool {
 /// The key of the Service in an IPAddress's `parentRef`.
 pub(super) fn parent(object: &Value) -> Option<String> {
     let parent = object.pointer("/spec/parentRef")?;
-    let is_service = text(parent, "/group").is_empty() && text(parent, "/resource") == "services";
-    is_service.then(|| storage_keys::key(text(parent, "/namespace"), text(parent, "/name")))
+    let is_service = parent.str_field("group").is_empty() && parent.str_field("resource") == "services";
+    is_service.then(|| storage_keys::key(parent.str_field("namespace"), parent.str_field("name")))
 }
 
 /// The cache of a resource that is always served.
@@ -82,8 +82,7 @@ pub(super) fn cache(all: &Cache, group: &str, plural: &str) -> Result<Arc<Resour
 }
 
 pub(super) fn ranges(object: &Value) -> impl Iterator<Item = Range> + '_ {
-    let texts =
-        object.get("spec").into_iter().flat_map(|spec| items(spec, "cidrs")).filter_map(Value::as_str);
+    let texts = object.array_at("/spec/cidrs").iter().filter_map(Value::as_str);
     texts.filter_map(|range| range.parse().ok())
 }
 
@@ -163,7 +162,7 @@ impl Addresses {
     ) -> Result<(), ApiError> {
         let list = |field: &str| -> Vec<String> {
             let spec = service.get("spec").unwrap_or(&Value::Null);
-            items(spec, field).filter_map(Value::as_str).map(str::to_owned).collect()
+            spec.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
         };
         let mut addresses = list("clusterIPs");
         if addresses.first().is_some_and(|first| first == "None") {
@@ -240,10 +239,11 @@ impl Addresses {
 
 fn is_ready(range: &Value) -> bool {
     let status = range.get("status").unwrap_or(&Value::Null);
-    let mut conditions = items(status, "conditions");
+    let mut conditions = status.array_field("conditions").iter();
     !meta::is_deleting(range)
-        && conditions
-            .any(|condition| text(condition, "/type") == "Ready" && text(condition, "/status") == "True")
+        && conditions.any(|condition| {
+            condition.str_field("type") == "Ready" && condition.str_field("status") == "True"
+        })
 }
 
 #[cfg(test)]

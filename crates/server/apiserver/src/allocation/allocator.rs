@@ -11,6 +11,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::range::Range;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 
@@ -48,9 +49,9 @@ pub(super) struct Assigned {
 
 impl Assigned {
     pub fn of(service: &Value) -> Assigned {
-        let addresses = service.pointer("/spec/clusterIPs").and_then(Value::as_array).into_iter().flatten();
+        let addresses = service.array_at("/spec/clusterIPs").iter();
         let addresses = addresses.chain(service.pointer("/spec/clusterIP")).filter_map(Value::as_str);
-        let ports = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
+        let ports = service.array_at("/spec/ports").iter();
         let ports =
             ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
         Assigned {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use api_machinery::range;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
@@ -98,7 +99,7 @@ impl Bitmap {
             Some(message) => Envelope::decode(message).ok()?.object?,
             None => {
                 let object: Value = serde_json::from_slice(&item.value).ok()?;
-                let data = STANDARD.decode(object["data"].as_str().unwrap_or_default()).ok()?;
+                let data = STANDARD.decode(object.str_field("data")).ok()?;
                 RangeAllocation { range: object["range"].as_str()?.to_owned(), data }
             }
         };

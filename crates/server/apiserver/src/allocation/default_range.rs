@@ -2,13 +2,13 @@
 //! modify it, except to add a second address family.
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::addresses;
 use super::allocator::ServiceAllocator;
 use crate::error::StartError;
 use crate::loopback::{ControllerContext, send};
-use crate::references::{items, text};
 
 const NAME: &str = "kubernetes";
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
@@ -33,7 +33,8 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         let flags = &wanted["spec"]["cidrs"];
         tracing::warn!(%found, %flags, "the default ServiceCIDR does not match --service-cluster-ip-range; leaving it unchanged");
     }
-    let said = items(&object["status"], "conditions").any(|condition| text(condition, "/type") == "Ready");
+    let said =
+        object.array_at("/status/conditions").iter().any(|condition| condition.str_field("type") == "Ready");
     if said || meta::is_deleting(&object) {
         return Ok(());
     }

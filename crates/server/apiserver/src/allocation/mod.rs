@@ -19,6 +19,7 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::Value;
 use store::{Compare, Txn};
@@ -201,7 +202,7 @@ pub async fn preview(
     if !writes_spec(request.call) {
         return Ok(None);
     }
-    let kind = crate::references::text(service, "/spec/type");
+    let kind = service.str_at("/spec/type");
     let allocating = async {
         let write = ServiceWrite::new(request.old, request.dry_run);
         let mut service = service.clone();

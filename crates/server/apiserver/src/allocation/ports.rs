@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api_machinery::field::Path;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 use store::{Compare, Item, ListOptions};
@@ -12,7 +13,6 @@ use store::{Compare, Item, ListOptions};
 use super::addresses::cache;
 use super::allocator::{Assigned, ServiceAllocator, ServiceWrite, pick_upper, refused};
 use super::bitmaps::{Bitmaps, Slot};
-use crate::references::text;
 use crate::storage::{self, Committed, store_error};
 use crate::storage_keys::prefix_of;
 
@@ -196,7 +196,7 @@ impl PortAllocation<'_> {
 /// The port number and the node port of each entry of `spec.ports`; 0 where there is none.
 fn numbers(service: &Value) -> Vec<(i64, i64)> {
     let number = |port: &Value, field: &str| port[field].as_i64().unwrap_or(0);
-    let ports = service["spec"]["ports"].as_array().into_iter().flatten();
+    let ports = service.array_at("/spec/ports").iter();
     ports.map(|port| (number(port, "port"), number(port, "nodePort"))).collect()
 }
 
@@ -207,10 +207,10 @@ pub(super) async fn allocate(
     write: &ServiceWrite,
     service: &mut Value,
 ) -> Result<(), ApiError> {
-    let kind = text(service, "/spec/type").to_owned();
+    let kind = service.str_at("/spec/type").to_owned();
     let flag = service.pointer("/spec/allocateLoadBalancerNodePorts").and_then(Value::as_bool);
     let fills = kind == "NodePort" || (kind == "LoadBalancer" && flag != Some(false));
-    let is_checked = kind == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local";
+    let is_checked = kind == "LoadBalancer" && service.str_at("/spec/externalTrafficPolicy") == "Local";
     let health = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_i64).unwrap_or(0);
     let mut own = Assigned::of(service).ports;
     own.extend(&write.before.ports);

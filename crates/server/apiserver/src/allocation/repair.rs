@@ -158,7 +158,9 @@ impl Repair {
         }
         for bitmap in &mut bitmaps.0 {
             let used: BTreeSet<usize> = used.iter().filter_map(|slot| bitmap.offset(*slot)).collect_btree();
-            used.iter().for_each(|offset| bitmap.set(*offset, true));
+            for offset in &used {
+                bitmap.set(*offset, true);
+            }
             for offset in bitmap.offsets().filter(|offset| all_readable && !used.contains(offset)) {
                 if bitmap.get(offset) {
                     let bit = (bitmap.key.clone(), offset);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api_machinery::field::aggregate;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use auth::authn::intersection;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -72,7 +73,7 @@ pub async fn user(authenticator: &Authenticator, token: &str) -> Result<(UserInf
 
 /// Fills in the status of a TokenReview.
 pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
-    let token = review.pointer("/spec/token").and_then(Value::as_str).unwrap_or_default();
+    let token = review.str_at("/spec/token");
     let listed = review.pointer("/spec/audiences").and_then(Value::as_array);
     let listed: Vec<String> =
         listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();

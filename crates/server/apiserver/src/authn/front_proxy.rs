@@ -135,10 +135,14 @@ pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
     if !user.uid.is_empty() {
         put(UID, &user.uid)?;
     }
-    user.groups.iter().try_for_each(|group| put(GROUP, group))?;
+    for group in &user.groups {
+        put(GROUP, group)?;
+    }
     for (key, values) in &user.extra {
         let name = format!("{EXTRA}{}", utf8_percent_encode(&key.to_ascii_lowercase(), KEY));
-        values.iter().try_for_each(|value| put(&name, value))?;
+        for value in values {
+            put(&name, value)?;
+        }
     }
     Ok(())
 }

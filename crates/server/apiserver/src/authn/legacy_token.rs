@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
@@ -31,7 +32,7 @@ pub(super) async fn check(
     let Some(secret) = found.filter(|secret| !meta::is_deleting(secret)) else {
         return Err(TokenFailure::rejected("Token has been invalidated"));
     };
-    let stored_token = secret.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
+    let stored_token = secret.str_at("/data/token");
     if !same(&STANDARD.decode(stored_token).unwrap_or_default(), token.as_bytes()) {
         return Err(TokenFailure::rejected("Token does not match server's copy"));
     }

@@ -3,12 +3,12 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::rbac::GROUP;
 use super::rules::{Rule, go_list, missing};
 use super::{Authorizer, MASTERS};
-use crate::references::items;
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
 /// Checks a write of a role or binding; anything else passes.
@@ -56,7 +56,7 @@ async fn role(authorizer: &Authorizer, request: &AdmissionRequest<'_>, role: &Va
 }
 
 fn has_aggregation_rule(role: &Value) -> bool {
-    items(&role["aggregationRule"], "clusterRoleSelectors").next().is_some()
+    !role.array_at("/aggregationRule/clusterRoleSelectors").is_empty()
 }
 
 async fn binding(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::rules::Rule;
@@ -211,17 +212,14 @@ impl NodeAuthorizer {
                 self.used(node, namespace, name, |pod| references::config_maps(pod).contains(&name)).await
             }
             "serviceaccounts" => {
-                self.used(node, namespace, name, |pod| {
-                    references::text(pod, "/spec/serviceAccountName") == name
-                })
-                .await
+                self.used(node, namespace, name, |pod| pod.str_at("/spec/serviceAccountName") == name).await
             }
             "persistentvolumeclaims" => self.uses_claim(node, namespace, name).await,
             "persistentvolumes" => {
                 let volume = self.lookup.get("", "persistentvolumes", "", name).await?;
                 let Some(volume) = volume else { return Ok(false) };
-                let claim = references::text(&volume, "/spec/claimRef/name");
-                self.uses_claim(node, references::text(&volume, "/spec/claimRef/namespace"), claim).await
+                let claim = volume.str_at("/spec/claimRef/name");
+                self.uses_claim(node, volume.str_at("/spec/claimRef/namespace"), claim).await
             }
             "resourceclaims" => {
                 self.used(node, namespace, name, |pod| references::device_claims(pod).contains(&name)).await
@@ -238,10 +236,10 @@ impl NodeAuthorizer {
     /// driver's controller do not count.
     async fn used_by_csi_volume(&self, node: &str, namespace: &str, name: &str) -> Result<bool, ApiError> {
         for pod in self.lookup.pods_on(node, "", "").await?.flatten() {
-            let pod_namespace = references::text(&pod, "/metadata/namespace");
+            let pod_namespace = pod.str_at("/metadata/namespace");
             for claim in references::claims(&pod) {
                 let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &claim).await?;
-                let volume = pvc.as_deref().map_or("", |pvc| references::text(pvc, "/spec/volumeName"));
+                let volume = pvc.as_deref().map_or("", |pvc| pvc.str_at("/spec/volumeName"));
                 if volume.is_empty() {
                     continue;
                 }

@@ -4,6 +4,7 @@
 use api_machinery::field::{Errors, Path, go_value};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::{Authorizer, MASTERS};
@@ -59,8 +60,8 @@ async fn policy_refusal(
     Ok(Some(format!(
         "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
         go_user(user),
-        text(param_kind, "kind"),
-        text(param_kind, "apiVersion")
+        param_kind.str_field("kind"),
+        param_kind.str_field("apiVersion")
     )))
 }
 
@@ -72,14 +73,14 @@ async fn binding_refusal(
     policies: &str,
     spec: &Value,
 ) -> Result<Option<String>, ApiError> {
-    let policy_name = text(spec, "policyName");
+    let policy_name = spec.str_field("policyName");
     let reference = &spec["paramRef"];
     let policy = lookup.get(GROUP, policies, "", policy_name).await?;
     let param_kind = policy.as_ref().map(|policy| policy["spec"]["paramKind"].clone()).unwrap_or_default();
-    let verb = if text(reference, "name").is_empty() { "list" } else { "get" };
+    let verb = if reference.str_field("name").is_empty() { "list" } else { "get" };
     let info = RequestInfo {
-        namespace: text(reference, "namespace").to_owned(),
-        name: text(reference, "name").to_owned(),
+        namespace: reference.str_field("namespace").to_owned(),
+        name: reference.str_field("name").to_owned(),
         ..reading(lookup, verb, &param_kind)
     };
     if authorizer.allows(user, &info).await? {
@@ -89,7 +90,11 @@ async fn binding_refusal(
     let failed_step = if policy.is_none() {
         format!("get policy {policy_name}")
     } else if !param_kind.is_null() && info.resource == "*" {
-        format!("resolve paramKind &{{{} {}}}", text(&param_kind, "apiVersion"), text(&param_kind, "kind"))
+        format!(
+            "resolve paramKind &{{{} {}}}",
+            param_kind.str_field("apiVersion"),
+            param_kind.str_field("kind")
+        )
     } else {
         return Ok(Some(format!("{lacking} on the object referenced by paramRef")));
     };
@@ -100,7 +105,7 @@ async fn binding_refusal(
 
 /// A read of a parameter kind. What is not known about the kind is `*`, which only a wildcard rule allows.
 fn reading(lookup: &dyn Lookup, verb: &str, param_kind: &Value) -> RequestInfo {
-    let api_version = text(param_kind, "apiVersion");
+    let api_version = param_kind.str_field("apiVersion");
     let (group, version) = match api_version {
         "" => ("*", "*"),
         _ => api_version.split_once('/').unwrap_or(("", api_version)),
@@ -109,14 +114,12 @@ fn reading(lookup: &dyn Lookup, verb: &str, param_kind: &Value) -> RequestInfo {
         verb: verb.to_owned(),
         api_group: group.to_owned(),
         api_version: version.to_owned(),
-        resource: lookup.plural_of(api_version, text(param_kind, "kind")).unwrap_or_else(|| "*".to_owned()),
+        resource: lookup
+            .plural_of(api_version, param_kind.str_field("kind"))
+            .unwrap_or_else(|| "*".to_owned()),
         is_resource: true,
         ..RequestInfo::default()
     }
-}
-
-fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
 }
 
 /// A user as upstream's messages print one.

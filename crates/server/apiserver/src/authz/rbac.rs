@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use api_machinery::field::{aggregate, go_quote};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::Verdict;
@@ -78,10 +79,6 @@ struct Table {
     bindings: BTreeMap<ObjectKey, Vec<(SubjectKind, String)>>,
 }
 
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value.get(field).and_then(Value::as_str).unwrap_or_default()
-}
-
 impl Table {
     /// Adds, replaces or removes an object of one of [`RESOURCES`].
     fn set(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
@@ -105,15 +102,15 @@ impl Table {
     fn add_binding(&mut self, key: ObjectKey, binding: &Value) {
         let namespace = &key.0;
         let name = &key.1;
-        let kind = text(&binding["roleRef"], "kind");
-        let role = text(&binding["roleRef"], "name");
+        let kind = binding.str_at("/roleRef/kind");
+        let role = binding.str_at("/roleRef/name");
         let origin = if namespace.is_empty() {
             format!("ClusterRoleBinding {}", go_quote(name))
         } else {
             format!("RoleBinding {}", go_quote(&format!("{name}/{namespace}")))
         };
         let mut subjects = Vec::new();
-        for subject in binding["subjects"].as_array().into_iter().flatten() {
+        for subject in binding.array_field("subjects") {
             let Some(subject) = read_subject(subject, namespace) else { continue };
             let reason =
                 format!("RBAC: allowed by {origin} of {kind} {} to {}", go_quote(role), subject.description);
@@ -221,8 +218,8 @@ struct BoundSubject {
 }
 
 fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
-    let name = text(subject, "name");
-    match text(subject, "kind") {
+    let name = subject.str_field("name");
+    match subject.str_field("kind") {
         "User" => Some(BoundSubject {
             kind: SubjectKind::User,
             name: name.to_owned(),
@@ -234,7 +231,7 @@ fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
             description: format!("Group {}", go_quote(name)),
         }),
         "ServiceAccount" => {
-            let own = text(subject, "namespace");
+            let own = subject.str_field("namespace");
             let namespace = if own.is_empty() { namespace } else { own };
             let description = format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}")));
             let user = format!("system:serviceaccount:{namespace}:{name}");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::bail;
 use api_machinery::clock::{self, Clock};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use http::StatusCode;
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
@@ -92,7 +93,7 @@ fn without(known: &Map<String, Value>, retired: &str) -> Option<Map<String, Valu
     let mut data = known.clone();
     let retired = pki::rotation::certificates(retired);
     for bundle in data.values_mut() {
-        let all = pki::rotation::certificates(bundle.as_str().unwrap_or_default());
+        let all = pki::rotation::certificates(bundle.str_or_empty());
         if all.iter().any(|certificate| retired.contains(certificate)) {
             let kept = all.iter().filter(|certificate| !retired.contains(certificate));
             *bundle = kept.map(|der| pki::certificate_pem(der)).collect::<String>().into();

@@ -68,7 +68,9 @@ impl Servers {
 
     /// If this server could not write, the others probably could not either, so their timeouts restart.
     fn restart_timeouts(&mut self, now: Instant) {
-        self.0.values_mut().for_each(|seen| seen.since = now);
+        for seen in self.0.values_mut() {
+            seen.since = now;
+        }
     }
 
     /// The names and revisions of expired Leases.

@@ -15,6 +15,7 @@ use api_machinery::entropy::Entropy;
 use api_machinery::field::{Errors, Path, go_quote};
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{decode, encode, meta, structural};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -228,7 +229,9 @@ impl Converter {
                 }
             }
         }
-        to_convert.iter().for_each(|at| prune(&mut objects[*at], into));
+        for at in &to_convert {
+            prune(&mut objects[*at], into);
+        }
         Ok(objects)
     }
 
@@ -321,11 +324,11 @@ fn read(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
     if !response.is_object() {
         bail!("no response provided");
     }
-    let response_uid = response["uid"].as_str().unwrap_or_default();
+    let response_uid = response.str_field("uid");
     if review.ends_with("/v1") && response_uid != uid {
         bail!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid));
     }
-    let text = |field: &str| response["result"][field].as_str().unwrap_or_default();
+    let text = |field: &str| response["result"][field].str_or_empty();
     match (text("status"), text("message")) {
         ("Success", _) => {}
         (status, "") => bail!("response.result.status was '{status}', not 'Success'"),

@@ -17,6 +17,7 @@ use std::time::Duration;
 use api_machinery::range::Range;
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::{TIMEOUT, dial_error};
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use serde_json::Value;
 use streaming::Stream;
@@ -24,7 +25,6 @@ use tokio::net::TcpStream;
 
 use self::service::{ServicePort, Trust};
 use self::tunnel::{DialError, Tunnel};
-use crate::references::{items, text};
 use crate::types::Lookup;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -162,8 +162,8 @@ impl Routes {
     /// The host that a Service of type ExternalName stands for. `None` for any other Service.
     async fn external_name(&self, namespace: &str, name: &str) -> Result<Option<String>, ApiError> {
         let service = self.lookup.get("", "services", namespace, name).await?;
-        let service = service.filter(|service| text(service, "/spec/type") == "ExternalName");
-        Ok(service.map(|service| text(&service, "/spec/externalName").to_owned()))
+        let service = service.filter(|service| service.str_at("/spec/type") == "ExternalName");
+        Ok(service.map(|service| service.str_at("/spec/externalName").to_owned()))
     }
 
     /// How many tunnels a node has open.
@@ -235,12 +235,13 @@ impl Egress for Routes {
 /// Whether an address is one of a node's pods, or the node's own.
 fn is_on(node: &Value, address: IpAddr) -> bool {
     let status = node.get("status").unwrap_or(&Value::Null);
-    let mut own = items(status, "addresses").filter_map(|entry| text(entry, "/address").parse().ok());
+    let mut own =
+        status.array_field("addresses").iter().filter_map(|entry| entry.str_field("address").parse().ok());
     pod_ranges(node).any(|range| range.contains(address)) || own.any(|own: IpAddr| own == address)
 }
 
 fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {
-    let several = node.pointer("/spec/podCIDRs").and_then(Value::as_array).into_iter().flatten();
+    let several = node.array_at("/spec/podCIDRs").iter();
     let one = node.pointer("/spec/podCIDR").into_iter();
     several.chain(one).filter_map(Value::as_str).filter_map(|range| range.parse().ok())
 }

@@ -6,10 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::is_ordinary;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::Destination;
-use crate::references::{items, node_name, text};
+use crate::references::node_name;
 use crate::types::Lookup;
 
 /// The label that links an EndpointSlice to its Service.
@@ -44,7 +45,7 @@ pub(super) async fn endpoints(
 ) -> Result<Vec<Destination>, ApiError> {
     let gone = || ApiError::not_found("", "services", name);
     let service = lookup.get("", "services", namespace, name).await?.ok_or_else(gone)?;
-    if text(&service, "/spec/type") == "ExternalName" {
+    if service.str_at("/spec/type") == "ExternalName" {
         return Err(ApiError::service_unavailable("unsupported service type \"ExternalName\""));
     }
     let port_name = match port {
@@ -78,7 +79,7 @@ async fn serving(
     let mut found = Vec::new();
     for slice in &slices {
         let Some(port) = served_at(slice, port) else { continue };
-        for endpoint in items(slice, "endpoints").filter(|endpoint| is_ready(endpoint)) {
+        for endpoint in slice.array_field("endpoints").iter().filter(|endpoint| is_ready(endpoint)) {
             found.extend(destination(lookup, namespace, endpoint, port, trust).await?);
         }
     }
@@ -87,18 +88,19 @@ async fn serving(
 
 /// The name of the port with a number; others than TCP are not reached from here.
 fn port_name(service: &Value, number: u16) -> Option<&str> {
-    let ports = service.get("spec").into_iter().flat_map(|spec| items(spec, "ports"));
+    let ports = service.array_at("/spec/ports").iter();
     let mut ports = ports.filter(|port| is_tcp(port) && port["port"].as_u64() == Some(number.into()));
-    ports.next().map(|port| text(port, "/name"))
+    ports.next().map(|port| port.str_field("name"))
 }
 
 fn is_tcp(port: &Value) -> bool {
-    matches!(text(port, "/protocol"), "" | "TCP")
+    matches!(port.str_field("protocol"), "" | "TCP")
 }
 
 /// The port at which a slice's endpoints serve the one of this name.
 fn served_at(slice: &Value, name: &str) -> Option<u16> {
-    let port = items(slice, "ports").find(|port| is_tcp(port) && text(port, "/name") == name)?;
+    let port =
+        slice.array_field("ports").iter().find(|port| is_tcp(port) && port.str_field("name") == name)?;
     port["port"].as_u64().and_then(|port| u16::try_from(port).ok())
 }
 
@@ -114,13 +116,13 @@ async fn destination(
     port: u16,
     trust: Trust,
 ) -> Result<Option<Destination>, ApiError> {
-    let address = items(endpoint, "addresses").next().and_then(Value::as_str);
+    let address = endpoint.array_field("addresses").first().and_then(Value::as_str);
     let address = address.and_then(|address| address.parse().ok()).filter(|address| is_ordinary(*address));
     let Some(address) = address else { return Ok(None) };
     let at = SocketAddr::new(address, port);
-    let of = endpoint.get("targetRef").filter(|of| text(of, "/kind") == "Pod");
-    let pod = match of.filter(|of| text(of, "/namespace") == namespace) {
-        Some(of) => lookup.get("", "pods", namespace, text(of, "/name")).await?,
+    let of = endpoint.get("targetRef").filter(|of| of.str_field("kind") == "Pod");
+    let pod = match of.filter(|of| of.str_field("namespace") == namespace) {
+        Some(of) => lookup.get("", "pods", namespace, of.str_field("name")).await?,
         None => None,
     };
     // The pod is authoritative about its node.
@@ -135,6 +137,6 @@ async fn destination(
 /// The addresses that a pod has.
 pub fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> + '_ {
     let status = pod.get("status").unwrap_or(&Value::Null);
-    let several = items(status, "podIPs").map(|entry| text(entry, "/ip"));
-    std::iter::once(text(status, "/podIP")).chain(several).filter_map(|address| address.parse().ok())
+    let several = status.array_field("podIPs").iter().map(|entry| entry.str_field("ip"));
+    std::iter::once(status.str_field("podIP")).chain(several).filter_map(|address| address.parse().ok())
 }

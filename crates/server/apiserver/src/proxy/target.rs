@@ -7,12 +7,13 @@ use std::net::SocketAddr;
 
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::is_ordinary;
+use api_machinery::value_ext::ValueExt;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::call::ResourceCall;
 use crate::egress::Destination;
 use crate::egress::service::addresses;
-use crate::references::{items, node_name};
+use crate::references::node_name;
 use crate::types::Lookup;
 use crate::watch::Cache;
 
@@ -100,7 +101,8 @@ async fn pod(cache: &Cache, call: &ResourceCall, id: Id<'_>) -> Result<Option<Ta
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", id.name))?;
     let address = addresses(&pod).next().filter(|address| is_ordinary(*address)).ok_or_else(not_allowed)?;
     let spec = crate::references::spec(&pod);
-    let declared = items(spec, "containers").find_map(|container| items(container, "ports").next());
+    let declared =
+        spec.array_field("containers").iter().find_map(|container| container.array_field("ports").first());
     let declared = declared.and_then(|port| port["containerPort"].as_u64());
     let declared = declared.and_then(|port| u16::try_from(port).ok());
     Ok(id.number(declared).map(|port| {

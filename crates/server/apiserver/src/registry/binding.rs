@@ -6,6 +6,7 @@
 use api_machinery::clock::rfc3339;
 use api_machinery::field::{Errors, Path};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, partial};
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -123,13 +124,13 @@ fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiE
 }
 
 fn target(binding: &Value) -> &str {
-    meta::at(binding, "/target/name").and_then(Value::as_str).unwrap_or_default()
+    binding.str_at("/target/name")
 }
 
 fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
     let mut errors = Errors::new();
     let path = Path::new("target");
-    let kind = meta::at(binding, "/target/kind").and_then(Value::as_str).unwrap_or_default();
+    let kind = binding.str_at("/target/kind");
     if !matches!(kind, "" | "Node") {
         errors.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
     }
@@ -155,7 +156,7 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
     if meta::is_deleting(&pod) {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
-    let node = meta::at(&pod, "/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
+    let node = pod.str_at("/spec/nodeName");
     if !node.is_empty() {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
@@ -167,7 +168,7 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
     }
     pod["spec"]["nodeName"] = target(binding).into();
     for (key, value) in meta::annotations(binding).into_iter().flatten() {
-        meta::set_annotation(&mut pod, key, value.as_str().unwrap_or_default());
+        meta::set_annotation(&mut pod, key, value.str_or_empty());
     }
     topology_labels::hand_on(binding, &mut pod);
     set_scheduled(&mut pod, now);

@@ -8,6 +8,7 @@ use api_machinery::empty_fields::EmptyFields;
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
 use api_machinery::status::{ApiError, Cause, Reason};
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -145,7 +146,7 @@ async fn mark_disrupted(
 }
 
 fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
-    let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    let mut conditions = pod.array_at("/status/conditions").to_vec();
     let mut condition = json!({
         "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
         "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": rfc3339(now),
@@ -273,11 +274,11 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
 /// Why a budget allows no disruption. After a failed sync its counts are stale, and would mislead.
 fn exhaustion_cause(budget: &Value) -> String {
     let name = meta::name(budget);
-    let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
+    let conditions = budget.array_at("/status/conditions").iter();
     let mut denials = conditions.filter(|one| one["type"] == "DisruptionAllowed" && one["status"] == "False");
     let denial = denials.next().unwrap_or(&Value::Null);
-    let reason = denial["reason"].as_str().unwrap_or_default();
-    let message = denial["message"].as_str().unwrap_or_default();
+    let reason = denial.str_field("reason");
+    let message = denial.str_field("message");
     let desired = number(budget, "/status/desiredHealthy");
     let healthy = number(budget, "/status/currentHealthy");
     let refuses = format!("The disruption budget {name} does not allow evicting pods currently");

@@ -126,7 +126,9 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     }
     page.objects = registry.converter.selected(call, &list.selection, page.objects).await?;
     if !call.accepts_placeholders() {
-        page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
+        for object in &page.objects {
+            object.require_readable(&call.stored)?;
+        }
     }
     Ok(Reply::list(page).with_warnings(freshness.warnings()))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 /// Where the duplicates were found. Upstream checks a patched object only after admission.
@@ -23,7 +24,7 @@ pub fn deduplicate(object: &mut Value, stage: Stage) -> Option<String> {
     references.retain(|reference| {
         let first = seen.insert(reference.to_string());
         if !first {
-            uids.push(reference["uid"].as_str().unwrap_or_default().to_owned());
+            uids.push(reference.str_field("uid").to_owned());
         }
         first
     });

@@ -6,13 +6,14 @@
 use api_machinery::field::{Errors, FieldError, Path};
 use api_machinery::schema::View;
 use api_machinery::structural::{self, Checks};
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 /// Checks the schemas of all versions of a CRD. Does nothing if `kind` is the schema of another kind.
 pub fn validate(object: &Value, kind: View<'_>, errors: &mut Errors) {
     let props = || kind.field("spec")?.field("versions")?.items()?.field("schema")?.field("openAPIV3Schema");
     let Some(props) = props() else { return };
-    for (index, version) in object["spec"]["versions"].as_array().into_iter().flatten().enumerate() {
+    for (index, version) in object.array_at("/spec/versions").iter().enumerate() {
         let path = format!("spec.versions[{index}].schema.openAPIV3Schema");
         walk(&version["schema"]["openAPIV3Schema"], props, &Path::new(&path), errors);
     }
@@ -36,10 +37,14 @@ fn walk(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {
             }
             ("not", _) => walk(value, props, &path, errors),
             ("properties", Value::Object(all)) => {
-                all.iter().for_each(|(name, one)| walk(one, props, &path.key(name), errors))
+                for (name, one) in all {
+                    walk(one, props, &path.key(name), errors);
+                }
             }
             ("allOf" | "anyOf" | "oneOf", Value::Array(all)) => {
-                all.iter().enumerate().for_each(|(index, one)| walk(one, props, &path.index(index), errors));
+                for (index, one) in all.iter().enumerate() {
+                    walk(one, props, &path.index(index), errors);
+                }
             }
             _ => {}
         }

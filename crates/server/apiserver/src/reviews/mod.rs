@@ -6,6 +6,7 @@ use api_machinery::field::aggregate;
 use api_machinery::resource::Resource;
 use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
@@ -13,7 +14,6 @@ pub use self::token::request as token_request;
 use crate::authn::{self, Authenticator, user_value};
 use crate::authz::rules::Rule;
 use crate::authz::{Authorizer, Verdict};
-use crate::references::text;
 use crate::types::{RequestInfo, UserInfo};
 
 pub async fn reply(
@@ -25,10 +25,10 @@ pub async fn reply(
     review: &mut Value,
 ) -> Result<(), ApiError> {
     match &*resource.kind {
-        "TokenReview" if text(review, "/spec/token").is_empty() => {
+        "TokenReview" if review.str_at("/spec/token").is_empty() => {
             Err(ApiError::bad_request("token is required for TokenReview in authentication"))
         }
-        "SelfSubjectRulesReview" if text(review, "/spec/namespace").is_empty() => {
+        "SelfSubjectRulesReview" if review.str_at("/spec/namespace").is_empty() => {
             Err(ApiError::bad_request("no namespace on request"))
         }
         "TokenReview" => authn::review(authenticator, review).await,
@@ -39,7 +39,7 @@ pub async fn reply(
         "SelfSubjectAccessReview" => access(authorizer, user, review).await,
         "SubjectAccessReview" => access(authorizer, &subject(review), review).await,
         "LocalSubjectAccessReview" => {
-            let requested = text(review, "/spec/resourceAttributes/namespace");
+            let requested = review.str_at("/spec/resourceAttributes/namespace");
             if requested != namespace {
                 let why = format!("spec.resourceAttributes.namespace must match namespace: {namespace}");
                 return Err(ApiError::bad_request(why));
@@ -54,12 +54,12 @@ pub async fn reply(
 fn subject(review: &Value) -> UserInfo {
     let spec = review.get("spec").unwrap_or(&Value::Null);
     let texts = |value: &Value| -> Vec<String> {
-        value.as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
+        value.array_or_empty().iter().filter_map(|item| item.as_str().map(str::to_owned)).collect()
     };
     let extra = spec.get("extra").and_then(Value::as_object);
     UserInfo {
-        name: text(spec, "/user").to_owned(),
-        uid: text(spec, "/uid").to_owned(),
+        name: spec.str_field("user").to_owned(),
+        uid: spec.str_field("uid").to_owned(),
         groups: spec.get("groups").map(texts).unwrap_or_default(),
         extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(values))).collect_btree(),
     }
@@ -68,13 +68,13 @@ fn subject(review: &Value) -> UserInfo {
 fn requested(review: &Value) -> RequestInfo {
     if let Some(other) = review.pointer("/spec/nonResourceAttributes").filter(|value| value.is_object()) {
         return RequestInfo {
-            verb: text(other, "/verb").to_owned(),
-            path: text(other, "/path").to_owned(),
+            verb: other.str_field("verb").to_owned(),
+            path: other.str_field("path").to_owned(),
             ..RequestInfo::default()
         };
     }
     let attributes = review.pointer("/spec/resourceAttributes").unwrap_or(&Value::Null);
-    let of = |field: &str| attributes.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let of = |field: &str| attributes.str_field(field).to_owned();
     RequestInfo {
         verb: of("verb"),
         api_group: of("group"),
@@ -95,11 +95,11 @@ fn requested(review: &Value) -> RequestInfo {
 /// The string form of a review's field selector. Leaving out an unusable requirement can only broaden the request.
 fn field_selector(selector: &Value) -> String {
     let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
-        return text(selector, "/rawSelector").to_owned();
+        return selector.str_field("rawSelector").to_owned();
     };
     let term = |requirement: &Value| {
-        let field = text(requirement, "/key");
-        let operator = text(requirement, "/operator");
+        let field = requirement.str_field("key");
+        let operator = requirement.str_field("operator");
         let [Value::String(value)] = &requirement["values"].as_array()?[..] else { return None };
         let is_usable = matches!(operator, "In" | "NotIn") && !field.contains([',', '=', '!', '\\']);
         is_usable.then(|| FieldTerm {
@@ -114,7 +114,7 @@ fn field_selector(selector: &Value) -> String {
 /// Like [`field_selector`].
 fn label_selector(selector: &Value) -> String {
     let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
-        return text(selector, "/rawSelector").to_owned();
+        return selector.str_field("rawSelector").to_owned();
     };
     let convert = |requirement: &Value| {
         LabelSelector::from_object(Some(&json!({"matchExpressions": [requirement]}))).ok()
@@ -149,10 +149,10 @@ async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) ->
 /// Reports a selector of an access review that is wholly or partly unusable.
 fn selector_error(review: &Value, name: &str) -> Option<String> {
     let selector = review["spec"]["resourceAttributes"].get(name)?;
-    let raw = text(selector, "/rawSelector");
+    let raw = selector.str_field("rawSelector");
     let of_labels = name == "labelSelector";
-    let requirements = selector["requirements"].as_array().map_or(&[][..], Vec::as_slice);
-    let is_usable = |requirement: &&Value| match text(requirement, "/operator") {
+    let requirements = selector.array_field("requirements");
+    let is_usable = |requirement: &&Value| match requirement.str_field("operator") {
         "In" | "NotIn" => {
             of_labels || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
         }
@@ -168,7 +168,7 @@ fn selector_error(review: &Value, name: &str) -> Option<String> {
 }
 
 async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
-    let namespace = text(review, "/spec/namespace").to_owned();
+    let namespace = review.str_at("/spec/namespace").to_owned();
     let (found, errors) = authorizer.rules(user, &namespace).await?;
     let mut resources = Vec::new();
     let mut others = Vec::new();

@@ -6,10 +6,11 @@ use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::references::{node_name, text};
+use crate::references::node_name;
 use crate::tokens::{Bound, Claims, Reference, Tokens};
 use crate::types::{DEFAULT_TOKEN_SECONDS, Lookup};
 
@@ -138,9 +139,9 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
     let Some(wanted) = request.pointer("/spec/boundObjectRef").filter(|wanted| !wanted.is_null()) else {
         return Ok(bound);
     };
-    let version = text(wanted, "/apiVersion");
-    let kind = text(wanted, "/kind");
-    let name = text(wanted, "/name");
+    let version = wanted.str_field("apiVersion");
+    let kind = wanted.str_field("kind");
+    let name = wanted.str_field("name");
     let find = async |plural: &str, namespace: &str| -> Result<Arc<Value>, ApiError> {
         let found = lookup.get("", plural, namespace, name).await?;
         found.ok_or_else(|| ApiError::not_found("", plural, name))
@@ -150,7 +151,7 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
     let object = match (group, kind) {
         ("", "Pod") => {
             let pod = find("pods", namespace).await?;
-            let runs_as = text(&pod, "/spec/serviceAccountName");
+            let runs_as = pod.str_at("/spec/serviceAccountName");
             if runs_as != meta::name(account) {
                 return Err(ApiError::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
@@ -181,7 +182,7 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
             return Err(ApiError::bad_request(format!("cannot bind token to object of type {what}")));
         }
     };
-    let uid = text(wanted, "/uid");
+    let uid = wanted.str_field("uid");
     if !uid.is_empty() && uid != meta::uid(&object) {
         let why = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"

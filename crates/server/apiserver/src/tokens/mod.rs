@@ -232,7 +232,9 @@ impl Tokens {
 
     /// Applies the settings.
     pub fn with_options(mut self, options: &TokenOptions) -> Result<Tokens, TokenError> {
-        options.keys.iter().try_for_each(|pem| self.trust(pem))?;
+        for pem in &options.keys {
+            self.trust(pem)?;
+        }
         if !options.issuers.is_empty() {
             self.issuers.clone_from(&options.issuers);
         }

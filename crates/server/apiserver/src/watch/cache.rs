@@ -167,8 +167,16 @@ impl Cache {
         let caches = self.all();
         for step in SHEDDING {
             match step {
-                Shedding::History(bytes) => caches.iter().for_each(|(_, cache)| cache.trim_history(bytes)),
-                Shedding::Channels(bytes) => caches.iter().for_each(|(_, cache)| cache.trim_channels(bytes)),
+                Shedding::History(bytes) => {
+                    for (_, cache) in &caches {
+                        cache.trim_history(bytes);
+                    }
+                }
+                Shedding::Channels(bytes) => {
+                    for (_, cache) in &caches {
+                        cache.trim_channels(bytes);
+                    }
+                }
                 Shedding::Backlogs(seconds) => self.retention.revoke(Duration::from_secs(seconds)),
             }
             if self.retention.is_relieved() {

@@ -199,7 +199,9 @@ impl ResourceCache {
         inner.objects = objects.into_iter().map(Entry).collect();
         inner.unreadable =
             inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect_btree();
-        inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
+        for entry in &inner.unreadable {
+            log_unreadable(&self.resource, &entry.0);
+        }
     }
 
     /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.

@@ -278,7 +278,11 @@ impl Watcher {
         while batch.objects.is_empty() && batch.error.is_none() {
             match self.subscription.take(BATCH, BATCH_BYTES) {
                 Next::Events(events) if events.is_empty() => break,
-                Next::Events(events) => events.iter().for_each(|event| self.change(&mut batch, event)),
+                Next::Events(events) => {
+                    for event in &events {
+                        self.change(&mut batch, event);
+                    }
+                }
                 Next::Ended => {
                     self.ended = true;
                     break;

@@ -82,7 +82,9 @@ impl PolicyAnnotations {
     }
 
     pub fn publish(&self, policy: &str) {
-        self.0.iter().for_each(|(key, values)| provided(policy, key, &values.join(", ")));
+        for (key, values) in &self.0 {
+            provided(policy, key, &values.join(", "));
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use cel::policy::Policy;
 use serde_json::Value;
 
@@ -14,7 +15,6 @@ use super::matching::MatchCriteria;
 use super::params::{self, ConfigurationError, ParamKind};
 use super::subject::Subject;
 use crate::catalog::Catalog;
-use crate::references::{items, text};
 use crate::types::Lookup;
 use crate::watch::Cache;
 
@@ -55,7 +55,7 @@ pub fn compile([policies, bindings]: [Vec<Arc<Value>>; 2]) -> Vec<BoundPolicy> {
     let mut bound = Vec::new();
     for policy in &policies {
         let name = meta::name(policy);
-        let matching = bindings.iter().filter(|binding| text(binding, "/spec/policyName") == name);
+        let matching = bindings.iter().filter(|binding| binding.str_at("/spec/policyName") == name);
         let policy_bindings: Vec<Binding> = matching.map(|binding| Binding::of(binding)).collect();
         // A policy without a binding has no effect.
         if !policy_bindings.is_empty() {
@@ -132,12 +132,13 @@ impl Binding {
     fn of(binding: &Value) -> Binding {
         let spec = &binding["spec"];
         let resources = spec.get("matchResources").filter(|resources| resources.is_object());
-        let actions = items(spec, "validationActions").filter_map(|action| match action.as_str()? {
-            "Deny" => Some(Action::Deny),
-            "Warn" => Some(Action::Warn),
-            "Audit" => Some(Action::Audit),
-            _ => None,
-        });
+        let actions =
+            spec.array_field("validationActions").iter().filter_map(|action| match action.as_str()? {
+                "Deny" => Some(Action::Deny),
+                "Warn" => Some(Action::Warn),
+                "Audit" => Some(Action::Audit),
+                _ => None,
+            });
         Binding {
             name: meta::name(binding).to_owned(),
             matching: resources.map(MatchCriteria::of_resources),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use cel::conditions::{self, Conditions};
 use serde_json::Value;
 use small_code::StableSort;
@@ -12,7 +13,6 @@ use small_code::StableSort;
 use super::matching::MatchCriteria;
 use super::review::Version;
 use crate::endpoint::{ClientConfigError, Endpoint};
-use crate::references::{items, text};
 
 #[derive(Debug)]
 pub struct Hook {
@@ -43,7 +43,7 @@ pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
     configurations.stable_sort_by(|a, b| meta::name(a).cmp(meta::name(b)));
     let mut hooks = Vec::new();
     for configuration in &configurations {
-        let webhooks = items(configuration, "webhooks");
+        let webhooks = configuration.array_field("webhooks").iter();
         hooks.extend(webhooks.map(|webhook| Hook::of(meta::name(configuration), webhook)));
     }
     hooks
@@ -58,16 +58,18 @@ impl Hook {
         let conditions =
             Conditions::compile(&webhook["matchConditions"], &conditions::environment(), &path, &mut errors);
         Hook {
-            name: text(webhook, "/name").to_owned(),
+            name: webhook.str_field("name").to_owned(),
             configuration: configuration.to_owned(),
             matching: MatchCriteria::of(webhook),
             conditions,
             condition_error: cel::fatal_error(&errors).map(|error| format!("compilation error: {error}")),
             ignores_failure: webhook["failurePolicy"] == "Ignore",
             reinvoke: webhook["reinvocationPolicy"] == "IfNeeded",
-            supports_dry_run: matches!(text(webhook, "/sideEffects"), "None" | "NoneOnDryRun"),
+            supports_dry_run: matches!(webhook.str_field("sideEffects"), "None" | "NoneOnDryRun"),
             timeout: Duration::from_secs(seconds),
-            version: Version::first_of(items(webhook, "admissionReviewVersions").filter_map(Value::as_str)),
+            version: Version::first_of(
+                webhook.array_field("admissionReviewVersions").iter().filter_map(Value::as_str),
+            ),
             endpoint,
         }
     }

@@ -8,11 +8,11 @@ use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::selector::LabelSelector;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::subject::Subject;
 use crate::catalog::Catalog;
-use crate::references::items;
 use crate::types::{Lookup, Operation};
 use crate::watch::Cache;
 
@@ -37,7 +37,7 @@ enum Scope {
 }
 
 fn texts(value: &Value, field: &str) -> Vec<String> {
-    items(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
+    value.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Whether `words` contains `word` or the wildcard.
@@ -105,12 +105,16 @@ pub struct MatchCriteria {
 
 impl MatchCriteria {
     pub fn of(webhook: &Value) -> MatchCriteria {
-        MatchCriteria::with(Some(items(webhook, "rules").map(Rule::of).collect()), Vec::new(), webhook)
+        MatchCriteria::with(
+            Some(webhook.array_field("rules").iter().map(Rule::of).collect()),
+            Vec::new(),
+            webhook,
+        )
     }
 
     pub fn of_resources(resources: &Value) -> MatchCriteria {
-        let rules: Vec<Rule> = items(resources, "resourceRules").map(Rule::of).collect();
-        let exceptions = items(resources, "excludeResourceRules").map(Rule::of).collect();
+        let rules: Vec<Rule> = resources.array_field("resourceRules").iter().map(Rule::of).collect();
+        let exceptions = resources.array_field("excludeResourceRules").iter().map(Rule::of).collect();
         MatchCriteria::with((!rules.is_empty()).then_some(rules), exceptions, resources)
     }
 

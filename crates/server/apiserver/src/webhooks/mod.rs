@@ -247,7 +247,9 @@ async fn validate_by_webhooks(
     let responses = join_all(requesting).await;
     add_webhook_time(started);
     for (_, hook_warnings) in &responses {
-        hook_warnings.iter().for_each(|warning| warn(warnings, warning));
+        for warning in hook_warnings {
+            warn(warnings, warning);
+        }
     }
     for (index, ((hook, _), (requested, _))) in matched.iter().zip(responses).enumerate() {
         match requested {
@@ -336,7 +338,9 @@ async fn call_webhook(
     for (key, value) in &response.audit_annotations {
         annotations::provided(&hook.name, key, value);
     }
-    response.warnings.iter().for_each(|warning| warn(warnings, warning));
+    for warning in &response.warnings {
+        warn(warnings, warning);
+    }
     match response.verdict {
         Ok(patch) => CallOutcome::Allowed(patch),
         Err(error) => CallOutcome::Denied(error),

@@ -6,6 +6,7 @@ use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::selector::{LabelSelector, SelectorError};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::dynamic::DynamicAdmission;
@@ -13,7 +14,6 @@ use super::subject::Subject;
 use crate::call::ResourceCall;
 use crate::catalog::Catalog;
 use crate::memory::estimate;
-use crate::references::text;
 use crate::storage_keys;
 use crate::types::Lookup;
 
@@ -49,8 +49,8 @@ impl ParamKind {
     pub fn of(policy_spec: &Value) -> Option<ParamKind> {
         let param_kind = policy_spec.get("paramKind").filter(|kind| kind.is_object())?;
         Some(ParamKind {
-            api_version: text(param_kind, "/apiVersion").to_owned(),
-            kind: text(param_kind, "/kind").to_owned(),
+            api_version: param_kind.str_field("apiVersion").to_owned(),
+            kind: param_kind.str_field("kind").to_owned(),
         })
     }
 
@@ -73,14 +73,14 @@ pub async fn select(
     resource: &Arc<Resource>,
     param_ref: &Value,
 ) -> Result<Vec<Arc<Value>>, ConfigurationError> {
-    let namespace = match (resource.namespaced(), text(param_ref, "/namespace"), subject.namespace()) {
+    let namespace = match (resource.namespaced(), param_ref.str_field("namespace"), subject.namespace()) {
         (false, "", _) => "",
         (false, _, _) => return Err(ConfigurationError::UnexpectedNamespace),
         (true, "", "") => return Err(ConfigurationError::MissingNamespace),
         (true, "", of_request) => of_request,
         (true, named, _) => named,
     };
-    let name = text(param_ref, "/name");
+    let name = param_ref.str_field("name");
     let stored = if name.is_empty() {
         let selector =
             LabelSelector::from_object(param_ref.get("selector")).map_err(ConfigurationError::Selector)?;

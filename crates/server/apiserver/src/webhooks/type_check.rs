@@ -10,6 +10,7 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Format, Kind, NodeId, View};
+use api_machinery::value_ext::ValueExt;
 use cel::type_check::{Mismatch, check};
 use cel::types::{Field, Object, Schema, Type, escape};
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value,
 
 /// One `ExpressionWarning` for each expression that does not fit one of the kinds.
 fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
-    let param_kind = |field: &str| spec["paramKind"][field].as_str().unwrap_or_default();
+    let param_kind = |field: &str| spec["paramKind"][field].str_or_empty();
     let params = catalog.of_kind(param_kind("apiVersion"), param_kind("kind")).map(|params| declared(params));
     let expressions: usize =
         ["validations", "variables"].iter().map(|list| spec[list].as_array().map_or(0, Vec::len)).sum();
@@ -63,9 +64,9 @@ fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
 /// The kinds that a policy names. Rules with a wildcard group or version name none.
 fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
     let mut found: BTreeMap<(&str, &str, &str), &Resource> = BTreeMap::new();
-    for rule in spec["matchConstraints"]["resourceRules"].as_array().into_iter().flatten() {
+    for rule in spec.array_at("/matchConstraints/resourceRules") {
         let words = |field: &str| -> BTreeSet<&str> {
-            rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect_btree()
+            rule[field].array_or_empty().iter().filter_map(Value::as_str).collect_btree()
         };
         let versions = words("apiVersions");
         let plurals = words("resources");

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
 use super::violation::{
     self, Check, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
 };
-use crate::references::{containers, items, spec, text};
+use crate::references::{containers, spec};
 
 pub(super) static CHECKS: [Check; 12] = [
     Check { id: "appArmorProfile", since: 0, evaluate: app_armor },
@@ -69,7 +70,7 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
     let annotations = meta::annotations(pod).into_iter().flatten();
     let mut reported: Vec<String> = annotations
         .filter(|(key, _)| key.starts_with(APP_ARMOR))
-        .map(|(key, value)| (key, value.as_str().unwrap_or_default()))
+        .map(|(key, value)| (key, value.str_or_empty()))
         .filter(|(_, value)| {
             !(value.is_empty() || *value == "runtime/default" || value.starts_with("localhost/"))
         })
@@ -104,16 +105,16 @@ fn host_namespaces(pod: &Value, _: u32) -> Option<Violation> {
 }
 
 fn host_paths(pod: &Value, _: u32) -> Option<Violation> {
-    let volumes = items(spec(pod), "volumes");
+    let volumes = pod.array_at("/spec/volumes").iter();
     let of_host = volumes.filter(|volume| volume.get("hostPath").is_some_and(|source| !source.is_null()));
-    let names: Vec<&str> = of_host.map(|volume| text(volume, "/name")).collect();
+    let names: Vec<&str> = of_host.map(|volume| volume.str_field("name")).collect();
     let word = plural(names.len(), "volume", "volumes");
     (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{word} {}", quoted(names))))
 }
 
 fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
     let ports = |container: &Value| -> Vec<i64> {
-        let ports = items(container, "ports").filter_map(|port| port.get("hostPort")?.as_i64());
+        let ports = container.array_field("ports").iter().filter_map(|port| port.get("hostPort")?.as_i64());
         ports.filter(|port| *port != 0).collect()
     };
     let bad = which(pod, |container| !ports(container).is_empty());
@@ -133,7 +134,7 @@ fn probes(pod: &Value, _: u32) -> Option<Violation> {
     let hosts = |container: &Value| -> Vec<String> {
         let handlers = PLACES.iter().filter_map(|place| container.pointer(place));
         let hosts =
-            handlers.flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")]);
+            handlers.flat_map(|handler| [handler.str_at("/httpGet/host"), handler.str_at("/tcpSocket/host")]);
         hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
     };
     let bad: BTreeSet<&str> =
@@ -200,7 +201,7 @@ fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
 
 fn seccomp_annotations(pod: &Value) -> Option<Violation> {
     let of_containers = containers(pod)
-        .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, text(container, "/name")));
+        .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, container.str_field("name")));
     let keys = std::iter::once(violation::SECCOMP_POD.to_owned()).chain(of_containers);
     let reported = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
     let bad: BTreeSet<String> = reported
@@ -226,9 +227,9 @@ pub(super) fn seccomp_fields(pod: &Value) -> Option<Violation> {
 }
 
 fn sysctls(pod: &Value, minor: u32) -> Option<Violation> {
-    let set = pod.pointer("/spec/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
+    let set = pod.array_at("/spec/securityContext/sysctls").iter();
     let safe = |name: &str| SYSCTLS.iter().any(|(since, known)| *known == name && *since <= minor);
-    let bad: Vec<&str> = set.map(|sysctl| text(sysctl, "/name")).filter(|name| !safe(name)).collect();
+    let bad: Vec<&str> = set.map(|sysctl| sysctl.str_field("name")).filter(|name| !safe(name)).collect();
     (!bad.is_empty()).then(|| Violation::new("forbidden sysctls", bad.join(", ")))
 }
 

@@ -1,10 +1,10 @@
 //! The cluster's Pod Security defaults and exemptions, from a `PodSecurityConfiguration`.
 
+use api_machinery::value_ext::ValueExt;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::levels::{Level, Policy, Standard, Version};
-use crate::references::text;
 use crate::types::AdmissionRequest;
 
 /// The section `defaults`.
@@ -50,7 +50,7 @@ impl PodSecuritySettings {
     }
 
     pub(super) fn exempts_runtime(&self, pod: &Value) -> bool {
-        lists(self.exemptions.runtime_classes.as_deref(), text(pod, "/spec/runtimeClassName"))
+        lists(self.exemptions.runtime_classes.as_deref(), pod.str_at("/spec/runtimeClassName"))
     }
 
     /// Whether a request about a pod or pod template is exempt. The reason becomes an audit annotation.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::StableSort;
 
@@ -22,7 +23,7 @@ use self::configuration::PodSecuritySettings;
 use self::levels::{Level, Policy, Standard};
 use self::violation::Violation;
 use super::{forbidden, is};
-use crate::references::{items, spec, text};
+use crate::references::spec;
 use crate::telemetry;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
@@ -155,21 +156,21 @@ fn matters(new: &Value, old: &Value) -> bool {
         return true;
     }
     let changed = |container: &Value, before: Option<&Value>| {
-        let name = text(container, "/name");
-        before.is_none_or(|before| text(before, "/image") != text(container, "/image"))
+        let name = container.str_field("name");
+        before.is_none_or(|before| before.str_field("image") != container.str_field("image"))
             || annotation(&format!("{}{name}", violation::SECCOMP_CONTAINER))
     };
     let lists = ["containers", "initContainers"].iter().any(|list| {
-        let new: Vec<&Value> = items(spec(new), list).collect();
-        let old: Vec<&Value> = items(spec(old), list).collect();
+        let new: Vec<&Value> = spec(new).array_field(list).iter().collect();
+        let old: Vec<&Value> = spec(old).array_field(list).iter().collect();
         new.len() != old.len()
             || new.iter().zip(old).any(|(container, before)| changed(container, Some(before)))
     });
-    let late = items(spec(new), "ephemeralContainers").any(|container| {
-        let name = text(container, "/name");
+    let late = new.array_at("/spec/ephemeralContainers").iter().any(|container| {
+        let name = container.str_field("name");
         changed(
             container,
-            items(spec(old), "ephemeralContainers").find(|before| text(before, "/name") == name),
+            old.array_at("/spec/ephemeralContainers").iter().find(|before| before.str_field("name") == name),
         )
     });
     lists || late

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 
 use super::baseline::{added, masked_proc, seccomp_fields};
 use super::violation::{Check, Violation, has_own_users, named, plural, quoted, security, setters, which};
-use crate::references::{items, spec, text};
+use crate::references::spec;
 
 pub(super) static CHECKS: [Check; 7] = [
     Check { id: "allowPrivilegeEscalation", since: 8, evaluate: escalation },
@@ -43,7 +44,7 @@ const FALSE: Option<&Value> = Some(&Value::Bool(false));
 
 /// Linux-specific checks do not apply to Windows pods.
 fn is_windows(pod: &Value, minor: u32) -> bool {
-    minor >= 25 && text(pod, "/spec/os/name") == "windows"
+    minor >= 25 && pod.str_at("/spec/os/name") == "windows"
 }
 
 fn escalation(pod: &Value, minor: u32) -> Option<Violation> {
@@ -74,7 +75,7 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
         set.next().map_or("unknown", |(field, _)| field.as_str()).to_owned()
     };
     let allowed = |volume: &&Value| VOLUMES.contains(&kind(volume).as_str());
-    let bad: Vec<&Value> = items(spec(pod), "volumes").filter(|volume| !allowed(volume)).collect();
+    let bad: Vec<&Value> = pod.array_at("/spec/volumes").iter().filter(|volume| !allowed(volume)).collect();
     if bad.is_empty() {
         return None;
     }
@@ -82,7 +83,7 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
     let word = plural(bad.len(), "volume", "volumes");
     let uses = plural(bad.len(), "uses", "use");
     let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
-    let names = quoted(bad.iter().map(|volume| text(volume, "/name")));
+    let names = quoted(bad.iter().map(|volume| volume.str_field("name")));
     let kinds = quoted(kinds.iter().map(String::as_str));
     Some(Violation::new("restricted volume types", format!("{word} {names} {uses} {types} {kinds}")))
 }

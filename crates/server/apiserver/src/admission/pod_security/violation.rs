@@ -1,9 +1,10 @@
 //! The wording of violations, and helpers that the checks share.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::StableSort;
 
-use crate::references::{containers, text};
+use crate::references::containers;
 
 pub(super) const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(super) const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
@@ -58,7 +59,10 @@ pub(super) fn named(names: &[&str]) -> String {
 }
 
 pub(super) fn which(pod: &Value, holds: impl Fn(&Value) -> bool) -> Vec<&str> {
-    containers(pod).filter(|container| holds(container)).map(|container| text(container, "/name")).collect()
+    containers(pod)
+        .filter(|container| holds(container))
+        .map(|container| container.str_field("name"))
+        .collect()
 }
 
 /// A field of the security context of a pod or a container, if it is set.

@@ -7,6 +7,7 @@ mod join;
 mod table;
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use self::table::{Entry, Subject};
@@ -139,11 +140,11 @@ pub fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
     }
     let mut updated = existing.clone();
     for (key, value) in meta::labels(wanted).into_iter().flatten() {
-        meta::set_label(&mut updated, key, value.as_str().unwrap_or_default());
+        meta::set_label(&mut updated, key, value.str_or_empty());
     }
     for (key, value) in meta::annotations(wanted).into_iter().flatten() {
         if meta::annotation(existing, key).is_none() {
-            meta::set_annotation(&mut updated, key, value.as_str().unwrap_or_default());
+            meta::set_annotation(&mut updated, key, value.str_or_empty());
         }
     }
     if wanted.get("roleRef").is_some() {

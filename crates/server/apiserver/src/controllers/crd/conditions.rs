@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::go_quote;
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
@@ -38,7 +39,7 @@ pub struct CrdStatus {
 
 impl CrdSummary {
     pub fn of(definition: &Value) -> CrdSummary {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let text = |value: &Value| value.str_or_empty().to_owned();
         let spec = &definition["spec"];
         let status = &definition["status"];
         let group = text(&spec["group"]);
@@ -64,7 +65,7 @@ impl CrdSummary {
     }
 
     fn holds(&self, kind: &str) -> bool {
-        let conditions = self.conditions.as_array().into_iter().flatten();
+        let conditions = self.conditions.array_or_empty().iter();
         conditions.filter(|one| one["type"] == kind).any(|one| one["status"] == "True")
     }
 }
@@ -76,7 +77,7 @@ pub fn desired_status<'a>(
     now: &str,
 ) -> Option<CrdStatus> {
     let (accepted, conflict) = names(summary, others);
-    let mut conditions = Conditions { all: summary.conditions.as_array().cloned().unwrap_or_default(), now };
+    let mut conditions = Conditions { all: summary.conditions.array_or_empty().to_vec(), now };
     match &conflict {
         None => conditions.set("NamesAccepted", true, "NoConflicts", "no conflicts found"),
         Some((reason, message)) => conditions.set("NamesAccepted", false, reason, message),
@@ -140,7 +141,7 @@ fn names<'a>(
         ("listKind", &kinds, "ListKindConflict"),
     ] {
         let wanted = &summary.wanted[field];
-        let many = wanted.as_array().into_iter().flatten().filter_map(Value::as_str);
+        let many = wanted.array_or_empty().iter().filter_map(Value::as_str);
         // Names that were accepted before stay accepted.
         let kept = |name: &str| match &summary.accepted[field] {
             Value::Array(names) => names.iter().any(|known| known == name),
@@ -173,7 +174,7 @@ fn names<'a>(
 fn texts<'a>(names: &'a Value, fields: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
     let all = fields.iter().map(|field| &names[field]);
     all.flat_map(|field| {
-        field.as_str().into_iter().chain(field.as_array().into_iter().flatten().filter_map(Value::as_str))
+        field.as_str().into_iter().chain(field.array_or_empty().iter().filter_map(Value::as_str))
     })
 }
 

@@ -43,7 +43,7 @@ impl AdmissionChain {
         warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
         let Some(mut mutation) = Mutation::of(&self.dynamic, admission)? else { return Ok(false) };
         // Boxed: the future is large, and most writes match no webhook.
-        let requesting = async {
+        let dynamic_admission = async {
             let changed = mutation.first(&mut object, warnings).await?;
             if changed {
                 // The plugins have not seen this object.
@@ -52,7 +52,7 @@ impl AdmissionChain {
             }
             Ok(changed)
         };
-        Box::pin(requesting).await
+        Box::pin(dynamic_admission).await
     }
 
     pub async fn check(
@@ -63,7 +63,7 @@ impl AdmissionChain {
     ) -> Result<(), ApiError> {
         let started = Instant::now();
         let validating = async {
-            warnings.extend(self.plugins.check(&admission.request(object.as_deref_mut())).await?);
+            warnings.extend(self.plugins.validate(&admission.request(object.as_deref_mut())).await?);
             webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
         };
         let result = validating.await;

@@ -39,7 +39,11 @@ pub(crate) struct Bootstrap {
 }
 
 /// Creates or updates the bootstrap objects, then starts tasks that restore the essential ones.
-pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) -> Result<(), StartError> {
+pub(crate) async fn run(
+    bootstrap: &Bootstrap,
+    config: &Config,
+    service_cidr: Value,
+) -> Result<(), StartError> {
     let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCER_NAMESPACE];
     let namespaces = namespaces.map(|name| {
         let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
@@ -49,17 +53,18 @@ pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) ->
         namespace
     });
     // Without a range no Service has an address.
-    ensure_all(bootstrap, namespaces.iter().chain([&range]).cloned().collect()).await?;
-    let mut kept = api_service(config);
-    kept.push(range);
-    kept.extend(prepare_dns_service(bootstrap, config).await);
+    ensure_all(bootstrap, namespaces.iter().chain([&service_cidr]).cloned().collect()).await?;
+    let mut essential = api_service(config);
+    essential.push(service_cidr);
+    essential.extend(prepare_dns_service(bootstrap, config).await);
     let mut objects = bootstrap.gate.bootstrap_objects();
     objects.extend(aggregation::local::built_in(&bootstrap.context.cache.catalog()));
-    objects.extend(kept.clone());
+    objects.extend(essential.clone());
     // Deleting the namespace also deletes its roles and bindings.
-    kept.extend(objects.iter().filter(|object| meta::namespace(object) == LOAD_BALANCER_NAMESPACE).cloned());
+    essential
+        .extend(objects.iter().filter(|object| meta::namespace(object) == LOAD_BALANCER_NAMESPACE).cloned());
     ensure_all(bootstrap, objects).await?;
-    for object in namespaces.into_iter().chain(kept) {
+    for object in namespaces.into_iter().chain(essential) {
         let (_, cache) = resolve_kind(&bootstrap.context.cache, &object)?;
         let restoring = restore_when_deleted(bootstrap.clone(), cache, object);
         bootstrap.context.lifecycle.spawn_until_shutdown(restoring);
@@ -97,30 +102,30 @@ async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<V
 
 pub(crate) fn resolve_kind(
     cache: &Cache,
-    wanted: &Value,
+    desired: &Value,
 ) -> Result<(Arc<Resource>, Arc<ResourceCache>), StartError> {
     let catalog = cache.catalog();
-    let resource = catalog.of_kind(meta::api_version(wanted), meta::kind(wanted));
+    let resource = catalog.of_kind(meta::api_version(desired), meta::kind(desired));
     let found = resource.and_then(|resource| Some((resource.clone(), cache.resource(resource)?)));
-    found.ok_or_else(|| failed(wanted, "the kind is not served"))
+    found.ok_or_else(|| failed(desired, "the kind is not served"))
 }
 
-fn failed(wanted: &Value, error: impl ToString) -> StartError {
-    let what = format!("{} {}", meta::kind(wanted), meta::name(wanted));
+fn failed(desired: &Value, error: impl ToString) -> StartError {
+    let what = format!("{} {}", meta::kind(desired), meta::name(desired));
     StartError::Bootstrap { what, error: error.to_string() }
 }
 
 /// Recreates an object whenever it is deleted.
-async fn restore_when_deleted(bootstrap: Bootstrap, cache: Arc<ResourceCache>, wanted: Value) {
-    let key = storage_keys::key(meta::namespace(&wanted), meta::name(&wanted));
-    let selection = Selection::one(meta::namespace(&wanted), meta::name(&wanted));
+async fn restore_when_deleted(bootstrap: Bootstrap, cache: Arc<ResourceCache>, desired: Value) {
+    let key = storage_keys::key(meta::namespace(&desired), meta::name(&desired));
+    let selection = Selection::one(meta::namespace(&desired), meta::name(&desired));
     let mut backoff = RETRY_BACKOFF;
     loop {
         // Any later change wakes the wait below.
         let (_, mut changes) = cache.list_and_subscribe(&selection);
         if cache.get(&key).is_some() {
             changes.wait().await;
-        } else if let Err(error) = ensure(&bootstrap, &wanted).await {
+        } else if let Err(error) = ensure(&bootstrap, &desired).await {
             tracing::warn!(%error, "failed to recreate a deleted bootstrap object; retrying");
             backoff.wait().await;
         } else if let Err(error) = bootstrap.context.cache.catch_up().await {
@@ -151,15 +156,15 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
 
 /// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
 /// goes on and the write is retried.
-async fn ensure_at_start(bootstrap: Bootstrap, wanted: Value) -> Result<(), StartError> {
-    let result = ensure(&bootstrap, &wanted).await;
+async fn ensure_at_start(bootstrap: Bootstrap, desired: Value) -> Result<(), StartError> {
+    let result = ensure(&bootstrap, &desired).await;
     let cache = &bootstrap.context.cache;
     if result.is_ok() || (cache.unreadable_count() == 0 && !has_dynamic_admission(cache)) {
         return result;
     }
     bootstrap.context.lifecycle.clone().spawn_until_shutdown(async move {
         let mut backoff = RETRY_BACKOFF;
-        while let Err(error) = ensure(&bootstrap, &wanted).await {
+        while let Err(error) = ensure(&bootstrap, &desired).await {
             tracing::error!(%error, "failed to write a bootstrap object; retrying");
             backoff.wait().await;
         }
@@ -180,25 +185,25 @@ fn has_dynamic_admission(cache: &Cache) -> bool {
 }
 
 /// Creates or updates one object.
-pub(crate) async fn ensure(bootstrap: &Bootstrap, wanted: &Value) -> Result<(), StartError> {
-    write(bootstrap, wanted).await?;
-    if meta::kind(wanted) == "ServiceCIDR" {
-        allocation::declare_ready(&bootstrap.context, wanted).await?;
+pub(crate) async fn ensure(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
+    write(bootstrap, desired).await?;
+    if meta::kind(desired) == "ServiceCIDR" {
+        allocation::declare_ready(&bootstrap.context, desired).await?;
     }
     Ok(())
 }
 
-async fn write(bootstrap: &Bootstrap, wanted: &Value) -> Result<(), StartError> {
-    let (resource, cache) = resolve_kind(&bootstrap.context.cache, wanted)?;
-    let collection = collection(&resource, meta::namespace(wanted));
-    let path = format!("{collection}/{}", percent_encode(meta::name(wanted)));
-    let key = storage_keys::key(meta::namespace(wanted), meta::name(wanted));
+async fn write(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
+    let (resource, cache) = resolve_kind(&bootstrap.context.cache, desired)?;
+    let collection = collection(&resource, meta::namespace(desired));
+    let path = format!("{collection}/{}", percent_encode(meta::name(desired)));
+    let key = storage_keys::key(meta::namespace(desired), meta::name(desired));
     let existing = cache.get(&key).and_then(|found| found.content());
     let request = match existing {
-        None => send("POST", &collection, wanted),
+        None => send("POST", &collection, desired),
         Some(existing) => {
-            let own = reconcile(wanted, &existing);
-            match own.or_else(|| bootstrap.gate.reconcile(wanted, &existing)) {
+            let reconciled = reconcile(desired, &existing);
+            match reconciled.or_else(|| bootstrap.gate.reconcile(desired, &existing)) {
                 Some(updated) => send("PUT", &path, &updated),
                 None => return Ok(()),
             }
@@ -215,7 +220,7 @@ async fn write(bootstrap: &Bootstrap, wanted: &Value) -> Result<(), StartError> 
     {
         return Ok(());
     }
-    Err(failed(wanted, error))
+    Err(failed(desired, error))
 }
 
 fn percent_encode(name: &str) -> String {
@@ -236,24 +241,24 @@ fn collection(resource: &Resource, namespace: &str) -> String {
 }
 
 /// Updates the server addresses in endpoints, and adds a second family to the default ServiceCIDR.
-fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
-    let field = match meta::kind(wanted) {
+fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
+    let field = match meta::kind(desired) {
         "ServiceCIDR" => {
             let ranges = |object: &Value| object.array_at("/spec/cidrs").to_vec();
-            let wanted = ranges(wanted);
+            let desired = ranges(desired);
             let existing_ones = ranges(existing);
-            let grows = wanted.len() == 2 && existing_ones == wanted[..1];
+            let adds_family = desired.len() == 2 && existing_ones == desired[..1];
             let mut updated = existing.clone();
-            updated["spec"]["cidrs"] = wanted.into();
-            return grows.then_some(updated);
+            updated["spec"]["cidrs"] = desired.into();
+            return adds_family.then_some(updated);
         }
         "Endpoints" => "subsets",
         "EndpointSlice" => "endpoints",
         _ => return None,
     };
     let mut updated = existing.clone();
-    updated[field] = wanted[field].clone();
-    if let Some(ports) = wanted.get("ports") {
+    updated[field] = desired[field].clone();
+    if let Some(ports) = desired.get("ports") {
         updated["ports"] = ports.clone();
     }
     (updated != *existing).then_some(updated)

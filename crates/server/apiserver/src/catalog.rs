@@ -41,15 +41,15 @@ pub struct Group {
     /// Indexes into `resources` by plural, in the order of their versions' names.
     index: NameIndex<usize>,
     /// The established CRDs, by plural.
-    customs: BTreeMap<Arc<str>, Arc<Crd>>,
+    crds: BTreeMap<Arc<str>, Arc<Crd>>,
     /// Built on first use.
-    described: OnceLock<GroupDiscovery>,
+    discovery: OnceLock<GroupDiscovery>,
 }
 
 impl Group {
-    fn new(name: Arc<str>, rank: usize, built_in: Vec<Arc<Resource>>, customs: Crds) -> Group {
+    fn new(name: Arc<str>, rank: usize, built_in: Vec<Arc<Resource>>, crds: Crds) -> Group {
         let mut resources = built_in;
-        let mut defined: Vec<Arc<Resource>> = customs
+        let mut defined: Vec<Arc<Resource>> = crds
             .values()
             .flat_map(|custom| custom.definition.served().map(|version| version.resource.clone()))
             .filter(|new| !resources.iter().any(|old| old.plural == new.plural))
@@ -61,7 +61,7 @@ impl Group {
         let mut order: Vec<usize> = (0..resources.len()).collect();
         order.stable_sort_by_key(|at| &*resources[*at].version);
         let index = order.into_iter().map(|at| (Box::from(&*resources[at].plural), at)).collect();
-        Group { name, rank, resources, index, customs, described: OnceLock::new() }
+        Group { name, rank, resources, index, crds, discovery: OnceLock::new() }
     }
 
     /// Its name, empty for core.
@@ -76,7 +76,7 @@ impl Group {
 
     /// The CRD of a resource, if it is a custom one.
     pub fn custom(&self, plural: &str) -> Option<&Arc<Crd>> {
-        self.customs.get(plural)
+        self.crds.get(plural)
     }
 
     /// Its versions, the preferred one first.
@@ -91,8 +91,8 @@ impl Group {
     }
 
     pub(crate) fn described(&self) -> &GroupDiscovery {
-        self.described.get_or_init(|| {
-            let crds = self.customs.iter();
+        self.discovery.get_or_init(|| {
+            let crds = self.crds.iter();
             let crd_storage =
                 crds.map(|(plural, crd)| (&**plural, &*crd.definition.storage().resource)).collect_btree();
             GroupDiscovery::of(&ApiGroup {
@@ -109,13 +109,13 @@ impl Group {
     }
 
     fn with(&self, plural: &str, custom: Option<Arc<Crd>>) -> Group {
-        let mut customs = self.customs.clone();
+        let mut crds = self.crds.clone();
         match custom {
-            Some(custom) => customs.insert(plural.into(), custom),
-            None => customs.remove(plural),
+            Some(custom) => crds.insert(plural.into(), custom),
+            None => crds.remove(plural),
         };
         let built_in = self.resources.iter().filter(|resource| resource.defined.is_none());
-        Group::new(self.name.clone(), self.rank, built_in.cloned().collect(), customs)
+        Group::new(self.name.clone(), self.rank, built_in.cloned().collect(), crds)
     }
 }
 
@@ -125,7 +125,7 @@ type Crds = BTreeMap<Arc<str>, Arc<Crd>>;
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     groups: BTreeMap<Arc<str>, Arc<Group>>,
-    whole: OnceLock<Arc<RootDiscovery>>,
+    root_discovery: OnceLock<Arc<RootDiscovery>>,
 }
 
 impl Catalog {
@@ -141,7 +141,10 @@ impl Catalog {
         let group = |(rank, (name, resources)): (usize, (Arc<str>, Vec<Arc<Resource>>))| {
             (name.clone(), Arc::new(Group::new(name, rank, resources, Crds::default())))
         };
-        Catalog { groups: groups.into_iter().enumerate().map(group).collect_btree(), whole: OnceLock::new() }
+        Catalog {
+            groups: groups.into_iter().enumerate().map(group).collect_btree(),
+            root_discovery: OnceLock::new(),
+        }
     }
 
     /// A copy with this CRD added, replaced or (for `None`) removed.
@@ -151,12 +154,12 @@ impl Catalog {
             Some(group) => group.with(plural, custom),
             None => Group { name: group.into(), rank: usize::MAX, ..Group::default() }.with(plural, custom),
         };
-        if changed.resources.is_empty() && changed.customs.is_empty() {
+        if changed.resources.is_empty() && changed.crds.is_empty() {
             groups.remove(group)
         } else {
             groups.insert(changed.name.clone(), Arc::new(changed))
         };
-        Catalog { groups, whole: OnceLock::new() }
+        Catalog { groups, root_discovery: OnceLock::new() }
     }
 
     /// The groups in discovery's order.
@@ -183,12 +186,12 @@ impl Catalog {
 
     /// The established CRD of a resource, if it is a custom one.
     pub fn custom(&self, group: &str, plural: &str) -> Option<&Arc<Crd>> {
-        self.group(group)?.customs.get(plural)
+        self.group(group)?.crds.get(plural)
     }
 
     /// All established CRDs.
     pub fn customs(&self) -> impl Iterator<Item = &Arc<Crd>> {
-        self.groups.values().flat_map(|group| group.customs.values())
+        self.groups.values().flat_map(|group| group.crds.values())
     }
 
     /// A resource by kind.
@@ -221,9 +224,9 @@ impl Catalog {
     /// The stored built-in resources, one entry per group and plural.
     pub fn stored(&self) -> BTreeMap<GroupResource, Arc<Resource>> {
         let mut stored = BTreeMap::new();
-        let kept =
+        let is_stored_built_in =
             |resource: &&Arc<Resource>| resource.storage == Storage::Stored && resource.defined.is_none();
-        for resource in self.all().filter(kept) {
+        for resource in self.all().filter(is_stored_built_in) {
             stored
                 .entry(GroupResource::new(&resource.group, &resource.plural))
                 .or_insert_with(|| resource.clone());
@@ -233,7 +236,7 @@ impl Catalog {
 
     /// The discovery documents that list all groups.
     pub(crate) fn whole(&self) -> &Arc<RootDiscovery> {
-        self.whole.get_or_init(|| {
+        self.root_discovery.get_or_init(|| {
             let served = self.groups().into_iter().filter(|group| !group.resources.is_empty());
             let (core, named): (Vec<_>, Vec<_>) =
                 served.map(|group| group.described().clone()).partition(|group| group.group["name"] == "");

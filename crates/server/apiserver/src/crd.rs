@@ -84,7 +84,7 @@ impl Crd {
 /// Whether a condition of a CRD is true.
 pub fn is_true(definition: &Value, condition: &str) -> bool {
     let conditions = definition.array_at("/status/conditions").iter();
-    conditions.filter(|one| one["type"] == condition).any(|one| one["status"] == "True")
+    conditions.filter(|entry| entry["type"] == condition).any(|entry| entry["status"] == "True")
 }
 
 fn digest(value: &Value) -> [u8; 32] {
@@ -98,17 +98,17 @@ fn cached(definition: &Definition) -> Arc<Resource> {
     let stored = &definition.storage().resource;
     let all = definition.versions.iter().flat_map(|version| &version.resource.selectable);
     let known = |field: &&Selectable| !stored.selectable.iter().any(|known| known.field == field.field);
-    let mut further: Vec<Selectable> = Vec::new();
+    let mut extra_fields: Vec<Selectable> = Vec::new();
     for field in all.filter(known) {
-        if !further.iter().any(|known| known.field == field.field) {
-            further.push(field.clone());
+        if !extra_fields.iter().any(|known| known.field == field.field) {
+            extra_fields.push(field.clone());
         }
     }
-    if further.is_empty() {
+    if extra_fields.is_empty() {
         return stored.clone();
     }
     let mut resource = Resource::clone(stored);
-    resource.selectable.extend(further);
+    resource.selectable.extend(extra_fields);
     Arc::new(resource)
 }
 

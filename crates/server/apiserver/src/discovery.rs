@@ -81,7 +81,7 @@ pub struct RootDiscovery {
 
 impl RootDiscovery {
     pub fn new(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> RootDiscovery {
-        let listed: Vec<&Value> = named.iter().map(|described| &described.group).collect();
+        let listed: Vec<&Value> = named.iter().map(|discovery| &discovery.group).collect();
         let versions = core.iter().flat_map(GroupDiscovery::versions);
         RootDiscovery {
             root: root(core, named),
@@ -122,10 +122,10 @@ fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
     paths.push("/metrics/slis".to_owned());
     paths.extend(["/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"].map(str::to_owned));
     paths.extend(core.iter().flat_map(GroupDiscovery::versions).map(|version| format!("/api/{version}")));
-    for described in named {
-        let name = described.group.str_field("name");
+    for discovery in named {
+        let name = discovery.group.str_field("name");
         paths.push(format!("/apis/{name}"));
-        paths.extend(described.versions().map(|version| format!("/apis/{name}/{version}")));
+        paths.extend(discovery.versions().map(|version| format!("/apis/{name}/{version}")));
     }
     paths.stable_sort();
     json!({"paths": paths})
@@ -272,7 +272,7 @@ fn aggregated(name: &str, versions: Vec<Value>) -> Arc<str> {
 }
 
 fn all_aggregated(groups: &[GroupDiscovery]) -> TaggedDocument {
-    let items: Vec<&str> = groups.iter().map(|described| &*described.aggregated).collect();
+    let items: Vec<&str> = groups.iter().map(|discovery| &*discovery.aggregated).collect();
     let head = json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {},
     });

@@ -131,7 +131,7 @@ fn definition(spec: &mut Value) {
         ("additionalPrinterColumns", "additionalPrinterColumns"),
         ("selectableFields", "selectableFields"),
     ];
-    let common = common.map(|(was, is)| (is, fields.remove(was)));
+    let common = common.map(|(old_name, new_name)| (new_name, fields.remove(old_name)));
     let versions = fields.get_mut("versions").and_then(Value::as_array_mut);
     for version in versions.into_iter().flatten().filter_map(Value::as_object_mut) {
         for (field, value) in &common {
@@ -160,9 +160,9 @@ fn definition(spec: &mut Value) {
     }
 }
 
-fn rename(fields: &mut Map<String, Value>, was: &str, is: &str) {
-    if let Some(value) = fields.remove(was) {
-        fields.insert(is.to_owned(), value);
+fn rename(fields: &mut Map<String, Value>, old_name: &str, new_name: &str) {
+    if let Some(value) = fields.remove(old_name) {
+        fields.insert(new_name.to_owned(), value);
     }
 }
 

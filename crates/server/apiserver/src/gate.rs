@@ -151,7 +151,7 @@ impl Gate for ClusterGate {
         self.admission.admit(request).await
     }
 
-    async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+    async fn validate(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         escalation::check(&self.authorizer, request).await?;
         policy_params::check(&self.authorizer, &*self.admission.lookup, request).await?;
         certificates::check(&self.authorizer, request).await?;
@@ -168,7 +168,7 @@ impl Gate for ClusterGate {
         reviews::reply(&self.authenticator, &self.authorizer, user, resource, namespace, object).await
     }
 
-    async fn token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {
+    async fn issue_token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {
         let Authenticator { lookup, tokens, clock, .. } = &self.authenticator;
         reviews::token_request(&**lookup, tokens, clock, account, request).await
     }
@@ -177,7 +177,7 @@ impl Gate for ClusterGate {
         self.authenticator.tokens.audiences()
     }
 
-    async fn used_secret(&self) -> (String, String) {
+    async fn next_used_token_secret(&self) -> (String, String) {
         self.authenticator.used.next().await
     }
 

@@ -60,9 +60,9 @@ pub fn encode(object: &Value) -> Result<Bytes, ApiError> {
     encode::stored(object).map_err(ApiError::internal)
 }
 
-/// Like [`encode`], with `owners` as the `managedFields`.
-pub fn encode_with(object: &Value, owners: &Tracked) -> Result<Bytes, ApiError> {
-    encode::stored_with(object, &owners.json).map_err(ApiError::internal)
+/// Like [`encode`], with `managed_fields` as the `managedFields`.
+pub fn encode_with(object: &Value, managed_fields: &Tracked) -> Result<Bytes, ApiError> {
+    encode::stored_with(object, &managed_fields.json).map_err(ApiError::internal)
 }
 
 /// A transaction that creates an object that must not exist yet. It must have a new UID.

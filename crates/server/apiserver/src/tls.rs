@@ -99,7 +99,9 @@ impl Tls {
     pub fn with_front_proxies(self, rules: Arc<RequestHeader>) -> Result<Tls, TlsError> {
         let authorities = CertificateDer::pem_slice_iter(rules.authorities.as_bytes());
         let authorities: Vec<CertificateDer<'static>> = authorities.collect::<Result<_, _>>()?;
-        if rules.allowed_names.is_empty() && authorities.iter().any(|one| self.authorities.contains(one)) {
+        if rules.allowed_names.is_empty()
+            && authorities.iter().any(|authority| self.authorities.contains(authority))
+        {
             return Err(TlsError::EveryClientAProxy);
         }
         Ok(Tls { proxies: Some((verifier(&authorities)?, rules)), ..self })
@@ -165,18 +167,20 @@ impl Tls {
     /// Verifies the client's certificates after the handshake, and returns what they prove as request extensions.
     pub(crate) fn peer(&self, stream: &TlsStream<TcpStream>, now: UnixTime) -> Extensions {
         let mut proven = Extensions::new();
-        let Some(chain @ [own, others @ ..]) = stream.get_ref().1.peer_certificates() else { return proven };
-        let Some(certificate) = ClientCertificate::read(own).map(Arc::new) else {
+        let Some(chain @ [leaf, intermediates @ ..]) = stream.get_ref().1.peer_certificates() else {
+            return proven;
+        };
+        let Some(certificate) = ClientCertificate::read(leaf).map(Arc::new) else {
             tracing::debug!("client certificate is malformed or not valid for client authentication");
             proven.insert(UntrustedCertificate);
             return proven;
         };
         if let Some((proxies, rules)) = &self.proxies
-            && proxies.verify_client_cert(own, others, now).is_ok()
+            && proxies.verify_client_cert(leaf, intermediates, now).is_ok()
         {
             proven.insert(FrontProxy { certificate: certificate.clone(), rules: rules.clone() });
         }
-        if let Err(error) = self.clients.verify_client_cert(own, others, now) {
+        if let Err(error) = self.clients.verify_client_cert(leaf, intermediates, now) {
             tracing::debug!(%error, "client certificate is not signed by the client CA");
             proven.insert(UntrustedCertificate);
         } else {

@@ -196,7 +196,7 @@ pub trait Lookup: Send + Sync {
     }
 
     /// The readable objects of a namespace that have a label.
-    async fn labelled(
+    async fn list_by_label(
         &self,
         group: &str,
         plural: &str,
@@ -229,7 +229,7 @@ pub trait Lookup: Send + Sync {
     fn changed_at(&self, group: &str, plural: &str) -> u64;
 
     /// Waits until the cache holds everything that was committed before the call.
-    async fn fresh(&self) -> Result<(), ApiError>;
+    async fn wait_until_fresh(&self) -> Result<(), ApiError>;
 }
 
 /// The address that a connection comes from. Set by the listener only, as an extension of the request.
@@ -359,7 +359,7 @@ pub trait Gate: Send + Sync {
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError>;
 
     /// Validating admission, after the object was validated against its schema and rules.
-    async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError>;
+    async fn validate(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError>;
 
     /// Fills in the `status` of a review (`TokenReview`, `SubjectAccessReview`, ...), which is then returned.
     async fn review(
@@ -371,13 +371,18 @@ pub trait Gate: Send + Sync {
     ) -> Result<(), ApiError>;
 
     /// Handles `serviceaccounts/NAME/token`: fills in the status of a `TokenRequest` for a stored service account.
-    async fn token(&self, user: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError>;
+    async fn issue_token(
+        &self,
+        user: &UserInfo,
+        account: &Value,
+        request: &mut Value,
+    ) -> Result<(), ApiError>;
 
     /// The audiences of a token whose request names none.
     fn default_token_audiences(&self) -> &[String];
 
     /// Waits for the namespace and name of a Secret whose legacy token was just used.
-    async fn used_secret(&self) -> (String, String) {
+    async fn next_used_token_secret(&self) -> (String, String) {
         std::future::pending().await
     }
 

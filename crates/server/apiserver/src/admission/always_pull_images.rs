@@ -64,8 +64,8 @@ fn identity(holder: &Value, image: &str) -> (String, String) {
 
 /// The containers and images that the pod already had, which keep their policy; `None` for other requests.
 fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, String)>> {
-    let concerns = is(request, "pods", "") || is(request, "pods", "ephemeralcontainers");
-    if !concerns || !matches!(request.operation, Operation::Create | Operation::Update) {
+    let is_pod_spec = is(request, "pods", "") || is(request, "pods", "ephemeralcontainers");
+    if !is_pod_spec || !matches!(request.operation, Operation::Create | Operation::Update) {
         return None;
     }
     let mut known = BTreeSet::new();

@@ -15,8 +15,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
         return Ok(());
     }
     let (Some(new), Some(old)) = (request.object.as_deref(), request.old) else { return Ok(()) };
-    let size =
-        |claim: &Value| claim.pointer("/spec/resources/requests/storage").and_then(Quantity::from_json);
+    let size = |pvc: &Value| pvc.pointer("/spec/resources/requests/storage").and_then(Quantity::from_json);
     if size(new) <= size(old) {
         return Ok(());
     }
@@ -37,9 +36,9 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 }
 
 /// The beta annotation takes precedence over the field.
-fn storage_class(claim: &Value) -> &str {
-    meta::annotation(claim, "volume.beta.kubernetes.io/storage-class")
-        .unwrap_or_else(|| claim.str_at("/spec/storageClassName"))
+fn storage_class(pvc: &Value) -> &str {
+    meta::annotation(pvc, "volume.beta.kubernetes.io/storage-class")
+        .unwrap_or_else(|| pvc.str_at("/spec/storageClassName"))
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(claim) = created(request, "persistentvolumeclaims") else { return Ok(()) };
-    let named = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
-    let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class").is_some();
-    if named || old || !claim["spec"].is_object() {
+    let has_class = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
+    let has_beta_annotation = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class").is_some();
+    if has_class || has_beta_annotation || !claim["spec"].is_object() {
         return Ok(());
     }
     let classes = lookup.scan("storage.k8s.io", "storageclasses", None, "/is-default-class").await?;

@@ -21,7 +21,7 @@ pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
     let missing: Vec<(&str, i64)> = KEYS
         .into_iter()
         .zip(seconds)
-        .filter(|(key, _)| !existing.iter().any(|t| tolerates(t, key)))
+        .filter(|(key, _)| !existing.iter().any(|toleration| tolerates(toleration, key)))
         .collect();
     if missing.is_empty() {
         return;
@@ -33,7 +33,7 @@ pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
 }
 
 fn tolerates(toleration: &Value, key: &str) -> bool {
-    let is = |field: &str, value: &str| {
+    let is_empty_or = |field: &str, value: &str| {
         let found = toleration.str_field(field);
         found.is_empty() || found == value
     };

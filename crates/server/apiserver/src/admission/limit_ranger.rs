@@ -46,15 +46,17 @@ fn complete(pod: &mut Value, range: &Value) {
         limits.extend(amounts::read(limit.get("default")));
     }
     let mut reported = Vec::new();
-    for (list, word) in CONTAINERS {
+    for (list, container_kind) in CONTAINERS {
         let containers =
             pod.get_mut("spec").and_then(|spec| spec.get_mut(list)).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
             let name = container.str_field("name").to_owned();
-            for (side, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
+            for (side, defaults, side_name) in
+                [("requests", &requests, "request"), ("limits", &limits, "limit")]
+            {
                 let set = fill(container, side, defaults);
                 if !set.is_empty() {
-                    reported.push(format!("{} {what} for {word} {name}", set.join(", ")));
+                    reported.push(format!("{} {side_name} for {container_kind} {name}", set.join(", ")));
                 }
             }
         }
@@ -90,19 +92,19 @@ fn limits_of<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Va
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let creates = request.operation == Operation::Create;
     let updates = request.operation == Operation::Update;
-    let pod = sets_pod_resources(request);
-    let claim = (creates || updates) && is(request, "persistentvolumeclaims", "");
-    let Some(object) = request.object.as_deref().filter(|_| pod || claim) else { return Ok(()) };
+    let is_pod = sets_pod_resources(request);
+    let is_pvc = (creates || updates) && is(request, "persistentvolumeclaims", "");
+    let Some(object) = request.object.as_deref().filter(|_| is_pod || is_pvc) else { return Ok(()) };
     if updates && meta::is_deleting(object) {
         return Ok(());
     }
     for range in lookup.list("", "limitranges", Some(&request.info.namespace)).await? {
-        let mut found = if pod { of_pod(object, &range) } else { of_claim(object, &range) };
+        let mut violations = if is_pod { of_pod(object, &range) } else { of_claim(object, &range) };
         let mut seen = std::collections::BTreeSet::new();
-        found.retain(|why| seen.insert(why.clone()));
-        match found.as_slice() {
+        violations.retain(|violation| seen.insert(violation.clone()));
+        match violations.as_slice() {
             [] => {}
-            [why] => return Err(forbidden(request, why)),
+            [violation] => return Err(forbidden(request, violation)),
             several => return Err(forbidden(request, format_args!("[{}]", several.join(", ")))),
         }
     }
@@ -110,14 +112,14 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 }
 
 fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for limit in range.array_at("/spec/limits") {
         match limit.str_field("type") {
             "Container" => {
                 for container in CONTAINERS.iter().flat_map(|(list, _)| spec(pod).array_field(list).iter()) {
                     let requests = Side::Requests.of(container);
                     let limits = Side::Limits.of(container);
-                    evaluate("Container", limit, &requests, &limits, &mut found);
+                    evaluate("Container", limit, &requests, &limits, &mut violations);
                 }
             }
             "Pod" => {
@@ -125,84 +127,84 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
                 let mut declared = json!({"spec": spec(pod)});
                 declared["spec"]["overhead"] = Value::Null;
                 let sum = |side| amounts::of_pod(&declared, side);
-                evaluate("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut found);
+                evaluate("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut violations);
             }
             _ => {}
         }
     }
-    found
+    violations
 }
 
-fn of_claim(claim: &Value, range: &Value) -> Vec<String> {
-    let requests = Side::Requests.of(spec(claim));
+fn of_claim(pvc: &Value, range: &Value) -> Vec<String> {
+    let requests = Side::Requests.of(spec(pvc));
     let kind = "PersistentVolumeClaim";
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for limit in limits_of(range, kind) {
-        for (name, least) in amounts::read(limit.get("min")) {
-            found.extend(too_little(kind, &name, least, requests.get(&name), None));
+        for (name, min) in amounts::read(limit.get("min")) {
+            violations.extend(too_little(kind, &name, min, requests.get(&name), None));
         }
-        for (name, most) in amounts::read(limit.get("max")) {
-            let usage = format!("maximum {name} usage per {kind} is {most}");
+        for (name, max) in amounts::read(limit.get("max")) {
+            let usage = format!("maximum {name} usage per {kind} is {max}");
             match requests.get(&name) {
-                None => found.push(format!("{usage}.  No request is specified")),
-                Some(requested) if *requested > most => {
-                    found.push(format!("{usage}, but request is {requested}"))
+                None => violations.push(format!("{usage}.  No request is specified")),
+                Some(requested) if *requested > max => {
+                    violations.push(format!("{usage}, but request is {requested}"))
                 }
                 Some(_) => {}
             }
         }
     }
-    found
+    violations
 }
 
-fn evaluate(kind: &str, limit: &Value, requests: &Amounts, limits: &Amounts, found: &mut Vec<String>) {
-    for (name, least) in amounts::read(limit.get("min")) {
-        found.extend(too_little(kind, &name, least, requests.get(&name), limits.get(&name)));
+fn evaluate(kind: &str, limit: &Value, requests: &Amounts, limits: &Amounts, violations: &mut Vec<String>) {
+    for (name, min) in amounts::read(limit.get("min")) {
+        violations.extend(too_little(kind, &name, min, requests.get(&name), limits.get(&name)));
     }
-    for (name, most) in amounts::read(limit.get("max")) {
-        found.extend(too_much(kind, &name, most, requests.get(&name), limits.get(&name)));
+    for (name, max) in amounts::read(limit.get("max")) {
+        violations.extend(too_much(kind, &name, max, requests.get(&name), limits.get(&name)));
     }
     for (name, ratio) in amounts::read(limit.get("maxLimitRequestRatio")) {
-        found.extend(too_far(kind, &name, ratio, requests.get(&name), limits.get(&name)));
+        violations.extend(too_far(kind, &name, ratio, requests.get(&name), limits.get(&name)));
     }
 }
 
 type Found<'a> = Option<&'a Quantity>;
 
-fn too_little(kind: &str, name: &str, least: Quantity, request: Found, limit: Found) -> Option<String> {
-    let usage = format!("minimum {name} usage per {kind} is {least}");
+fn too_little(kind: &str, name: &str, min: Quantity, request: Found, limit: Found) -> Option<String> {
+    let usage = format!("minimum {name} usage per {kind} is {min}");
     match (request, limit) {
         (None, _) => Some(format!("{usage}.  No request is specified")),
-        (Some(request), _) if *request < least => Some(format!("{usage}, but request is {request}")),
-        (_, Some(limit)) if *limit < least => Some(format!("{usage}, but limit is {limit}")),
+        (Some(request), _) if *request < min => Some(format!("{usage}, but request is {request}")),
+        (_, Some(limit)) if *limit < min => Some(format!("{usage}, but limit is {limit}")),
         _ => None,
     }
 }
 
-fn too_much(kind: &str, name: &str, most: Quantity, request: Found, limit: Found) -> Option<String> {
-    let usage = format!("maximum {name} usage per {kind} is {most}");
+fn too_much(kind: &str, name: &str, max: Quantity, request: Found, limit: Found) -> Option<String> {
+    let usage = format!("maximum {name} usage per {kind} is {max}");
     match (request, limit) {
         (_, None) => Some(format!("{usage}.  No limit is specified")),
-        (_, Some(limit)) if *limit > most => Some(format!("{usage}, but limit is {limit}")),
-        (Some(request), _) if *request > most => Some(format!("{usage}, but request is {request}")),
+        (_, Some(limit)) if *limit > max => Some(format!("{usage}, but limit is {limit}")),
+        (Some(request), _) if *request > max => Some(format!("{usage}, but request is {request}")),
         _ => None,
     }
 }
 
 /// Checks `maxLimitRequestRatio`.
-fn too_far(kind: &str, name: &str, most: Quantity, request: Found, limit: Found) -> Option<String> {
-    let usage = format!("{name} max limit to request ratio per {kind} is {most}");
-    let some = |amount: Found| amount.copied().filter(|amount| !amount.is_zero());
-    let Some(request) = some(request) else {
+fn too_far(kind: &str, name: &str, max: Quantity, request: Found, limit: Found) -> Option<String> {
+    let usage = format!("{name} max limit to request ratio per {kind} is {max}");
+    let non_zero = |amount: Found| amount.copied().filter(|amount| !amount.is_zero());
+    let Some(request) = non_zero(request) else {
         return Some(format!("{usage}, but no request is specified or request is 0"));
     };
-    let Some(limit) = some(limit) else {
+    let Some(limit) = non_zero(limit) else {
         return Some(format!("{usage}, but no limit is specified or limit is 0"));
     };
-    let small = [request, limit, most].iter().all(|amount| amount.units() < MAX_MILLI);
+    let small = [request, limit, max].iter().all(|amount| amount.units() < MAX_MILLI);
     let number = |amount: Quantity| if small { amount.millis() as f64 } else { amount.units() as f64 };
     let ratio = number(limit) / number(request);
-    let allowed = if most.units() <= MAX_MILLI { most.millis() as f64 / 1000.0 } else { most.units() as f64 };
+    let allowed = if max.units() <= MAX_MILLI { max.millis() as f64 / 1000.0 } else { max.units() as f64 };
     (ratio > allowed).then(|| format!("{usage}, but provided ratio is {ratio:.6}"))
 }
 

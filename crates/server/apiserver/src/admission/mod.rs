@@ -379,7 +379,7 @@ pub(crate) mod testing {
             all.iter().filter(|(g, p, _)| g == group && p == plural).count() as u64
         }
 
-        async fn fresh(&self) -> Result<(), ApiError> {
+        async fn wait_until_fresh(&self) -> Result<(), ApiError> {
             Ok(())
         }
     }

@@ -10,14 +10,15 @@ const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"]
 
 pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group.is_empty() && request.resource.plural == "namespaces" {
-        let doomed = request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&name(request));
+        let deletes_immortal =
+            request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&name(request));
         let why = "this namespace may not be deleted";
-        return if doomed { Err(forbidden(request, why)) } else { Ok(()) };
+        return if deletes_immortal { Err(forbidden(request, why)) } else { Ok(()) };
     }
     let namespace = request.info.namespace.as_str();
-    let reviews = request.resource.group == "authorization.k8s.io";
+    let is_review = request.resource.group == "authorization.k8s.io";
     let adds_content = matches!(request.operation, Operation::Create | Operation::Update);
-    if namespace.is_empty() || !adds_content || reviews {
+    if namespace.is_empty() || !adds_content || is_review {
         return Ok(());
     }
     let Some(found) = lookup.get("", "namespaces", "", namespace).await? else {

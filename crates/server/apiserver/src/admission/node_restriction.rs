@@ -90,10 +90,10 @@ fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Api
     let Some((_, parsed)) = parsed else {
         return refuse(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
     };
-    let own = format!("system:node:{node}");
+    let expected_name = format!("system:node:{node}");
     let names = parsed.certification_request_info.subject.iter_common_name();
-    if !names.map(|name| name.as_str().ok()).eq([Some(own.as_str())]) {
-        return refuse(request, format_args!("can only create a node CSR with CN={own}"));
+    if !names.map(|name| name.as_str().ok()).eq([Some(expected_name.as_str())]) {
+        return refuse(request, format_args!("can only create a node CSR with CN={expected_name}"));
     }
     Ok(())
 }
@@ -165,7 +165,8 @@ async fn refused_pod(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Opt
         let got = meta::uid(&found);
         return Ok(Some(format!("node {node} UID mismatch: expected {want} got {got}")));
     }
-    Ok(referenced_objects(pod).map(|what| format!("node {node:?} can not create pods that reference {what}")))
+    Ok(referenced_objects(pod)
+        .map(|resource| format!("node {node:?} can not create pods that reference {resource}")))
 }
 
 /// A kind of API object that a pod refers to. A node could read it, or have it used, by means of a mirror pod.
@@ -188,11 +189,11 @@ fn referenced_objects(pod: &Value) -> Option<&'static str> {
         (!references::config_maps(pod).is_empty(), "configmaps"),
         (!spec.array_field("resourceClaims").is_empty(), "resourceclaims"),
     ];
-    if let Some((_, what)) = direct.into_iter().find(|(is_referenced, _)| *is_referenced) {
-        return Some(what);
+    if let Some((_, resource)) = direct.into_iter().find(|(is_referenced, _)| *is_referenced) {
+        return Some(resource);
     }
     let set_in = |holder: &Value, sources: &[(&str, &'static str)]| {
-        sources.iter().find(|(field, _)| !holder[*field].is_null()).map(|(_, what)| *what)
+        sources.iter().find(|(field, _)| !holder[*field].is_null()).map(|(_, resource)| *resource)
     };
     spec.array_field("volumes").iter().find_map(|volume| {
         let mut projected = volume.array_at("/projected/sources").iter();
@@ -310,11 +311,11 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiErr
     else {
         return refuse(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
     };
-    let strip = |claim: &Value| {
-        let mut claim = claim.clone();
-        meta::metadata_mut(&mut claim).remove("managedFields");
-        meta::metadata_mut(&mut claim).remove("resourceVersion");
-        if let Some(status) = claim.get_mut("status").and_then(Value::as_object_mut) {
+    let strip = |pvc: &Value| {
+        let mut pvc = pvc.clone();
+        meta::metadata_mut(&mut pvc).remove("managedFields");
+        meta::metadata_mut(&mut pvc).remove("resourceVersion");
+        if let Some(status) = pvc.get_mut("status").and_then(Value::as_object_mut) {
             status.retain(|key, _| {
                 !matches!(
                     key.as_str(),
@@ -322,7 +323,7 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiErr
                 )
             });
         }
-        claim
+        pvc
     };
     if strip(new) != strip(old) {
         let why = format!(
@@ -423,7 +424,7 @@ fn lease(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
 
 /// The authorizer has checked the slice of an update; creates and collection deletes can only be checked here.
 fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let (slice, word) = match request.operation {
+    let (slice, verb) = match request.operation {
         Operation::Create => (request.object.as_deref(), "create"),
         Operation::Delete => (request.old, "delete"),
         _ => return Ok(()),
@@ -433,7 +434,7 @@ fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     }
     refuse(
         request,
-        format_args!("can only {word} ResourceSlice with the same NodeName as the requesting node"),
+        format_args!("can only {verb} ResourceSlice with the same NodeName as the requesting node"),
     )
 }
 
@@ -461,27 +462,28 @@ async fn certificate(
     let account = spec_text("/serviceAccountName");
     let pod = lookup.get("", "pods", namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
-    let full = format!("{namespace}/{name}");
+    let pod_key = format!("{namespace}/{name}");
     if references::node_name(&pod) != node {
-        let why = format!("pod {full:?} is not running on node {node:?} named in the PodCertificateRequest");
+        let why =
+            format!("pod {pod_key:?} is not running on node {node:?} named in the PodCertificateRequest");
         return refuse(request, why);
     }
     if references::is_mirror(&pod) {
-        return refuse(request, format_args!("pod {full:?} is a mirror pod"));
+        return refuse(request, format_args!("pod {pod_key:?} is a mirror pod"));
     }
     let runs_as = pod.str_at("/spec/serviceAccountName");
     if account != runs_as {
         let why = format!(
-            "PodCertificateRequest for pod {full:?} contains serviceAccountName ({account:?}) that differs from running pod ({runs_as:?})"
+            "PodCertificateRequest for pod {pod_key:?} contains serviceAccountName ({account:?}) that differs from running pod ({runs_as:?})"
         );
         return refuse(request, why);
     }
-    for (plural, place, name, field) in [
+    for (plural, in_namespace, name, field) in [
         ("nodes", "", node, "/nodeUID"),
         ("pods", namespace, name, "/podUID"),
         ("serviceaccounts", namespace, account, "/serviceAccountUID"),
     ] {
-        let found = lookup.get("", plural, place, name).await?;
+        let found = lookup.get("", plural, in_namespace, name).await?;
         let found = found.ok_or_else(|| ApiError::not_found("", plural, name))?;
         if meta::uid(&found) != spec_text(field) {
             let why = format!(
@@ -496,11 +498,14 @@ async fn certificate(
 
     // As in the names of trust bundles, which have no slashes either.
     let verb = "request-serviceaccounts-podcertificate-signer";
-    let what = signer.replace('/', ":");
-    if mounts_pod_certificate(&pod, signer) || is_granted(authorizer, request, verb, &what, account).await? {
+    let resource = signer.replace('/', ":");
+    if mounts_pod_certificate(&pod, signer)
+        || is_granted(authorizer, request, verb, &resource, account).await?
+    {
         return Ok(());
     }
-    let why = format!("pod {full:?} does not mount a podCertificate projected volume for signer {signer:?}");
+    let why =
+        format!("pod {pod_key:?} does not mount a podCertificate projected volume for signer {signer:?}");
     refuse(request, why)
 }
 

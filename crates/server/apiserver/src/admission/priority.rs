@@ -115,15 +115,15 @@ async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Valu
 
 /// There is one default class at most, and the system's are not deleted.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let classes = request.resource.group == GROUP && request.resource.plural == CLASSES;
-    let doomed = request.old.filter(|_| classes && request.operation == Operation::Delete);
-    if doomed.is_some_and(|class| SYSTEM.contains(&meta::name(class))) {
+    let is_class = request.resource.group == GROUP && request.resource.plural == CLASSES;
+    let deleted = request.old.filter(|_| is_class && request.operation == Operation::Delete);
+    if deleted.is_some_and(|class| SYSTEM.contains(&meta::name(class))) {
         return Err(forbidden(request, "this is a system priority class and cannot be deleted"));
     }
-    let writes = matches!(request.operation, Operation::Create | Operation::Update);
-    let wants =
+    let is_write = matches!(request.operation, Operation::Create | Operation::Update);
+    let is_default =
         request.object.as_deref().is_some_and(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
-    if !classes || !writes || !wants {
+    if !is_class || !is_write || !is_default {
         return Ok(());
     }
     match default_class(lookup).await? {

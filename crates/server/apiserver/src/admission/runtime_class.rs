@@ -40,8 +40,11 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     let Some(spec) = created(request, "pods").and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };
     let mut refusal = None;
     if let Some(overhead) = overhead(&class) {
-        match spec.get("overhead").filter(|own| own.as_object().is_some_and(|own| !own.is_empty())) {
-            Some(own) if !same(own, overhead) => refusal = Some(DIFFERENT.to_owned()),
+        match spec
+            .get("overhead")
+            .filter(|of_pod| of_pod.as_object().is_some_and(|of_pod| !of_pod.is_empty()))
+        {
+            Some(of_pod) if !same(of_pod, overhead) => refusal = Some(DIFFERENT.to_owned()),
             _ => spec["overhead"] = overhead.clone(),
         }
     }
@@ -51,18 +54,18 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
 
 /// Merges the class's node selector and tolerations into the pod's, and reports conflicts.
 fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
-    let wanted = scheduling.get("nodeSelector").and_then(Value::as_object);
-    if wanted.is_some_and(|wanted| !wanted.is_empty()) && !spec["nodeSelector"].is_object() {
+    let of_class = scheduling.get("nodeSelector").and_then(Value::as_object);
+    if of_class.is_some_and(|of_class| !of_class.is_empty()) && !spec["nodeSelector"].is_object() {
         spec["nodeSelector"] = json!({});
     }
-    for (key, value) in wanted.into_iter().flatten() {
-        let own = spec["nodeSelector"].get(key).cloned();
-        if let Some(own) = own.filter(|own| own != value) {
+    for (key, value) in of_class.into_iter().flatten() {
+        let of_pod = spec["nodeSelector"].get(key).cloned();
+        if let Some(of_pod) = of_pod.filter(|of_pod| of_pod != value) {
             let shown = |value: &Value| value.str_or_empty().to_owned();
             return Some(format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; pod.spec.nodeSelector[{key}] = {}",
                 shown(value),
-                shown(&own)
+                shown(&of_pod)
             ));
         }
         spec["nodeSelector"][key] = value.clone();
@@ -108,10 +111,10 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
         return Ok(());
     }
     let class = class_of(lookup, request).await?;
-    let own = request.object.as_deref().and_then(|pod| meta::at(pod, "/spec/overhead"));
-    let own = own.filter(|own| own.is_object());
-    let why = match (class.as_deref().and_then(overhead), own) {
-        (Some(wanted), own) if !own.is_some_and(|own| same(own, wanted)) => DIFFERENT,
+    let of_pod = request.object.as_deref().and_then(|pod| meta::at(pod, "/spec/overhead"));
+    let of_pod = of_pod.filter(|of_pod| of_pod.is_object());
+    let why = match (class.as_deref().and_then(overhead), of_pod) {
+        (Some(of_class), of_pod) if !of_pod.is_some_and(|of_pod| same(of_pod, of_class)) => DIFFERENT,
         (None, Some(_)) => {
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead"
         }

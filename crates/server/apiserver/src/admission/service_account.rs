@@ -39,8 +39,8 @@ pub async fn admit(
     }
     let spec = &mut pod["spec"];
     if spec.str_field("serviceAccountName").is_empty() {
-        let old = spec.str_field("serviceAccount");
-        let name = if old.is_empty() { DEFAULT } else { old }.to_owned();
+        let deprecated_name = spec.str_field("serviceAccount");
+        let name = if deprecated_name.is_empty() { DEFAULT } else { deprecated_name }.to_owned();
         spec["serviceAccount"] = name.as_str().into();
         spec["serviceAccountName"] = name.into();
     }
@@ -54,13 +54,13 @@ pub async fn admit(
     if automount(spec).or_else(|| automount(&account)).unwrap_or(true) {
         mount(spec, entropy);
     }
-    let pull = account
+    let pull_secrets = account
         .get("imagePullSecrets")
         .filter(|secrets| secrets.as_array().is_some_and(|list| !list.is_empty()));
-    if let Some(pull) = pull
+    if let Some(pull_secrets) = pull_secrets
         && spec.array_field("imagePullSecrets").is_empty()
     {
-        spec["imagePullSecrets"] = pull.clone();
+        spec["imagePullSecrets"] = pull_secrets.clone();
     }
     if meta::annotation(&account, ENFORCE).is_some() { check(lookup, request).await } else { Ok(()) }
 }
@@ -130,10 +130,12 @@ fn volume(name: &str) -> Value {
 
 /// Enforces mountable secrets where the account requests it. Mirror pods may reference none.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let creates = request.operation == Operation::Create && is(request, "pods", "");
-    let late = request.operation == Operation::Update && is(request, "pods", "ephemeralcontainers");
-    let Some(pod) = request.object.as_deref().filter(|_| creates || late) else { return Ok(()) };
-    if creates && references::is_mirror(pod) {
+    let creates_pod = request.operation == Operation::Create && is(request, "pods", "");
+    let adds_ephemeral = request.operation == Operation::Update && is(request, "pods", "ephemeralcontainers");
+    let Some(pod) = request.object.as_deref().filter(|_| creates_pod || adds_ephemeral) else {
+        return Ok(());
+    };
+    if creates_pod && references::is_mirror(pod) {
         return mirror(request, pod);
     }
     let name = pod.str_at("/spec/serviceAccountName");
@@ -154,8 +156,11 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     if !enforced {
         return Ok(());
     }
-    let refused =
-        if late { refused_environment(&account, pod, &CONTAINERS[2..]) } else { refused(&account, pod) };
+    let refused = if adds_ephemeral {
+        refused_environment(&account, pod, &CONTAINERS[2..])
+    } else {
+        refused(&account, pod)
+    };
     refused.map_or(Ok(()), |why| Err(forbidden(request, why)))
 }
 
@@ -183,19 +188,19 @@ fn lists(account: &Value, field: &str, secret: &str) -> bool {
 
 /// The first secret that the account does not list, as an error.
 fn refused(account: &Value, pod: &Value) -> Option<String> {
-    let owner = meta::name(account);
+    let account_name = meta::name(account);
     for volume in pod.array_at("/spec/volumes") {
         let secret = volume.str_at("/secret/secretName");
         if !secret.is_empty() && !lists(account, "secrets", secret) {
             return Some(format!(
-                "volume with secret.secretName={secret:?} is not allowed because service account {owner} does not reference that secret"
+                "volume with secret.secretName={secret:?} is not allowed because service account {account_name} does not reference that secret"
             ));
         }
         let sources = volume.array_at("/projected/sources").iter();
         for secret in sources.map(|source| source.str_at("/secret/name")) {
             if !secret.is_empty() && !lists(account, "secrets", secret) {
                 return Some(format!(
-                    "volume with projected secret {secret:?} is not allowed because service account {owner} does not reference that secret"
+                    "volume with projected secret {secret:?} is not allowed because service account {account_name} does not reference that secret"
                 ));
             }
         }
@@ -207,7 +212,7 @@ fn refused(account: &Value, pod: &Value) -> Option<String> {
         let secret = secret.str_field("name");
         (!lists(account, "imagePullSecrets", secret)).then(|| {
             format!(
-                "imagePullSecrets[{index}].name={secret:?} is not allowed because service account {owner} does not reference that imagePullSecret"
+                "imagePullSecrets[{index}].name={secret:?} is not allowed because service account {account_name} does not reference that imagePullSecret"
             )
         })
     })
@@ -215,14 +220,14 @@ fn refused(account: &Value, pod: &Value) -> Option<String> {
 
 /// The same for the environment of containers.
 fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<String> {
-    let owner = meta::name(account);
+    let account_name = meta::name(account);
     let because = |secret: &str| {
         format!(
-            "referencing secret.secretName={secret:?} is not allowed because service account {owner} does not reference that secret"
+            "referencing secret.secretName={secret:?} is not allowed because service account {account_name} does not reference that secret"
         )
     };
     for kind in kinds {
-        let word = match *kind {
+        let container_kind = match *kind {
             "initContainers" => "init container",
             "ephemeralContainers" => "ephemeral container",
             _ => "container",
@@ -233,7 +238,7 @@ fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<S
                 let secret = variable.str_at("/valueFrom/secretKeyRef/name");
                 if !secret.is_empty() && !lists(account, "secrets", secret) {
                     return Some(format!(
-                        "{word} {name} with envVar {} {}",
+                        "{container_kind} {name} with envVar {} {}",
                         variable.str_field("name"),
                         because(secret)
                     ));
@@ -242,7 +247,7 @@ fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<S
             for source in container.array_field("envFrom") {
                 let secret = source.str_at("/secretRef/name");
                 if !secret.is_empty() && !lists(account, "secrets", secret) {
-                    return Some(format!("{word} {name} with envFrom {}", because(secret)));
+                    return Some(format!("{container_kind} {name} with envFrom {}", because(secret)));
                 }
             }
         }

@@ -154,7 +154,7 @@ impl AdmissionSettings {
             "expected apiVersion {} and kind AdmissionConfiguration",
             versions[0]
         );
-        for (index, PluginEntry { name, path: other, configuration }) in
+        for (index, PluginEntry { name, path: plugin_file, configuration }) in
             file.plugins.into_iter().flatten().enumerate()
         {
             let plugin = name;
@@ -165,13 +165,14 @@ impl AdmissionSettings {
                     "the configuration of the {name} admission plugin has no effect: it is not enabled"
                 );
             }
-            let other = other.filter(|other| !other.as_os_str().is_empty());
-            let configured = match (configuration, other) {
+            let plugin_file = plugin_file.filter(|plugin_file| !plugin_file.as_os_str().is_empty());
+            let configured = match (configuration, plugin_file) {
                 (Some(_), Some(_)) => Err(anyhow!("set either path or configuration")),
                 (Some(configuration), None) => self.configure(plugin, configuration),
-                (None, Some(other)) => {
-                    let other = path.with_file_name("").join(other);
-                    self.configure_from(plugin, &other).with_context(|| other.display().to_string())
+                (None, Some(plugin_file)) => {
+                    let plugin_file = path.with_file_name("").join(plugin_file);
+                    self.configure_from(plugin, &plugin_file)
+                        .with_context(|| plugin_file.display().to_string())
                 }
                 (None, None) => Ok(()),
             };
@@ -221,14 +222,14 @@ impl AdmissionSettings {
             }
         }
         // The plugin has taken its own fields, so any that remain belong to another.
-        let left = [
+        let leftovers = [
             ("defaults", file.defaults.is_some()),
             ("exemptions", file.exemptions.is_some()),
             ("limitedResources", file.limited_resources.is_some()),
             ("limits", file.limits.is_some()),
             ("podNodeSelectorPluginConfig", file.pod_node_selector_plugin_config.is_some()),
         ];
-        if let Some((field, _)) = left.iter().find(|(_, is_set)| *is_set) {
+        if let Some((field, _)) = leftovers.iter().find(|(_, is_set)| *is_set) {
             bail!("{field}: not a field of this plugin");
         }
         Ok(())

@@ -14,13 +14,13 @@ const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes
 /// Adds the labels to a Binding, or to a new pod that already has a node. They replace the pod's own, so that
 /// they can be trusted.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let place = match request.operation {
+    let node_pointer = match request.operation {
         Operation::Create if is(request, "pods", "") => "/spec/nodeName",
         Operation::Create if is(request, "pods", "binding") => "/target/name",
         _ => return Ok(()),
     };
     let Some(object) = request.object.as_deref_mut() else { return Ok(()) };
-    let name = object.str_at(place).to_owned();
+    let name = object.str_at(node_pointer).to_owned();
     if name.is_empty() {
         return Ok(());
     }

@@ -38,22 +38,23 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), PROBE_INTERV
 /// Reconciles APIServices until cancelled.
 pub async fn run(context: ControllerContext, index: Arc<ApiServiceIndex>, backends: Arc<BackendClient>) {
     let cache = |group, plural| context.cache.by_name(group, plural);
-    let Some(own) = cache(GROUP, PLURAL) else { return };
-    let Some(definitions) = cache("apiextensions.k8s.io", "customresourcedefinitions") else { return };
+    let Some(api_services) = cache(GROUP, PLURAL) else { return };
+    let Some(crds) = cache("apiextensions.k8s.io", "customresourcedefinitions") else { return };
     let Some(services) = cache("", "services") else { return };
     let Some(slices) = cache("discovery.k8s.io", "endpointslices") else { return };
 
-    let prober = AvailabilityProber { context, index, backends, own: own.clone(), services, slices };
+    let prober =
+        AvailabilityProber { context, index, backends, api_services: api_services.clone(), services, slices };
     let known = BTreeMap::new();
     let probes = BTreeMap::new();
     let tasks = JoinSet::new();
-    Controller { prober, own, definitions, known, probes, tasks }.run().await;
+    Controller { prober, api_services, crds, known, probes, tasks }.run().await;
 }
 
 struct Controller {
     prober: AvailabilityProber,
-    own: Arc<ResourceCache>,
-    definitions: Arc<ResourceCache>,
+    api_services: Arc<ResourceCache>,
+    crds: Arc<ResourceCache>,
     /// The APIServices as last observed, by name.
     known: BTreeMap<String, ObservedApiService>,
     /// The running probes, by APIService name.
@@ -66,17 +67,17 @@ struct ObservedApiService {
     revision: u64,
     managed: bool,
     /// Whether a managed APIService has the desired spec.
-    fits: bool,
+    has_desired_spec: bool,
     /// Whether it is local and lacks the `Available` condition.
-    lacks: bool,
+    lacks_condition: bool,
 }
 
 impl Controller {
     async fn run(&mut self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let (_, mut defined) = self.definitions.list_and_subscribe(&Selection::all(""));
-            let (all, mut changes) = self.own.list_and_subscribe(&Selection::all(""));
+            let (_, mut crd_changes) = self.crds.list_and_subscribe(&Selection::all(""));
+            let (all, mut changes) = self.api_services.list_and_subscribe(&Selection::all(""));
             self.read(&all);
             self.probe();
             match self.step().await {
@@ -88,7 +89,7 @@ impl Controller {
                 }
                 Ok(false) => tokio::select! {
                     () = changes.wait() => {}
-                    () = defined.wait() => {}
+                    () = crd_changes.wait() => {}
                 },
                 Err(error) => {
                     tracing::warn!(%error, "failed to write an APIService; retrying");
@@ -113,18 +114,20 @@ impl Controller {
         while self.tasks.try_join_next().is_some() {}
         let remotes = self.prober.index.all();
         // A recreated APIService starts without earlier results.
-        let is_there = |requested: &RemoteApiService| {
-            remotes.iter().any(|remote| remote.uid == requested.uid && remote.spec == requested.spec)
+        let still_exists = |probed: &RemoteApiService| {
+            remotes.iter().any(|remote| remote.uid == probed.uid && remote.spec == probed.spec)
         };
-        self.probes.retain(|_, (requested, _)| is_there(requested));
+        self.probes.retain(|_, (probed, _)| still_exists(probed));
         for remote in remotes {
             if self.probes.contains_key(&*remote.name) {
                 continue;
             }
-            let end = CancellationToken::new();
-            let guard = end.clone().drop_guard();
+            let cancellation = CancellationToken::new();
+            let guard = cancellation.clone().drop_guard();
             self.probes.insert(remote.name.to_string(), (remote.clone(), guard));
-            self.tasks.spawn_boxed(end.run_until_cancelled_owned(self.prober.clone().probe_forever(remote)));
+            self.tasks.spawn_boxed(
+                cancellation.run_until_cancelled_owned(self.prober.clone().probe_forever(remote)),
+            );
         }
     }
 
@@ -132,24 +135,26 @@ impl Controller {
     async fn step(&self) -> Result<bool, kube::Error> {
         // A write that is refused does not hold up the others.
         let mut writes = Vec::new();
-        let wanted = local::custom(&self.prober.context.cache.catalog());
-        for (name, (group, version)) in &wanted {
-            let registration = || local::of_definition(group, version);
+        let desired = local::custom(&self.prober.context.cache.catalog());
+        for (name, (group, version)) in &desired {
+            let api_service = || local::of_definition(group, version);
             let sent = match self.known.get(name) {
-                None if self.own.get(name).is_some_and(|found| found.content().is_none()) => continue,
-                None => self.prober.send("POST", PATH, &registration()).await,
-                Some(known) if known.managed && !known.fits => {
-                    self.prober.replace(name, registration()).await
+                None if self.api_services.get(name).is_some_and(|found| found.content().is_none()) => {
+                    continue;
+                }
+                None => self.prober.send("POST", PATH, &api_service()).await,
+                Some(known) if known.managed && !known.has_desired_spec => {
+                    self.prober.replace(name, api_service()).await
                 }
                 Some(_) => continue,
             };
             writes.push(sent.map(drop));
         }
         for (name, known) in &self.known {
-            if known.managed && !wanted.contains_key(name) {
+            if known.managed && !desired.contains_key(name) {
                 let options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
                 writes.push(self.prober.send("DELETE", &format!("{PATH}/{name}"), &options).await.map(drop));
-            } else if known.lacks {
+            } else if known.lacks_condition {
                 writes.push(self.prober.write(name, Availability::local()).await.map(drop));
             }
         }
@@ -166,12 +171,12 @@ impl ObservedApiService {
         let value = object.content()?;
         let spec = &value["spec"];
         let is_local = !value["spec"]["service"].is_object();
-        let wanted = local::of_definition(spec.str_field("group"), spec.str_field("version"));
+        let desired = local::of_definition(spec.str_field("group"), spec.str_field("version"));
         Some(ObservedApiService {
             revision: object.revision,
             managed: meta::label(&value, local::MANAGED) == Some(local::ALWAYS),
-            fits: *spec == wanted["spec"],
-            lacks: is_local && Availability::local().conditions(&value, "").is_some(),
+            has_desired_spec: *spec == desired["spec"],
+            lacks_condition: is_local && Availability::local().conditions(&value, "").is_some(),
         })
     }
 }
@@ -189,7 +194,7 @@ struct AvailabilityProber {
     context: ControllerContext,
     index: Arc<ApiServiceIndex>,
     backends: Arc<BackendClient>,
-    own: Arc<ResourceCache>,
+    api_services: Arc<ResourceCache>,
     services: Arc<ResourceCache>,
     slices: Arc<ResourceCache>,
 }
@@ -260,7 +265,9 @@ impl AvailabilityProber {
     /// Updates the `Available` condition if needed. Returns whether it is now current.
     async fn write(&self, name: &str, verdict: Availability) -> Result<bool, kube::Error> {
         let now = rfc3339(self.context.clock.now());
-        let Some(found) = self.own.get(name).and_then(|found| found.value()) else { return Ok(true) };
+        let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
+            return Ok(true);
+        };
         let Some(conditions) = verdict.conditions(&found, &now) else { return Ok(true) };
         let is_lost = !verdict.available && availability::is_available(&found);
         let mut found = Arc::unwrap_or_clone(found);
@@ -274,10 +281,12 @@ impl AvailabilityProber {
     }
 
     /// Replaces the spec of an APIService.
-    async fn replace(&self, name: &str, registration: Value) -> Result<bool, kube::Error> {
-        let Some(found) = self.own.get(name).and_then(|found| found.value()) else { return Ok(true) };
+    async fn replace(&self, name: &str, api_service: Value) -> Result<bool, kube::Error> {
+        let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
+            return Ok(true);
+        };
         let mut found = Arc::unwrap_or_clone(found);
-        found["spec"] = registration["spec"].clone();
+        found["spec"] = api_service["spec"].clone();
         self.send("PUT", &format!("{PATH}/{name}"), &found).await
     }
 

@@ -25,53 +25,58 @@ pub fn merge<'a>(
     }
     let mut all: Vec<(i64, GroupDiscovery)> = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| !group.resources().is_empty()) {
-        let own = priority(group.name());
-        let others = by_group.remove(group.name()).unwrap_or_default();
-        let highest = others.iter().map(|remote| remote.group_priority).chain([own]).max();
-        let described = if others.is_empty() {
+        let local = priority(group.name());
+        let aggregated = by_group.remove(group.name()).unwrap_or_default();
+        let highest = aggregated.iter().map(|remote| remote.group_priority).chain([local]).max();
+        let discovery = if aggregated.is_empty() {
             group.described().clone()
         } else {
-            merge_group(group.name(), Some(group.described()), &others)
+            merge_group(group.name(), Some(group.described()), &aggregated)
         };
-        all.push((highest.unwrap_or(own), described));
+        all.push((highest.unwrap_or(local), discovery));
     }
-    for (group, others) in by_group {
-        let highest = others.iter().map(|remote| remote.group_priority).max().unwrap_or_default();
-        all.push((highest, merge_group(group, None, &others)));
+    for (group, aggregated) in by_group {
+        let highest = aggregated.iter().map(|remote| remote.group_priority).max().unwrap_or_default();
+        all.push((highest, merge_group(group, None, &aggregated)));
     }
-    let name = |described: &GroupDiscovery| described.group.str_field("name").to_owned();
+    let name = |discovery: &GroupDiscovery| discovery.group.str_field("name").to_owned();
     // Groups of its own that have the same priority stay in their order.
     all.stable_sort_by(|(a, first), (b, second)| {
         let custom = *a <= CRD_GROUP_PRIORITY && *b <= CRD_GROUP_PRIORITY;
         b.cmp(a).then_with(|| if custom { name(first).cmp(&name(second)) } else { Ordering::Equal })
     });
     let (core, named): (Vec<_>, Vec<_>) =
-        all.into_iter().map(|(_, described)| described).partition(|described| name(described).is_empty());
+        all.into_iter().map(|(_, discovery)| discovery).partition(|discovery| name(discovery).is_empty());
     RootDiscovery::new(&core, &named)
 }
 
-/// A group that aggregated servers serve in part or entirely. `own` is the local part.
-fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiService]) -> GroupDiscovery {
-    let known: Value = own.and_then(|own| serde_json::from_str(&own.aggregated).ok()).unwrap_or_default();
+/// A group that aggregated servers serve in part or entirely. `local` is the local part.
+fn merge_group(
+    name: &str,
+    local: Option<&GroupDiscovery>,
+    aggregated: &[&RemoteApiService],
+) -> GroupDiscovery {
+    let known: Value =
+        local.and_then(|local| serde_json::from_str(&local.aggregated).ok()).unwrap_or_default();
     let mut versions: Vec<(i64, Value)> = Vec::new();
     for version in known.array_field("versions") {
-        if !others.iter().any(|remote| version["version"] == *remote.version) {
+        if !aggregated.iter().any(|remote| version["version"] == *remote.version) {
             versions.push((CRD_VERSION_PRIORITY, version.clone()));
         }
     }
-    versions.extend(others.iter().map(|remote| (remote.version_priority, of_other(remote))));
-    let text = |version: &Value| version.str_field("version").to_owned();
+    versions.extend(aggregated.iter().map(|remote| (remote.version_priority, of_other(remote))));
+    let version_name = |version: &Value| version.str_field("version").to_owned();
     versions.stable_sort_by(|(a, first), (b, second)| {
-        b.cmp(a).then_with(|| custom::compare(&text(second), &text(first)))
+        b.cmp(a).then_with(|| custom::compare(&version_name(second), &version_name(first)))
     });
     let versions: Vec<Value> = versions.into_iter().map(|(_, version)| version).collect();
-    let names: Vec<String> = versions.iter().map(text).collect();
+    let names: Vec<String> = versions.iter().map(version_name).collect();
     GroupDiscovery::listing(name, &names.iter().map(String::as_str).collect::<Vec<_>>(), versions)
 }
 
 fn of_other(remote: &RemoteApiService) -> Value {
     let discovery_state = remote.discovery_state();
-    let fresh =
+    let freshness =
         if discovery_state.stale || discovery_state.resources.is_none() { "Stale" } else { "Current" };
-    json!({"version": &*remote.version, "resources": discovery_state.resources.unwrap_or_else(|| json!([])), "freshness": fresh})
+    json!({"version": &*remote.version, "resources": discovery_state.resources.unwrap_or_else(|| json!([])), "freshness": freshness})
 }

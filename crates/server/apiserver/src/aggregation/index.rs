@@ -21,7 +21,7 @@ type RemoteApiServices = BTreeMap<(Arc<str>, Arc<str>), Arc<RemoteApiService>>;
 #[derive(Default)]
 pub struct ApiServiceIndex {
     cache: Option<Arc<ResourceCache>>,
-    held: RwLock<Snapshot>,
+    snapshot: RwLock<Snapshot>,
     merged: RwLock<Option<MergedDiscovery>>,
     /// Incremented when a backend's discovery changes.
     discovery_generation: AtomicU64,
@@ -34,7 +34,7 @@ type Read = (u64, Option<Arc<RemoteApiService>>);
 #[derive(Clone, Default)]
 struct Snapshot {
     /// The latest change that it includes.
-    at: u64,
+    changed_at: u64,
     /// All APIServices by name; most are local.
     read: Arc<BTreeMap<String, Read>>,
     remotes: Arc<RemoteApiServices>,
@@ -43,9 +43,9 @@ struct Snapshot {
 /// The merged discovery documents, valid until one of their inputs changes.
 struct MergedDiscovery {
     catalog: Arc<Catalog>,
-    at: u64,
+    changed_at: u64,
     discovery_generation: u64,
-    whole: Arc<RootDiscovery>,
+    root: Arc<RootDiscovery>,
 }
 
 impl ApiServiceIndex {
@@ -55,19 +55,19 @@ impl ApiServiceIndex {
 
     fn current(&self) -> Snapshot {
         let Some(cache) = &self.cache else { return Snapshot::default() };
-        let held = self.held.read().unwrap_or_else(PoisonError::into_inner).clone();
-        if held.at == cache.changed_at() {
-            return held;
+        let snapshot = self.snapshot.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if snapshot.changed_at == cache.changed_at() {
+            return snapshot;
         }
         // Serialized: otherwise two readers could create separate discovery state for one new backend.
-        let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
+        let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         // Read before the list, so that a concurrent change causes another read.
-        let at = cache.changed_at();
-        if held.at == at {
-            return held.clone();
+        let changed_at = cache.changed_at();
+        if snapshot.changed_at == changed_at {
+            return snapshot.clone();
         }
         let read = |object: Arc<Cached>| {
-            let known = held.read.get(object.name());
+            let known = snapshot.read.get(object.name());
             let remote = match known {
                 Some((revision, remote)) if *revision == object.revision => remote.clone(),
                 _ => {
@@ -81,8 +81,8 @@ impl ApiServiceIndex {
         let remotes = read.values().filter_map(|(_, remote)| remote.clone());
         let remotes =
             remotes.map(|remote| ((remote.group.clone(), remote.version.clone()), remote)).collect_btree();
-        *held = Snapshot { at, read: Arc::new(read), remotes: Arc::new(remotes) };
-        held.clone()
+        *snapshot = Snapshot { changed_at, read: Arc::new(read), remotes: Arc::new(remotes) };
+        snapshot.clone()
     }
 
     /// The remote APIService of a group version, if there is one.
@@ -114,26 +114,26 @@ impl ApiServiceIndex {
     /// The root discovery documents, including the remote APIServices.
     pub fn whole(&self, catalog: &Arc<Catalog>) -> Arc<RootDiscovery> {
         let discovery_generation = self.discovery_generation.load(Ordering::Acquire);
-        let held = self.current();
-        if held.remotes.is_empty() {
+        let snapshot = self.current();
+        if snapshot.remotes.is_empty() {
             return catalog.whole().clone();
         }
         let merged = self.merged.read().unwrap_or_else(PoisonError::into_inner);
-        let fits = |known: &&MergedDiscovery| {
+        let is_current = |known: &&MergedDiscovery| {
             Arc::ptr_eq(&known.catalog, catalog)
-                && known.at == held.at
+                && known.changed_at == snapshot.changed_at
                 && known.discovery_generation == discovery_generation
         };
-        if let Some(known) = merged.as_ref().filter(fits) {
-            return known.whole.clone();
+        if let Some(known) = merged.as_ref().filter(is_current) {
+            return known.root.clone();
         }
         drop(merged);
-        let whole = Arc::new(discovery::merge(catalog, held.remotes.values()));
+        let root = Arc::new(discovery::merge(catalog, snapshot.remotes.values()));
         let catalog = catalog.clone();
-        let at = held.at;
-        let made = MergedDiscovery { catalog, at, discovery_generation, whole: whole.clone() };
-        *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(made);
-        whole
+        let changed_at = snapshot.changed_at;
+        let entry = MergedDiscovery { catalog, changed_at, discovery_generation, root: root.clone() };
+        *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(entry);
+        root
     }
 
     /// Invalidates the merged documents after a backend's discovery changed.

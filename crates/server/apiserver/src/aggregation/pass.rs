@@ -28,9 +28,9 @@ pub struct AggregatedRequest {
 pub async fn pass(
     backends: &BackendClient,
     remote: &RemoteApiService,
-    passing: AggregatedRequest,
+    forwarded: AggregatedRequest,
 ) -> Result<Response<Body>, ApiError> {
-    let AggregatedRequest { user, info, request, permit } = passing;
+    let AggregatedRequest { user, info, request, permit } = forwarded;
     if let Some(why) = &remote.unavailable {
         let message = format!("service unavailable: APIService {:?}: {why}", &*remote.name);
         return Err(ApiError::service_unavailable(message));
@@ -38,21 +38,21 @@ pub async fn pass(
     let (mut parts, body) = request.into_parts();
     let upgrading = upgrade::requested(&parts.headers).is_some();
     let client = upgrading.then(|| take_upgrade(&mut parts, &body)).transpose()?;
-    let from = parts.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
+    let client_ip = parts.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
-    let mut passed = Request::new(body);
-    *passed.method_mut() = parts.method.clone();
-    *passed.uri_mut() =
+    let mut outgoing = Request::new(body);
+    *outgoing.method_mut() = parts.method.clone();
+    *outgoing.uri_mut() =
         target.parse().map_err(|error| ApiError::bad_request(format!("the path: {error}")))?;
-    *passed.headers_mut() = headers::of_request(parts.headers, from, parts.uri.path());
-    let long = upgrading || info.verb == "watch";
-    let timeout = if long { LONG_RUNNING_TIMEOUT } else { backends.request_timeout };
-    let sent = remote.send(backends, user, passed, timeout).await;
+    *outgoing.headers_mut() = headers::of_request(parts.headers, client_ip, parts.uri.path());
+    let is_long_running = upgrading || info.verb == "watch";
+    let timeout = if is_long_running { LONG_RUNNING_TIMEOUT } else { backends.request_timeout };
+    let sent = remote.send(backends, user, outgoing, timeout).await;
     let Exchanged { response, upgraded } = sent.map_err(|why| unreachable(upgrading, &why))?;
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
-        let carrying = carry(client, backend, permit, None);
-        backends.lifecycle.spawn_until_shutdown(carrying);
+        let relaying = carry(client, backend, permit, None);
+        backends.lifecycle.spawn_until_shutdown(relaying);
         return Ok(reply(response, &[], None));
     }
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
@@ -65,6 +65,6 @@ pub async fn pass(
         return Err(ApiError::new(Reason::Unknown, message).with_code(StatusCode::BAD_GATEWAY.as_u16()));
     }
     // A watch does not count against the in-flight limit while it streams.
-    let permit = (!long).then_some(permit);
+    let permit = (!is_long_running).then_some(permit);
     Ok(reply(response, &[], None).map(|body| held(body, permit)))
 }

@@ -33,9 +33,9 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         let flags = &wanted["spec"]["cidrs"];
         tracing::warn!(%found, %flags, "the default ServiceCIDR does not match --service-cluster-ip-range; leaving it unchanged");
     }
-    let said =
+    let has_condition =
         object.array_at("/status/conditions").iter().any(|condition| condition.str_field("type") == "Ready");
-    if said || meta::is_deleting(&object) {
+    if has_condition || meta::is_deleting(&object) {
         return Ok(());
     }
     object["status"] = json!({"conditions": [{

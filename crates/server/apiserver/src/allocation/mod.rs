@@ -38,7 +38,7 @@ use crate::storage_keys;
 #[derive(Debug, Default)]
 pub struct Allocations {
     /// Keys that must not exist, with their new values.
-    claim: Vec<(String, Bytes)>,
+    allocate: Vec<(String, Bytes)>,
     release: Vec<String>,
     /// Keys that must still be at these revisions.
     unchanged: BTreeMap<String, u64>,
@@ -75,7 +75,7 @@ impl Allocations {
         for (key, revision) in self.unchanged {
             txn = txn.when(key, Compare::ModRevision(revision));
         }
-        for (key, value) in self.claim {
+        for (key, value) in self.allocate {
             let key: Arc<str> = key.into();
             txn = txn.when(key.clone(), Compare::Absent).put(key, value);
         }
@@ -142,14 +142,14 @@ async fn plan_service(
     mut new: Option<&mut Value>,
     dry_run: bool,
 ) -> Result<Allocations, ApiError> {
-    let mut claims = Allocations::default();
+    let mut allocations = Allocations::default();
     let write = ServiceWrite::new(old, dry_run);
     if new.is_none() && write.before == Assigned::default() {
-        return Ok(claims);
+        return Ok(allocations);
     }
     let addresses = Addresses::now(allocator).await?;
     if let Some(service) = new.as_deref_mut().filter(|service| service["spec"]["type"] != "ExternalName") {
-        addresses.allocate(&write, service, &mut claims.unchanged)?;
+        addresses.allocate(&write, service, &mut allocations.unchanged)?;
         ports::allocate(allocator, &addresses.bitmaps, &write, service).await?;
     }
     let before = write.before;
@@ -157,32 +157,34 @@ async fn plan_service(
     let service = new.as_deref().or(old).unwrap_or(&Value::Null);
     let mut reservation = Reservation { owner: owner(service), ..Reservation::default() };
     for address in after.addresses.difference(&before.addresses) {
-        claims.claim.push((addresses::key(*address), addresses::object(allocator, *address, service)?));
+        allocations
+            .allocate
+            .push((addresses::key(*address), addresses::object(allocator, *address, service)?));
     }
     // An IPAddress with another parent is left alone.
     for address in before.addresses.difference(&after.addresses) {
         if let Some(revision) = addresses.object_of(*address, &reservation.owner) {
-            claims.unchanged.insert(addresses::key(*address), revision);
-            claims.release.push(addresses::key(*address));
+            allocations.unchanged.insert(addresses::key(*address), revision);
+            allocations.release.push(addresses::key(*address));
         }
     }
     reservation.new_ports = after.ports.difference(&before.ports).copied().collect();
     if reservation.new_ports.len() <= MAX_INLINE_PORTS {
         for port in reservation.new_ports.drain(..) {
-            claims.claim.push((ports::key(port), owner(service).into()));
+            allocations.allocate.push((ports::key(port), owner(service).into()));
         }
     }
     reservation.old_ports = before.ports.difference(&after.ports).copied().collect();
     if reservation.old_ports.len() <= MAX_INLINE_PORTS {
-        claims.release.extend(reservation.old_ports.drain(..).map(ports::key));
+        allocations.release.extend(reservation.old_ports.drain(..).map(ports::key));
     }
     let before = before.slots();
     let after = after.slots();
     let is_covered = |slot: &bitmaps::Slot| addresses.bitmaps.get(*slot).is_some();
     reservation.new_bits = after.difference(&before).copied().filter(is_covered).collect();
     reservation.old_bits = before.difference(&after).copied().filter(is_covered).collect();
-    claims.reservation = (!reservation.is_empty()).then(|| Box::new(reservation));
-    Ok(claims)
+    allocations.reservation = (!reservation.is_empty()).then(|| Box::new(reservation));
+    Ok(allocations)
 }
 
 /// The name of a Service in its allocations.

@@ -69,7 +69,7 @@ struct PortAllocation<'a> {
     bitmaps: &'a Bitmaps,
     dry_run: bool,
     /// The ports that were found to be taken.
-    known: BTreeSet<u16>,
+    taken: BTreeSet<u16>,
     /// Above [`MAX_LOOKUPS`], all are known.
     lookups: usize,
     /// The ports that the Service has, requests or was given. They are not picked at random.
@@ -80,7 +80,7 @@ struct PortAllocation<'a> {
 
 impl PortAllocation<'_> {
     async fn contains(&mut self, port: u16) -> Result<bool, ApiError> {
-        if self.lookups <= MAX_LOOKUPS && !self.known.contains(&port) {
+        if self.lookups <= MAX_LOOKUPS && !self.taken.contains(&port) {
             self.lookups += 1;
             let allocator = self.allocator;
             let (ports, claims) = if self.lookups > MAX_LOOKUPS {
@@ -90,16 +90,16 @@ impl PortAllocation<'_> {
                 (port..=port, Vec::from_iter(claim))
             };
             let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
-            self.known.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
+            self.taken.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
             for claim in claims {
                 let Some(port) = number(&claim) else { continue };
                 // A stock server that deletes a Service clears only its bitmap.
                 if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &claim).await? {
-                    self.known.insert(port);
+                    self.taken.insert(port);
                 }
             }
         }
-        Ok(self.known.contains(&port))
+        Ok(self.taken.contains(&port))
     }
 
     /// Takes a free port. As upstream, a dry run returns a placeholder: the number after the highest one so far.
@@ -126,7 +126,7 @@ impl PortAllocation<'_> {
         let size = range.len() as u128;
         let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
         pick_upper(&self.allocator.entropy, first..first + size, reserved, |port| {
-            u16::try_from(port).ok().filter(|port| !self.known.contains(port) && !self.own.contains(port))
+            u16::try_from(port).ok().filter(|port| !self.taken.contains(port) && !self.own.contains(port))
         })
     }
 
@@ -149,7 +149,7 @@ impl PortAllocation<'_> {
             .then(|| "provided port is already allocated".to_owned()))
     }
 
-    /// Allocates the node ports of `spec.ports`; the missing ones only if `fills`.
+    /// Allocates the node ports of `spec.ports`; the missing ones only if `fills_missing`.
     ///
     /// As upstream, a create shares a node port between the entries with one port number, and between no others. An update
     /// shares what the request shares.
@@ -157,7 +157,7 @@ impl PortAllocation<'_> {
         &mut self,
         write: &ServiceWrite,
         service: &mut Value,
-        fills: bool,
+        fills_missing: bool,
     ) -> Result<(), ApiError> {
         let ports = numbers(service);
         // The first request for each port number.
@@ -165,7 +165,7 @@ impl PortAllocation<'_> {
             ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect_btree();
         let mut shared: BTreeMap<i64, i64> = BTreeMap::new();
         for (index, (number, sent)) in ports.into_iter().enumerate() {
-            if sent == 0 && !fills {
+            if sent == 0 && !fills_missing {
                 continue;
             }
             let first = shared.get(&number).copied();
@@ -208,31 +208,33 @@ pub(super) async fn allocate(
     service: &mut Value,
 ) -> Result<(), ApiError> {
     let kind = service.str_at("/spec/type").to_owned();
-    let flag = service.pointer("/spec/allocateLoadBalancerNodePorts").and_then(Value::as_bool);
-    let fills = kind == "NodePort" || (kind == "LoadBalancer" && flag != Some(false));
-    let is_checked = kind == "LoadBalancer" && service.str_at("/spec/externalTrafficPolicy") == "Local";
-    let health = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_i64).unwrap_or(0);
+    let allocates_node_ports =
+        service.pointer("/spec/allocateLoadBalancerNodePorts").and_then(Value::as_bool);
+    let fills_missing = kind == "NodePort" || (kind == "LoadBalancer" && allocates_node_ports != Some(false));
+    let needs_health_check =
+        kind == "LoadBalancer" && service.str_at("/spec/externalTrafficPolicy") == "Local";
+    let health_port = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_i64).unwrap_or(0);
     let mut own = Assigned::of(service).ports;
     own.extend(&write.before.ports);
     let mut allocation = PortAllocation {
         allocator,
         bitmaps,
         dry_run: write.dry_run,
-        known: BTreeSet::new(),
+        taken: BTreeSet::new(),
         lookups: 0,
         own,
         allocated: BTreeSet::new(),
     };
-    allocation.service_ports(write, service, fills).await?;
-    if health == 0 && is_checked {
+    allocation.service_ports(write, service, fills_missing).await?;
+    if health_port == 0 && needs_health_check {
         let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
         let port = allocation.take_free().await?.ok_or_else(full)?;
         service["spec"]["healthCheckNodePort"] = port.into();
-    } else if health != 0
-        && !write.has_port(health)
-        && let Some(why) = allocation.claim(health).await?
+    } else if health_port != 0
+        && !write.has_port(health_port)
+        && let Some(why) = allocation.claim(health_port).await?
     {
-        let why = format!("failed to allocate requested HealthCheck NodePort {health}: {why}");
+        let why = format!("failed to allocate requested HealthCheck NodePort {health_port}: {why}");
         return Err(ApiError::internal(why));
     }
     Ok(())

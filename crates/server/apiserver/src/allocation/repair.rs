@@ -44,12 +44,12 @@ pub async fn run(allocator: Arc<ServiceAllocator>, client: kube::Client) {
     let mut repair = Repair { allocator, client, unused_bits: BTreeMap::new() };
     let mut compared = None;
     loop {
-        let due = Instant::now() + REPAIR_INTERVAL;
-        match repair.once(compared, due).await {
+        let deadline = Instant::now() + REPAIR_INTERVAL;
+        match repair.once(compared, deadline).await {
             Ok(at) => compared = Some(at),
             Err(error) => {
                 tracing::warn!(%error, "failed to repair cluster IP and node port allocations");
-                sleep_until(due).await;
+                sleep_until(deadline).await;
             }
         }
     }
@@ -77,20 +77,21 @@ impl Holder {
 }
 
 impl Repair {
-    /// Compares, unless nothing has changed since `compared`, and watches until `due`.
-    async fn once(&mut self, compared: Option<Revisions>, due: Instant) -> Result<Revisions, ApiError> {
+    /// Compares, unless nothing has changed since `compared`, and watches until `deadline`.
+    async fn once(&mut self, compared: Option<Revisions>, deadline: Instant) -> Result<Revisions, ApiError> {
         let allocator = self.allocator.clone();
-        let objects = cache(&allocator.cache, GROUP, "ipaddresses")?;
+        let ip_addresses = cache(&allocator.cache, GROUP, "ipaddresses")?;
         let services = cache(&allocator.cache, "", "services")?;
-        let sources = cache(&allocator.cache, GROUP, "servicecidrs")?;
+        let service_cidrs = cache(&allocator.cache, GROUP, "servicecidrs")?;
         // Later deletions are handled below.
-        let gone = objects.subscribe(&Selection::all(""), None);
-        let mut gone = gone.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
-        let mut known = [&objects, &services, &sources].map(|cache| cache.changed_at());
+        let deletions = ip_addresses.subscribe(&Selection::all(""), None);
+        let mut deletions = deletions.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
+        let mut known = [&ip_addresses, &services, &service_cidrs].map(|cache| cache.changed_at());
         if compared != Some(known) {
             self.compare_ports(&services).await?;
             let beside_stock = self.compare_bitmaps(&services).await?;
-            let has_young = self.compare_addresses(&objects, &services, &sources, beside_stock).await?;
+            let has_young =
+                self.compare_addresses(&ip_addresses, &services, &service_cidrs, beside_stock).await?;
             if has_young || !self.unused_bits.is_empty() {
                 // What may be leaked is compared again, even if nothing changes.
                 known = Revisions::default();
@@ -98,10 +99,10 @@ impl Repair {
         }
         loop {
             tokio::select! {
-                () = sleep_until(due) => return Ok(known),
-                () = gone.wait() => {}
+                () = sleep_until(deadline) => return Ok(known),
+                () = deletions.wait() => {}
             }
-            match gone.take(BATCH_EVENTS, BATCH_BYTES) {
+            match deletions.take(BATCH_EVENTS, BATCH_BYTES) {
                 Next::Events(events) => {
                     for event in events.iter().filter(|event| event.deleted) {
                         self.handle_deletion(event, &services).await?;
@@ -181,26 +182,26 @@ impl Repair {
     /// IPAddress without a Service was kept because a stock API server may be about to store that.
     async fn compare_addresses(
         &self,
-        objects: &ResourceCache,
+        ip_addresses: &ResourceCache,
         services: &ResourceCache,
-        sources: &ResourceCache,
+        service_cidrs: &ResourceCache,
         beside_stock: bool,
     ) -> Result<bool, ApiError> {
         let allocator = &*self.allocator;
         let everything = Selection::all("");
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
-        let objects = allocator.cache.snapshot(objects, &everything, usize::MAX).await?.objects;
+        let ip_addresses = allocator.cache.snapshot(ip_addresses, &everything, usize::MAX).await?.objects;
         let services = allocator.cache.snapshot(services, &everything, usize::MAX).await?.objects;
-        let sources = sources.list(&everything);
-        let sources: Vec<_> = sources.iter().filter_map(|source| source.content()).collect();
-        let ranges: Vec<Range> = sources.iter().flat_map(|source| addresses::ranges(source)).collect();
-        let objects: BTreeMap<IpAddr, Arc<Cached>> = objects
+        let service_cidrs = service_cidrs.list(&everything);
+        let service_cidrs: Vec<_> = service_cidrs.iter().filter_map(|source| source.content()).collect();
+        let ranges: Vec<Range> = service_cidrs.iter().flat_map(|source| addresses::ranges(source)).collect();
+        let ip_addresses: BTreeMap<IpAddr, Arc<Cached>> = ip_addresses
             .into_iter()
             .filter_map(|object| Some((object.name().parse().ok()?, object)))
             .collect_btree();
         let holders = holders(&services, |held| held.addresses);
         let mut has_young = false;
-        for (address, object) in objects.iter().filter(|(address, _)| !holders.contains_key(address)) {
+        for (address, object) in ip_addresses.iter().filter(|(address, _)| !holders.contains_key(address)) {
             let may_be_held =
                 |object: &Value| parent(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()));
             let Some(value) = object.content().filter(|object| is_ours(object) && !may_be_held(object))
@@ -215,18 +216,19 @@ impl Repair {
                 self.remove(&addresses::key(*address), object.revision).await?;
             }
         }
-        for (address, several) in &holders {
-            let object = objects.get(address);
+        for (address, sharing) in &holders {
+            let object = ip_addresses.get(address);
             let named = object.and_then(|object| object.content()).filter(|object| is_ours(object));
             let named = named.and_then(|object| parent(&object));
-            let rightful = several.iter().position(|holder| Some(&*holder.service.key) == named.as_deref());
-            if rightful.is_none() {
+            let owner_index =
+                sharing.iter().position(|holder| Some(&*holder.service.key) == named.as_deref());
+            if owner_index.is_none() {
                 if let Some(object) = object {
                     self.remove(&addresses::key(*address), object.revision).await?;
                 }
-                self.restore(*address, &several[0]).await?;
+                self.restore(*address, &sharing[0]).await?;
             }
-            self.report_unrepairable(*address, several, rightful.unwrap_or(0), &ranges).await;
+            self.report_unrepairable(*address, sharing, owner_index.unwrap_or(0), &ranges).await;
         }
         Ok(has_young)
     }
@@ -235,20 +237,20 @@ impl Repair {
     async fn report_unrepairable(
         &self,
         address: IpAddr,
-        several: &[Holder],
-        rightful: usize,
+        sharing: &[Holder],
+        owner_index: usize,
         ranges: &[Range],
     ) {
         let family = family(address);
         let outside = !ranges.iter().any(|range| offers(range, address));
-        for (index, holder) in several.iter().enumerate() {
+        for (index, holder) in sharing.iter().enumerate() {
             if outside {
                 let note = format!(
                     "Cluster IP [{family}]: {address} is not within any configured Service CIDR; please recreate service"
                 );
                 self.emit_event(&holder.value(), address, "ClusterIPOutOfRange", note).await;
             }
-            if index != rightful {
+            if index != owner_index {
                 let note = format!(
                     "Cluster IP [{family}]:{address} was assigned to multiple services; please recreate service"
                 );
@@ -266,15 +268,15 @@ impl Repair {
         let mut holders = holders(&services, |held| held.ports);
         for claim in claims {
             let Some(port) = ports::number(&claim) else { continue };
-            let several = holders.remove(&port).unwrap_or_default();
-            let is_right = several.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]);
-            if !is_right && ports::remove_if_leaked(allocator, &claim).await? && !several.is_empty() {
-                holders.insert(port, several);
+            let sharing = holders.remove(&port).unwrap_or_default();
+            let is_right = sharing.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]);
+            if !is_right && ports::remove_if_leaked(allocator, &claim).await? && !sharing.is_empty() {
+                holders.insert(port, sharing);
             }
         }
-        for (port, several) in holders {
+        for (port, sharing) in holders {
             let key = ports::key(port);
-            let service = &several[0].service;
+            let service = &sharing[0].service;
             let txn = unchanged(service)
                 .when(key.as_str(), Compare::Absent)
                 .put(key.as_str(), service.key.to_string());
@@ -327,8 +329,8 @@ fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) ->
     let mut holders: BTreeMap<T, Vec<Holder>> = BTreeMap::new();
     for service in services {
         let value = service.content().unwrap_or_default();
-        for one in of(Assigned::of(&value)) {
-            holders.entry(one).or_default().push(Holder { service: service.clone() });
+        for assigned in of(Assigned::of(&value)) {
+            holders.entry(assigned).or_default().push(Holder { service: service.clone() });
         }
     }
     holders

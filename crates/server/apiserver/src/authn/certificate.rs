@@ -20,8 +20,8 @@ use crate::types::UserInfo;
 pub struct ClientCertificate {
     /// The name is empty if the certificate has no common name.
     user: UserInfo,
-    begins: Timestamp,
-    ends: Timestamp,
+    not_before: Timestamp,
+    not_after: Timestamp,
     /// Set when its CA is dropped while the connection is open.
     is_distrusted: Arc<AtomicBool>,
 }
@@ -47,19 +47,19 @@ impl ClientCertificate {
         let validity = certificate.validity();
         Some(ClientCertificate {
             user: UserInfo { name: name.to_owned(), uid: String::new(), groups, extra: extra.into() },
-            begins: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
-            ends: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
+            not_before: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
+            not_after: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
             is_distrusted: Arc::default(),
         })
     }
 
     /// The user, whose name may be empty. Fails with 401 outside the validity period.
     pub fn user(&self, now: Timestamp) -> Result<&UserInfo, ApiError> {
-        CERTIFICATE_EXPIRATION.with([]).observe((self.ends.as_second() - now.as_second()) as f64);
+        CERTIFICATE_EXPIRATION.with([]).observe((self.not_after.as_second() - now.as_second()) as f64);
         // Validity has a resolution of seconds, and includes the last one.
-        let good = self.begins <= now && now.as_second() <= self.ends.as_second();
-        let good = good && !self.is_distrusted.load(Ordering::Relaxed);
-        if good { Ok(&self.user) } else { Err(ApiError::unauthorized()) }
+        let is_valid = self.not_before <= now && now.as_second() <= self.not_after.as_second();
+        let is_valid = is_valid && !self.is_distrusted.load(Ordering::Relaxed);
+        if is_valid { Ok(&self.user) } else { Err(ApiError::unauthorized()) }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -73,7 +73,7 @@ impl ClientCertificate {
 
     /// The end of the validity period.
     pub fn ends(&self) -> Timestamp {
-        self.ends
+        self.not_after
     }
 }
 

@@ -64,7 +64,7 @@ impl Impersonation {
 
     /// The permissions that the impersonation needs.
     fn rights(&self) -> Vec<RequestInfo> {
-        let right = |group: &str, resource: &str, name: &str| RequestInfo {
+        let permission = |group: &str, resource: &str, name: &str| RequestInfo {
             verb: "impersonate".to_owned(),
             api_group: group.to_owned(),
             api_version: "v1".to_owned(),
@@ -73,23 +73,23 @@ impl Impersonation {
             is_resource: true,
             ..RequestInfo::default()
         };
-        let mut rights = vec![match self.account() {
+        let mut permissions = vec![match self.account() {
             Some((namespace, name)) => {
-                RequestInfo { namespace: namespace.to_owned(), ..right("", "serviceaccounts", name) }
+                RequestInfo { namespace: namespace.to_owned(), ..permission("", "serviceaccounts", name) }
             }
-            None => right("", "users", &self.user),
+            None => permission("", "users", &self.user),
         }];
-        rights.extend(self.groups.iter().map(|group| right("", "groups", group)));
+        permissions.extend(self.groups.iter().map(|group| permission("", "groups", group)));
         for (key, values) in &self.extra {
-            rights.extend(values.iter().map(|value| RequestInfo {
+            permissions.extend(values.iter().map(|value| RequestInfo {
                 subresource: key.clone(),
-                ..right("authentication.k8s.io", "userextras", value)
+                ..permission("authentication.k8s.io", "userextras", value)
             }));
         }
         if !self.uid.is_empty() {
-            rights.push(right("authentication.k8s.io", "uids", &self.uid));
+            permissions.push(permission("authentication.k8s.io", "uids", &self.uid));
         }
-        rights
+        permissions
     }
 
     fn into_user(self) -> UserInfo {
@@ -97,9 +97,9 @@ impl Impersonation {
             Some((namespace, name)) if self.groups.is_empty() => account_user(namespace, name, "").groups,
             _ => self.groups,
         };
-        let special = if self.user == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
+        let implied_group = if self.user == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
         if !groups.iter().any(|group| group == AUTHENTICATED || group == UNAUTHENTICATED) {
-            groups.push(special.to_owned());
+            groups.push(implied_group.to_owned());
         }
         UserInfo { name: self.user, uid: self.uid, groups, extra: self.extra }
     }
@@ -122,14 +122,14 @@ async fn authorize(
     requested: Impersonation,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    for right in requested.rights() {
+    for permission in requested.rights() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
-            authorizer.explain(&user, &right).await?
+            authorizer.explain(&user, &permission).await?
         {
             tracing::warn!(user = user.name, impersonated = requested.user, "rejected impersonation");
             let identity = serde_json::json!({"username": requested.user, "uid": requested.uid, "groups": requested.groups});
             telemetry::annotate("authentication.skiff.dev/denied-impersonation", &identity.to_string());
-            return Err(forbidden(&user, &right, &reason));
+            return Err(forbidden(&user, &permission, &reason));
         }
     }
     tracing::info!(user = user.name, impersonated = requested.user, "impersonation");

@@ -188,7 +188,7 @@ impl NodeAuthorizer {
             return yes();
         }
         // The pod may have been bound a moment ago.
-        self.lookup.fresh().await?;
+        self.lookup.wait_until_fresh().await?;
         if self.is_related(node, info).await? {
             return yes();
         }
@@ -269,15 +269,15 @@ impl NodeAuthorizer {
             || self.used(node, namespace, "\"ephemeral\":", uses).await?)
     }
 
-    /// Whether a pod of the node in this namespace does `what`. Only pods whose JSON contains `text` are decoded.
+    /// Whether a pod of the node in this namespace does `predicate`. Only pods whose JSON contains `text` are decoded.
     async fn used(
         &self,
         node: &str,
         namespace: &str,
         text: &str,
-        what: impl Fn(&Value) -> bool + Send,
+        predicate: impl Fn(&Value) -> bool + Send,
     ) -> Result<bool, ApiError> {
-        Ok(self.lookup.pods_on(node, namespace, text).await?.flatten().any(|pod| what(&pod)))
+        Ok(self.lookup.pods_on(node, namespace, text).await?.flatten().any(|pod| predicate(&pod)))
     }
 }
 

@@ -290,7 +290,7 @@ impl Rbac {
         if matches!(verdict, Verdict::Allow(_)) {
             return Ok(verdict);
         }
-        self.lookup.fresh().await?;
+        self.lookup.wait_until_fresh().await?;
         self.update().await?;
         Ok(self.table().decide(user, info))
     }
@@ -302,7 +302,7 @@ impl Rbac {
         name: &str,
         namespace: &str,
     ) -> Result<Option<Arc<[Rule]>>, ApiError> {
-        self.lookup.fresh().await?;
+        self.lookup.wait_until_fresh().await?;
         self.update().await?;
         Ok(self.table().rules(&role_key(kind, name, namespace)).ok().cloned())
     }
@@ -314,7 +314,7 @@ impl Rbac {
         user: &UserInfo,
         namespace: &str,
     ) -> Result<(Vec<Rule>, Vec<String>), ApiError> {
-        self.lookup.fresh().await?;
+        self.lookup.wait_until_fresh().await?;
         self.update().await?;
         let table = self.table();
         let mut rules = Vec::new();
@@ -452,7 +452,7 @@ mod tests {
             u64::from(self.caught_up())
         }
 
-        async fn fresh(&self) -> Result<(), ApiError> {
+        async fn wait_until_fresh(&self) -> Result<(), ApiError> {
             self.0.store(true, std::sync::atomic::Ordering::SeqCst);
             Ok(())
         }
@@ -522,7 +522,7 @@ mod tests {
             if plural == "clusterrolebindings" { self.revision.load(Relaxed) } else { 0 }
         }
 
-        async fn fresh(&self) -> Result<(), ApiError> {
+        async fn wait_until_fresh(&self) -> Result<(), ApiError> {
             Ok(())
         }
     }

@@ -135,13 +135,17 @@ impl Rule {
 
     /// Whether everything that `part` allows is allowed by this rule.
     fn covers(&self, part: &Rule) -> bool {
-        let lists = |mine: &Vec<String>, theirs: &Vec<String>| theirs.iter().all(|item| has(mine, item));
+        let lists =
+            |granted: &Vec<String>, requested: &Vec<String>| requested.iter().all(|item| has(granted, item));
         lists(&self.verbs, &part.verbs)
             && lists(&self.groups, &part.groups)
             && part.resources.iter().all(|resource| self.covers_resource(resource))
             && (self.names.is_empty()
                 || !part.names.is_empty() && part.names.iter().all(|n| self.names.contains(n)))
-            && part.urls.iter().all(|url| self.urls.iter().any(|mine| mine == url || url_covers(mine, url)))
+            && part
+                .urls
+                .iter()
+                .all(|url| self.urls.iter().any(|granted| granted == url || url_covers(granted, url)))
     }
 
     fn covers_resource(&self, resource: &str) -> bool {
@@ -149,12 +153,12 @@ impl Rule {
             return true;
         }
         let Some((_, subresource)) = resource.split_once('/') else { return false };
-        self.resources.iter().any(|mine| mine.strip_prefix("*/") == Some(subresource))
+        self.resources.iter().any(|granted| granted.strip_prefix("*/") == Some(subresource))
     }
 }
 
 fn has(list: &[String], item: &str) -> bool {
-    list.iter().any(|mine| mine == ALL || mine == item)
+    list.iter().any(|granted| granted == ALL || granted == item)
 }
 
 fn url_covers(pattern: &str, path: &str) -> bool {
@@ -174,8 +178,11 @@ pub fn missing<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]
     let mut verbs: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
     for part in wanted.iter().flat_map(Rule::split) {
         if !held.clone().any(|rule| rule.covers(&part)) {
-            let of = verbs.entry([part.groups, part.resources, part.names, part.urls]).or_default();
-            of.extend(part.verbs.into_iter().filter(|verb| !of.contains(verb)).collect::<Vec<_>>());
+            let missing_verbs =
+                verbs.entry([part.groups, part.resources, part.names, part.urls]).or_default();
+            missing_verbs.extend(
+                part.verbs.into_iter().filter(|verb| !missing_verbs.contains(verb)).collect::<Vec<_>>(),
+            );
         }
     }
     let described: BTreeSet<String> = verbs

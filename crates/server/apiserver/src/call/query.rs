@@ -262,8 +262,8 @@ impl WriteOptions {
             json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"})
         }
         let is_empty = !self.dry_run && self.manager.is_empty();
-        if let Some(at) = KINDS.iter().position(|known| is_empty && *known == kind) {
-            return Cow::Borrowed(&EMPTY[at]);
+        if let Some(position) = KINDS.iter().position(|known| is_empty && *known == kind) {
+            return Cow::Borrowed(&EMPTY[position]);
         }
         let mut value = empty(kind);
         if self.dry_run {
@@ -285,8 +285,8 @@ fn manager_is_fine(manager: &str, errors: &mut Errors) {
     if manager.len() > MAX_MANAGER_BYTES {
         errors.too_long(&path, MAX_MANAGER_BYTES);
     }
-    for (at, letter) in manager.char_indices().filter(|(_, letter)| !is_printable(*letter)) {
-        let why = format!("invalid character U+{:04X} (at position {at})", u32::from(letter));
+    for (position, character) in manager.char_indices().filter(|(_, character)| !is_printable(*character)) {
+        let why = format!("invalid character U+{:04X} (at position {position})", u32::from(character));
         errors.invalid(&path, manager, why);
     }
 }

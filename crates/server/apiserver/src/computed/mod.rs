@@ -48,19 +48,17 @@ struct ComputeRequest<'a> {
 
 /// Group, plural name and computation of each resource.
 const COMPUTATIONS: [(&str, &str, Computation); 4] = [
-    ("", "componentstatuses", |requested| components::statuses(&requested.sources.components).boxed()),
-    ("metrics.k8s.io", "nodes", |requested| {
-        usage::of_nodes(&requested.sources.metrics, requested.selection).boxed()
+    ("", "componentstatuses", |request| components::statuses(&request.sources.components).boxed()),
+    ("metrics.k8s.io", "nodes", |request| {
+        usage::of_nodes(&request.sources.metrics, request.selection).boxed()
     }),
-    ("metrics.k8s.io", "pods", |requested| {
-        usage::of_pods(&requested.sources.metrics, requested.selection).boxed()
-    }),
-    ("why.skiff.dev", "explanations", |requested| explanations(requested).boxed()),
+    ("metrics.k8s.io", "pods", |request| usage::of_pods(&request.sources.metrics, request.selection).boxed()),
+    ("why.skiff.dev", "explanations", |request| explanations(request).boxed()),
 ];
 
-async fn explanations(requested: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
-    let explain = requested.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
-    explain.explain((requested.client)(), &requested.call.namespace, &requested.call.info.name).await
+async fn explanations(request: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
+    let explain = request.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
+    explain.explain((request.client)(), &request.call.namespace, &request.call.info.name).await
 }
 
 fn computation(group: &str, plural: &str) -> Option<Computation> {
@@ -77,8 +75,8 @@ pub(crate) async fn read(
     let (group, plural) = call.names();
     let computation = computation(group, plural).ok_or_else(ApiError::no_such_path)?;
     let selection = call.selection()?;
-    let lists = call.info.verb == "list";
-    if lists {
+    let is_list = call.info.verb == "list";
+    if is_list {
         ListOptions::parse(&call.query, false)?;
     }
     let tenant = Tenant::of(&call.user);
@@ -97,7 +95,7 @@ pub(crate) async fn read(
         }
     }
     objects.stable_sort_by(|a, b| a.key.cmp(&b.key));
-    if lists {
+    if is_list {
         let bytes = objects.iter().map(|object| object.size() + size_of::<Cached>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);
         return Ok(Reply::list(Page { claim, ..Page::whole(objects, 0) }));

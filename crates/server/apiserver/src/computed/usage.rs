@@ -80,38 +80,40 @@ pub(super) async fn of_pods(
     let nodes: BTreeSet<String> =
         pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect_btree();
     let summaries = metrics.summaries.of(&metrics.kubelets, nodes).await;
-    let uses = summaries.values().flat_map(|summary| &summary.pods);
-    let uses: BTreeMap<&str, &PodStats> = uses.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect_btree();
+    let pod_stats = summaries.values().flat_map(|summary| &summary.pods);
+    let pod_stats: BTreeMap<&str, &PodStats> =
+        pod_stats.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect_btree();
     let now = metrics.clock.now();
-    let measured = pods.iter().filter(running).filter_map(|pod| of_pod(pod, uses.get(meta::uid(pod))?, now));
+    let measured =
+        pods.iter().filter(running).filter_map(|pod| of_pod(pod, pod_stats.get(meta::uid(pod))?, now));
     Ok(measured.collect())
 }
 
 /// Amounts as metrics have them, and when they were measured; `None` if something is missing.
-fn usage(of: &ResourceStats) -> Option<(Value, Timestamp)> {
-    let cpu = of.cpu.as_ref()?;
-    let memory = of.memory.as_ref()?.working_set_bytes?;
+fn usage(stats: &ResourceStats) -> Option<(Value, Timestamp)> {
+    let cpu = stats.cpu.as_ref()?;
+    let memory = stats.memory.as_ref()?.working_set_bytes?;
     let used = Quantity::parse(&format!("{}n", cpu.usage_nano_cores?)).ok()?;
     let memory = Quantity::from_units(i64::try_from(memory).ok()?, Notation::BinarySi);
     Some((json!({"cpu": used.to_string(), "memory": memory.to_string()}), parse(&cpu.time)?))
 }
 
-fn metadata(of: &Value, now: Timestamp) -> Value {
-    let mut metadata = json!({"name": meta::name(of), "creationTimestamp": rfc3339(now)});
-    if !meta::namespace(of).is_empty() {
-        metadata["namespace"] = meta::namespace(of).into();
+fn metadata(object: &Value, now: Timestamp) -> Value {
+    let mut metadata = json!({"name": meta::name(object), "creationTimestamp": rfc3339(now)});
+    if !meta::namespace(object).is_empty() {
+        metadata["namespace"] = meta::namespace(object).into();
     }
-    if let Some(labels) = of.pointer("/metadata/labels") {
+    if let Some(labels) = object.pointer("/metadata/labels") {
         metadata["labels"] = labels.clone();
     }
     metadata
 }
 
 fn of_node(node: &Value, summary: &Summary, now: Timestamp) -> Option<Value> {
-    let (usage, at) = usage(&summary.node)?;
+    let (usage, measured_at) = usage(&summary.node)?;
     Some(json!({
         "apiVersion": API_VERSION, "kind": "NodeMetrics", "metadata": metadata(node, now),
-        "timestamp": rfc3339(at), "window": WINDOW, "usage": usage,
+        "timestamp": rfc3339(measured_at), "window": WINDOW, "usage": usage,
     }))
 }
 
@@ -120,8 +122,8 @@ fn of_pod(pod: &Value, measured: &PodStats, now: Timestamp) -> Option<Value> {
     let mut containers = Vec::new();
     let mut since = None::<Timestamp>;
     for container in &measured.containers {
-        let (usage, at) = usage(&container.usage)?;
-        since = Some(since.map_or(at, |earliest| earliest.min(at)));
+        let (usage, measured_at) = usage(&container.usage)?;
+        since = Some(since.map_or(measured_at, |earliest| earliest.min(measured_at)));
         containers.push(json!({"name": container.name, "usage": usage}));
     }
     Some(json!({

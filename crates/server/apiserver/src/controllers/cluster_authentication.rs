@@ -48,9 +48,9 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
     loop {
         let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
         let found = found.first().and_then(|found| found.value());
-        let known = found.as_deref().and_then(|found| found["data"].as_object());
-        let pruned = known.and_then(|known| without(known, &retired));
-        let Some(data) = merged(pruned.as_ref().or(known), &own, context.clock.now()).or(pruned) else {
+        let published = found.as_deref().and_then(|found| found["data"].as_object());
+        let pruned = published.and_then(|published| without(published, &retired));
+        let Some(data) = merged(pruned.as_ref().or(published), &own, context.clock.now()).or(pruned) else {
             retired.clear();
             changes.wait().await;
             continue;
@@ -89,8 +89,8 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
 }
 
 /// The data without some CAs; `None` if it has none of them.
-fn without(known: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
-    let mut data = known.clone();
+fn without(published: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
+    let mut data = published.clone();
     let retired = pki::rotation::certificates(retired);
     for bundle in data.values_mut() {
         let all = pki::rotation::certificates(bundle.str_or_empty());
@@ -99,17 +99,19 @@ fn without(known: &Map<String, Value>, retired: &str) -> Option<Map<String, Valu
             *bundle = kept.map(|der| pki::certificate_pem(der)).collect::<String>().into();
         }
     }
-    (data != *known).then_some(data)
+    (data != *published).then_some(data)
 }
 
 /// The existing data merged with this server's; `None` if that changes nothing.
 fn merged(
-    known: Option<&Map<String, Value>>,
+    published: Option<&Map<String, Value>>,
     own: &Authentication,
     now: Timestamp,
 ) -> Option<Map<String, Value>> {
-    let text = |key: &str| known.and_then(|known| known.get(key)).and_then(Value::as_str).unwrap_or_default();
-    let mut data = known.cloned().unwrap_or_default();
+    let text = |key: &str| {
+        published.and_then(|published| published.get(key)).and_then(Value::as_str).unwrap_or_default()
+    };
+    let mut data = published.cloned().unwrap_or_default();
     let mut put = |key: &str, value: String| {
         if !value.is_empty() {
             data.insert(key.to_owned(), value.into());
@@ -130,16 +132,16 @@ fn merged(
             put(key, list(text(key), own));
         }
     }
-    (Some(&data) != known && !data.is_empty()).then_some(data)
+    (Some(&data) != published && !data.is_empty()).then_some(data)
 }
 
 /// The union of two CA bundles, without expired certificates.
-fn bundle(known: &str, own: &str, now: Timestamp) -> String {
+fn bundle(published: &str, own: &str, now: Timestamp) -> String {
     let mut all: Vec<pem::Pem> = Vec::new();
-    for block in [known, own].into_iter().flat_map(|text| pem::parse_many(text).unwrap_or_default()) {
+    for block in [published, own].into_iter().flat_map(|text| pem::parse_many(text).unwrap_or_default()) {
         let certificate = CertificateDer::from(block.contents());
-        let good = certificate_ends(&certificate).is_some_and(|ends| ends > now);
-        if good && !all.iter().any(|known| known.contents() == block.contents()) {
+        let is_valid = certificate_ends(&certificate).is_some_and(|ends| ends > now);
+        if is_valid && !all.iter().any(|published| published.contents() == block.contents()) {
             all.push(block);
         }
     }
@@ -148,11 +150,11 @@ fn bundle(known: &str, own: &str, now: Timestamp) -> String {
 }
 
 /// The union of two lists, as JSON.
-fn list(known: &str, own: &[String]) -> String {
-    let mut all: Vec<String> = serde_json::from_str(known).unwrap_or_default();
-    for word in own {
-        if !all.contains(word) {
-            all.push(word.clone());
+fn list(published: &str, own: &[String]) -> String {
+    let mut all: Vec<String> = serde_json::from_str(published).unwrap_or_default();
+    for entry in own {
+        if !all.contains(entry) {
+            all.push(entry.clone());
         }
     }
     json!(all).to_string()

@@ -104,7 +104,7 @@ pub(crate) struct EndpointReconciler {
     /// The names of the EndpointSlices when unused ones were last deleted.
     slices: Vec<String>,
     /// When this server's Lease is due for renewal.
-    renew: Instant,
+    renew_at: Instant,
     failing: bool,
 }
 
@@ -124,7 +124,7 @@ impl EndpointReconciler {
             address: SocketAddr::new(address, port),
             slices: Vec::new(),
             servers: Servers::default(),
-            renew: Instant::now(),
+            renew_at: Instant::now(),
             failing: false,
             bootstrap,
         })
@@ -142,17 +142,17 @@ impl EndpointReconciler {
 
     async fn reconcile_forever(&mut self) {
         let all = Selection::all("kube-system");
-        let one = Selection::one("default", "kubernetes");
+        let kubernetes_service = Selection::one("default", "kubernetes");
         let mut backoff = transport::retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
         loop {
             // Any later change wakes the wait below.
             let (leases, mut changed) = self.leases.list_and_subscribe(&all);
             let [(_, mut endpoints), (_, mut slices)] =
-                self.endpoint_caches.each_ref().map(|cache| cache.list_and_subscribe(&one));
+                self.endpoint_caches.each_ref().map(|cache| cache.list_and_subscribe(&kubernetes_service));
             let values = leases.iter().filter_map(|lease| lease.content());
             let known = values.filter_map(|lease| entry(&lease, self.address.port())).collect();
             self.servers.observe(known, Instant::now());
-            let again = match self.reconcile().await {
+            let retry_at = match self.reconcile().await {
                 Ok(()) => None,
                 Err(error) => {
                     tracing::warn!(%error, "failed to reconcile the endpoints of the kubernetes Service");
@@ -160,8 +160,8 @@ impl EndpointReconciler {
                 }
             };
             // After a failure the other deadlines may already have passed.
-            let next = again.or_else(|| self.servers.next(&self.name).map(|at| at.min(self.renew)));
-            let next = next.unwrap_or(self.renew).max(Instant::now());
+            let next = retry_at.or_else(|| self.servers.next(&self.name).map(|at| at.min(self.renew_at)));
+            let next = next.unwrap_or(self.renew_at).max(Instant::now());
             tokio::select! {
                 () = changed.wait() => {}
                 () = endpoints.wait() => {}
@@ -173,13 +173,13 @@ impl EndpointReconciler {
 
     /// Renews this server's Lease, deletes expired ones, and updates the endpoints.
     async fn reconcile(&mut self) -> Result<(), StartError> {
-        if Instant::now() >= self.renew || !self.servers.0.contains_key(&self.name) {
+        if Instant::now() >= self.renew_at || !self.servers.0.contains_key(&self.name) {
             self.renew_lease().await?;
         }
         for (name, revision) in self.servers.gone(&self.name, Instant::now()) {
             tracing::info!(lease = name, "deleting the expired Lease of an API server");
-            let only = json!({"preconditions": {"resourceVersion": revision}});
-            self.write(send("DELETE", &format!("{LEASES}/{name}"), &only), &[404, 409]).await?;
+            let options = json!({"preconditions": {"resourceVersion": revision}});
+            self.write(send("DELETE", &format!("{LEASES}/{name}"), &options), &[404, 409]).await?;
         }
         self.write_endpoints(self.servers.addresses(self.address)).await
     }
@@ -188,19 +188,19 @@ impl EndpointReconciler {
         let lease = self.lease();
         let path = format!("{LEASES}/{}", self.name);
         let began = Instant::now();
-        let held = async {
+        let renewing = async {
             // A patch, because an update of a Lease needs its resourceVersion.
             if !self.write(merge_patch(&path, &lease), &[404]).await? {
                 self.write(send("POST", LEASES, &lease), &[409]).await?;
             }
             Ok(())
         };
-        let outcome = held.await;
+        let outcome = renewing.await;
         if outcome.is_ok() && self.failing {
             self.servers.restart_timeouts(Instant::now());
         }
         self.failing = outcome.is_err();
-        self.renew = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
+        self.renew_at = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
         outcome
     }
 
@@ -253,11 +253,15 @@ impl EndpointReconciler {
         Ok(())
     }
 
-    /// Returns whether the write happened. The status codes in `fine` mean that it was not needed.
-    async fn write(&self, request: http::Request<Vec<u8>>, fine: &[u16]) -> Result<bool, StartError> {
+    /// Returns whether the write happened. The status codes in `ignored_codes` mean that it was not needed.
+    async fn write(
+        &self,
+        request: http::Request<Vec<u8>>,
+        ignored_codes: &[u16],
+    ) -> Result<bool, StartError> {
         match self.bootstrap.context.client.request::<Value>(request).await {
             Ok(_) => Ok(true),
-            Err(kube::Error::Api(status)) if fine.contains(&status.code) => Ok(false),
+            Err(kube::Error::Api(status)) if ignored_codes.contains(&status.code) => Ok(false),
             Err(error) => {
                 let what = format!("Lease {}", self.name);
                 Err(StartError::Bootstrap { what, error: error.to_string() })

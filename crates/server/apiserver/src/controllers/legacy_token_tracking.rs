@@ -11,7 +11,7 @@ use crate::types::Gate;
 /// Labels used Secrets until cancelled.
 pub async fn run(context: ControllerContext, gate: Arc<dyn Gate>) {
     loop {
-        let (namespace, name) = gate.used_secret().await;
+        let (namespace, name) = gate.next_used_token_secret().await;
         let labels = json!({"metadata": {"labels": {LAST_USED: day(context.clock.now())}}});
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         let request = loopback::merge_patch(&path, &labels);

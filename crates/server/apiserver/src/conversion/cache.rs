@@ -19,7 +19,7 @@ const MAX_CACHE_BYTES: usize = 32 << 20;
 struct ConversionKey {
     revision: u64,
     /// The revision of the CRD's schema, which is unique among CRDs.
-    definition: u64,
+    crd_revision: u64,
     version: Arc<str>,
     /// At one revision there can be two states of an object: the new one, and the last one that a selector knew.
     state: Bytes,
@@ -37,85 +37,86 @@ struct Slots {
     /// Finished conversions, oldest first.
     known: VecDeque<ConversionKey>,
     bytes: usize,
-    askers: u64,
+    last_request_id: u64,
 }
 
 /// Conversions that are finished or in progress.
 pub struct ConversionCache {
     max_bytes: usize,
-    places: Mutex<Slots>,
+    slots: Mutex<Slots>,
     changed: Notify,
 }
 
 impl Default for ConversionCache {
     fn default() -> ConversionCache {
-        ConversionCache { max_bytes: MAX_CACHE_BYTES, places: Mutex::default(), changed: Notify::new() }
+        ConversionCache { max_bytes: MAX_CACHE_BYTES, slots: Mutex::default(), changed: Notify::new() }
     }
 }
 
 /// Held by the request that performs a conversion. Dropping it lets another request take over.
 struct ConversionGuard<'a> {
-    replies: &'a ConversionCache,
-    number: u64,
-    questions: Vec<ConversionKey>,
+    cache: &'a ConversionCache,
+    request_id: u64,
+    keys: Vec<ConversionKey>,
 }
 
 impl Drop for ConversionGuard<'_> {
     fn drop(&mut self) {
-        let mut places = self.replies.lock();
-        for question in &self.questions {
-            if matches!(places.all.get(question), Some(Slot::Requested(number)) if *number == self.number) {
-                places.all.remove(question);
+        let mut slots = self.cache.lock();
+        for key in &self.keys {
+            if matches!(slots.all.get(key), Some(Slot::Requested(request_id)) if *request_id == self.request_id)
+            {
+                slots.all.remove(key);
             }
         }
-        drop(places);
-        self.replies.changed.notify_waiters();
+        drop(slots);
+        self.cache.changed.notify_waiters();
     }
 }
 
 impl ConversionCache {
     fn lock(&self) -> MutexGuard<'_, Slots> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Converts objects, in order, calling `send_request` for those not cached. It waits once for conversions that another
     /// request has in progress, then performs the missing ones itself.
     pub async fn get<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
         &self,
-        definition: u64,
+        crd_revision: u64,
         version: &str,
         objects: &[Arc<Cached>],
         send_request: impl Fn(Vec<Arc<Cached>>) -> A,
     ) -> Result<Vec<Arc<Cached>>, ApiError> {
         let version: Arc<str> = version.into();
-        let question = |object: &Arc<Cached>| ConversionKey {
+        let key = |object: &Arc<Cached>| ConversionKey {
             revision: object.revision,
-            definition,
+            crd_revision,
             version: version.clone(),
             state: object.bytes(),
         };
         let mut batch = Batch {
-            questions: objects.iter().map(question).collect(),
+            keys: objects.iter().map(key).collect(),
             found: vec![None; objects.len()],
-            replies: self,
+            cache: self,
             objects,
         };
-        let Assignment { turn, own, others } = batch.begin();
+        let Assignment { guard, own, others } = batch.begin();
         batch.fill(&own, &send_request).await?;
         // Released before waiting, since this is what wakes the requests that wait for these conversions.
-        drop(turn);
-        self.settled(&batch.questions, &others).await;
+        drop(guard);
+        self.settled(&batch.keys, &others).await;
         let left = batch.missing();
         batch.fill(&left, &send_request).await?;
         Ok(batch.found.into_iter().flatten().collect())
     }
 
     /// Waits until the conversions that were in progress have finished or been abandoned.
-    async fn settled(&self, questions: &[ConversionKey], others: &[(usize, u64)]) {
+    async fn settled(&self, keys: &[ConversionKey], others: &[(usize, u64)]) {
         loop {
             // Created before the check, so that no notification in between is lost.
             let changed = self.changed.notified();
-            let is_open = |(at, by): &(usize, u64)| matches!(self.lock().all.get(&questions[*at]), Some(Slot::Requested(number)) if number == by);
+            let is_open = |(index, owner): &(usize, u64)| matches!(self.lock().all.get(&keys[*index]), Some(Slot::Requested(request_id)) if request_id == owner);
             if !others.iter().any(is_open) {
                 return;
             }
@@ -123,18 +124,18 @@ impl ConversionCache {
         }
     }
 
-    fn keep(&self, question: &ConversionKey, object: &Arc<Cached>) {
-        let mut places = self.lock();
-        let known = places.all.insert(question.clone(), Slot::Known(object.clone()));
+    fn keep(&self, key: &ConversionKey, object: &Arc<Cached>) {
+        let mut slots = self.lock();
+        let known = slots.all.insert(key.clone(), Slot::Known(object.clone()));
         if matches!(known, Some(Slot::Known(_))) {
             return;
         }
-        places.known.push_back(question.clone());
-        places.bytes += question.state.len() + object.size();
-        while places.bytes > self.max_bytes {
-            let Some(oldest) = places.known.pop_front() else { return };
-            if let Some(Slot::Known(object)) = places.all.remove(&oldest) {
-                places.bytes -= oldest.state.len() + object.size();
+        slots.known.push_back(key.clone());
+        slots.bytes += key.state.len() + object.size();
+        while slots.bytes > self.max_bytes {
+            let Some(oldest) = slots.known.pop_front() else { return };
+            if let Some(Slot::Known(object)) = slots.all.remove(&oldest) {
+                slots.bytes -= oldest.state.len() + object.size();
             }
         }
     }
@@ -142,15 +143,15 @@ impl ConversionCache {
 
 /// The conversions that one request needs.
 struct Batch<'a> {
-    replies: &'a ConversionCache,
+    cache: &'a ConversionCache,
     objects: &'a [Arc<Cached>],
-    questions: Vec<ConversionKey>,
+    keys: Vec<ConversionKey>,
     found: Vec<Option<Arc<Cached>>>,
 }
 
 /// Who converts the objects of a batch that are not cached. Objects are named by their index in the batch.
 struct Assignment<'a> {
-    turn: ConversionGuard<'a>,
+    guard: ConversionGuard<'a>,
     /// Claimed by this request.
     own: Vec<usize>,
     /// In progress elsewhere, each with the ID of that request.
@@ -162,35 +163,35 @@ impl<'a> Batch<'a> {
     fn begin(&mut self) -> Assignment<'a> {
         let mut own = Vec::new();
         let mut others = Vec::new();
-        let mut places = self.replies.lock();
-        places.askers += 1;
-        let number = places.askers;
-        for (at, question) in self.questions.iter().enumerate() {
-            match places.all.get(question) {
-                Some(Slot::Known(object)) => self.found[at] = Some(object.clone()),
-                Some(Slot::Requested(by)) => others.push((at, *by)),
+        let mut slots = self.cache.lock();
+        slots.last_request_id += 1;
+        let request_id = slots.last_request_id;
+        for (index, key) in self.keys.iter().enumerate() {
+            match slots.all.get(key) {
+                Some(Slot::Known(object)) => self.found[index] = Some(object.clone()),
+                Some(Slot::Requested(owner)) => others.push((index, *owner)),
                 None => {
-                    places.all.insert(question.clone(), Slot::Requested(number));
-                    own.push(at);
+                    slots.all.insert(key.clone(), Slot::Requested(request_id));
+                    own.push(index);
                 }
             }
         }
-        let questions = own.iter().map(|at| self.questions[*at].clone()).collect();
-        let turn = ConversionGuard { replies: self.replies, number, questions };
-        Assignment { turn, own, others }
+        let keys = own.iter().map(|index| self.keys[*index].clone()).collect();
+        let guard = ConversionGuard { cache: self.cache, request_id, keys };
+        Assignment { guard, own, others }
     }
 
     /// The objects that are still unconverted after checking the cache again.
     fn missing(&mut self) -> Vec<usize> {
-        let places = self.replies.lock();
-        for (question, found) in self.questions.iter().zip(&mut self.found) {
+        let slots = self.cache.lock();
+        for (key, found) in self.keys.iter().zip(&mut self.found) {
             if found.is_none()
-                && let Some(Slot::Known(object)) = places.all.get(question)
+                && let Some(Slot::Known(object)) = slots.all.get(key)
             {
                 *found = Some(object.clone());
             }
         }
-        (0..self.found.len()).filter(|at| self.found[*at].is_none()).collect()
+        (0..self.found.len()).filter(|index| self.found[*index].is_none()).collect()
     }
 
     async fn fill<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
@@ -201,10 +202,11 @@ impl<'a> Batch<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
-        let converted = send_request(indexes.iter().map(|at| self.objects[*at].clone()).collect()).await?;
-        for (at, object) in indexes.iter().zip(converted) {
-            self.replies.keep(&self.questions[*at], &object);
-            self.found[*at] = Some(object);
+        let converted =
+            send_request(indexes.iter().map(|index| self.objects[*index].clone()).collect()).await?;
+        for (index, object) in indexes.iter().zip(converted) {
+            self.cache.keep(&self.keys[*index], &object);
+            self.found[*index] = Some(object);
         }
         Ok(())
     }
@@ -222,7 +224,7 @@ mod tests {
     async fn send_request(
         responses: &ConversionCache,
         requested: &Mutex<Vec<String>>,
-        definition: u64,
+        crd_revision: u64,
         names: &[&str],
     ) -> String {
         let objects: Vec<_> = names.iter().map(|name| object(name, 7)).collect();
@@ -235,7 +237,7 @@ mod tests {
             }
             Ok(names.iter().map(|name| object(&name.to_uppercase(), 7)).collect())
         };
-        match responses.get(definition, "v2", &objects, webhook).await {
+        match responses.get(crd_revision, "v2", &objects, webhook).await {
             Ok(found) => found.iter().map(|object| &*object.key).collect::<Vec<_>>().join(" "),
             Err(_) => "failed".to_owned(),
         }
@@ -243,10 +245,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_conversions_are_shared() {
-        let replies = ConversionCache::default();
+        let cache = ConversionCache::default();
         let requested = Mutex::default();
         let seen = || std::mem::take(&mut *requested.lock().expect("no panic"));
-        let send_request = |definition, names| send_request(&replies, &requested, definition, names);
+        let send_request = |crd_revision, names| send_request(&cache, &requested, crd_revision, names);
         let all = tokio::join!(
             send_request(1, &["a", "b"]),
             send_request(1, &["b", "c"]),
@@ -280,13 +282,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_conversions_are_evicted() {
-        let replies = ConversionCache { max_bytes: 4, ..ConversionCache::default() };
+        let cache = ConversionCache { max_bytes: 4, ..ConversionCache::default() };
         let requested = Mutex::default();
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
-            send_request(&replies, &requested, 1, &names).await;
+            send_request(&cache, &requested, 1, &names).await;
         }
         assert_eq!(*requested.lock().expect("no panic"), ["a", "b", "c", "a"]);
-        let places = replies.lock();
-        assert_eq!((places.all.len(), places.known.len(), places.bytes), (2, 2, 4));
+        let slots = cache.lock();
+        assert_eq!((slots.all.len(), slots.known.len(), slots.bytes), (2, 2, 4));
     }
 }

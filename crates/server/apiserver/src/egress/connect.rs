@@ -56,21 +56,21 @@ pub async fn accept(
         return Err(ApiError::method_not_allowed());
     }
     let certificate = parts.extensions.get::<PeerCertificate>();
-    let ends = certificate.map(|peer| peer.0.ends());
-    let ends =
-        ends.ok_or_else(|| forbidden(user, info, "a tunnel requires the node's client certificate"))?;
+    let expiry = certificate.map(|peer| peer.0.ends());
+    let expiry =
+        expiry.ok_or_else(|| forbidden(user, info, "a tunnel requires the node's client certificate"))?;
     let offered = parts.headers.get(UPGRADE).is_some_and(|offered| offered == PROTOCOL);
     let Some(upgrade) = parts.extensions.remove::<OnUpgrade>().filter(|_| offered) else {
         return Err(ApiError::bad_request(format!("Upgrade request required: {PROTOCOL} over HTTP/1.1")));
     };
-    let gone = || ApiError::not_found("", "nodes", name);
-    acceptor.cache.get("", "nodes", "", name).await?.ok_or_else(gone)?;
+    let node_not_found = || ApiError::not_found("", "nodes", name);
+    acceptor.cache.get("", "nodes", "", name).await?.ok_or_else(node_not_found)?;
     let nodes = acceptor.cache.by_name("", "nodes");
-    let (found, changes) = nodes.ok_or_else(gone)?.list_and_subscribe(&Selection::one("", name));
+    let (found, changes) = nodes.ok_or_else(node_not_found)?.list_and_subscribe(&Selection::one("", name));
     if found.is_empty() {
-        return Err(gone());
+        return Err(node_not_found());
     }
-    let serving = serve(acceptor.clone(), name.to_owned(), upgrade, changes, ends);
+    let serving = serve(acceptor.clone(), name.to_owned(), upgrade, changes, expiry);
     drop(acceptor.lifecycle.tasks.spawn_boxed(serving));
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -85,13 +85,13 @@ async fn serve(
     node: String,
     upgrade: OnUpgrade,
     mut changes: Subscription,
-    ends: Timestamp,
+    expiry: Timestamp,
 ) {
     let end = acceptor.lifecycle.shutdown.child_token();
     let _guard = end.clone().drop_guard();
-    let beginning =
-        async { Tunnel::begin(upgrade.await?, &acceptor.lifecycle.tasks, end.clone(), ends).await };
-    let (tunnel, connection) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, beginning).await {
+    let handshake =
+        async { Tunnel::begin(upgrade.await?, &acceptor.lifecycle.tasks, end.clone(), expiry).await };
+    let (tunnel, connection) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(begun)) => begun,
         Ok(Err(error)) => return tracing::warn!(node, %error, "tunnel handshake failed"),
         Err(_) => return tracing::warn!(node, "tunnel handshake timed out"),
@@ -100,10 +100,10 @@ async fn serve(
     acceptor.routes.tunnels.add(&node, tunnel.clone());
     tracing::info!(node, "tunnel opened");
     let retired = async {
-        expired(&acceptor.clock, ends).await;
+        expired(&acceptor.clock, expiry).await;
         acceptor.routes.tunnels.remove(&node, &tunnel);
         // If the node has presented a renewed certificate, exec sessions and log streams may finish.
-        if acceptor.routes.tunnels.of(&node).iter().any(|other| other.expires > ends) {
+        if acceptor.routes.tunnels.of(&node).iter().any(|other| other.expires > expiry) {
             tunnel.drained().await;
         }
     };
@@ -132,9 +132,9 @@ async fn deleted(changes: &mut Subscription) {
     }
 }
 
-async fn expired(clock: &Clock, ends: Timestamp) {
+async fn expired(clock: &Clock, expiry: Timestamp) {
     loop {
-        let left = ends.duration_since(clock.now());
+        let left = expiry.duration_since(clock.now());
         if left <= SignedDuration::ZERO {
             return;
         }

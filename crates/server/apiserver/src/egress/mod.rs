@@ -103,8 +103,8 @@ pub enum ServiceError {
 /// Opens connections into the cluster.
 #[async_trait]
 pub trait Egress: Send + Sync {
-    /// A connection to `to`. Takes a few seconds at most.
-    async fn dial(&self, to: &Destination) -> Result<Stream, EgressError>;
+    /// A connection to `destination`. Takes a few seconds at most.
+    async fn dial(&self, destination: &Destination) -> Result<Stream, EgressError>;
 }
 
 /// Dials through the nodes' tunnels or directly.
@@ -142,18 +142,18 @@ impl Routes {
         trust: Trust,
     ) -> Result<(Stream, SocketAddr), ServiceError> {
         let found = service::endpoints(&*self.lookup, namespace, name, port, trust).await;
-        let several = found.map_err(ServiceError::Unresolved)?;
+        let all = found.map_err(ServiceError::Unresolved)?;
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let mut attempts =
-            several.iter().cycle().skip(turn % several.len()).take(MAX_ENDPOINT_ATTEMPTS.min(several.len()));
-        let mut to = attempts.next().expect("a resolved Service has at least one endpoint");
+            all.iter().cycle().skip(turn % all.len()).take(MAX_ENDPOINT_ATTEMPTS.min(all.len()));
+        let mut destination = attempts.next().expect("a resolved Service has at least one endpoint");
         loop {
-            match self.dial(to).await {
-                Ok(stream) => return Ok((stream, to.address())),
+            match self.dial(destination).await {
+                Ok(stream) => return Ok((stream, destination.address())),
                 Err(error) => {
                     let Some(next) = attempts.next() else { return Err(error.into()) };
                     tracing::debug!(%error, "trying the next endpoint");
-                    to = next;
+                    destination = next;
                 }
             }
         }
@@ -171,9 +171,9 @@ impl Routes {
         self.tunnels.of(node).len()
     }
 
-    /// The open tunnels by which `to` is reached, best first; none where it is reached directly.
-    async fn tunnels_to(&self, to: &Destination) -> Vec<Arc<Tunnel>> {
-        match to {
+    /// The open tunnels by which `destination` is reached, best first; none where it is reached directly.
+    async fn tunnels_to(&self, destination: &Destination) -> Vec<Arc<Tunnel>> {
+        match destination {
             Destination::Kubelet { node, .. } if self.mode >= Mode::Agent => self.tunnels.of(node),
             Destination::Pod { node, .. } if self.mode >= Mode::Pod => self.tunnels.of(node),
             Destination::Address(address) if self.mode >= Mode::Pod && !self.tunnels.is_empty() => {
@@ -212,10 +212,10 @@ impl Routes {
 
 #[async_trait]
 impl Egress for Routes {
-    async fn dial(&self, to: &Destination) -> Result<Stream, EgressError> {
-        let address = to.address();
+    async fn dial(&self, destination: &Destination) -> Result<Stream, EgressError> {
+        let address = destination.address();
         let timeout = |_| EgressError { address, why: TIMEOUT.to_owned() };
-        let tunnels = self.tunnels_to(to).await;
+        let tunnels = self.tunnels_to(destination).await;
         if !tunnels.is_empty() {
             return tokio::time::timeout(DIAL_TIMEOUT, self.dial_tunnels(&tunnels, address))
                 .await
@@ -226,9 +226,9 @@ impl Egress for Routes {
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Stream)
         };
-        let made: std::io::Result<Stream> =
+        let connected: std::io::Result<Stream> =
             tokio::time::timeout(DIAL_TIMEOUT, direct).await.map_err(timeout)?;
-        made.map_err(|error| EgressError { address, why: dial_error(&error) })
+        connected.map_err(|error| EgressError { address, why: dial_error(&error) })
     }
 }
 
@@ -241,9 +241,9 @@ fn is_on(node: &Value, address: IpAddr) -> bool {
 }
 
 fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {
-    let several = node.array_at("/spec/podCIDRs").iter();
+    let all = node.array_at("/spec/podCIDRs").iter();
     let one = node.pointer("/spec/podCIDR").into_iter();
-    several.chain(one).filter_map(Value::as_str).filter_map(|range| range.parse().ok())
+    all.chain(one).filter_map(Value::as_str).filter_map(|range| range.parse().ok())
 }
 
 /// The open tunnels, by node.
@@ -258,18 +258,18 @@ impl Tunnels {
     /// Adds a tunnel, and closes the node's oldest if there are too many.
     fn add(&self, node: &str, tunnel: Arc<Tunnel>) {
         let mut all = self.lock();
-        let own = all.entry(node.to_owned()).or_default();
-        own.push(tunnel);
-        if own.len() > MAX_TUNNELS_PER_NODE {
-            own.remove(0).end.cancel();
+        let of_node = all.entry(node.to_owned()).or_default();
+        of_node.push(tunnel);
+        if of_node.len() > MAX_TUNNELS_PER_NODE {
+            of_node.remove(0).end.cancel();
         }
     }
 
     fn remove(&self, node: &str, tunnel: &Arc<Tunnel>) {
         let mut all = self.lock();
-        let Some(own) = all.get_mut(node) else { return };
-        own.retain(|other| !Arc::ptr_eq(other, tunnel));
-        if own.is_empty() {
+        let Some(of_node) = all.get_mut(node) else { return };
+        of_node.retain(|other| !Arc::ptr_eq(other, tunnel));
+        if of_node.is_empty() {
             all.remove(node);
         }
     }
@@ -280,10 +280,15 @@ impl Tunnels {
 
     /// The tunnels of a node, newest first.
     fn of(&self, node: &str) -> Vec<Arc<Tunnel>> {
-        self.lock().get(node).map(|own| own.iter().rev().cloned().collect()).unwrap_or_default()
+        self.lock().get(node).map(|of_node| of_node.iter().rev().cloned().collect()).unwrap_or_default()
     }
 
     fn any(&self) -> Vec<Arc<Tunnel>> {
-        self.lock().values().filter_map(|own| own.last()).take(MAX_TUNNELS_PER_NODE).cloned().collect()
+        self.lock()
+            .values()
+            .filter_map(|of_node| of_node.last())
+            .take(MAX_TUNNELS_PER_NODE)
+            .cloned()
+            .collect()
     }
 }

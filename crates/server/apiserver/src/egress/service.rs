@@ -43,8 +43,8 @@ pub(super) async fn endpoints(
     port: ServicePort<'_>,
     trust: Trust,
 ) -> Result<Vec<Destination>, ApiError> {
-    let gone = || ApiError::not_found("", "services", name);
-    let service = lookup.get("", "services", namespace, name).await?.ok_or_else(gone)?;
+    let not_found = || ApiError::not_found("", "services", name);
+    let service = lookup.get("", "services", namespace, name).await?.ok_or_else(not_found)?;
     if service.str_at("/spec/type") == "ExternalName" {
         return Err(ApiError::service_unavailable("unsupported service type \"ExternalName\""));
     }
@@ -57,7 +57,7 @@ pub(super) async fn endpoints(
     let mut found = serving(lookup, namespace, name, port_name, trust).await?;
     if found.is_empty() {
         // The cache may lag behind what the caller just wrote.
-        lookup.fresh().await?;
+        lookup.wait_until_fresh().await?;
         found = serving(lookup, namespace, name, port_name, trust).await?;
     }
     if found.is_empty() {
@@ -75,7 +75,8 @@ async fn serving(
     port: &str,
     trust: Trust,
 ) -> Result<Vec<Destination>, ApiError> {
-    let slices = lookup.labelled("discovery.k8s.io", "endpointslices", namespace, SERVICE_NAME, name).await?;
+    let slices =
+        lookup.list_by_label("discovery.k8s.io", "endpointslices", namespace, SERVICE_NAME, name).await?;
     let mut found = Vec::new();
     for slice in &slices {
         let Some(port) = served_at(slice, port) else { continue };
@@ -119,24 +120,24 @@ async fn destination(
     let address = endpoint.array_field("addresses").first().and_then(Value::as_str);
     let address = address.and_then(|address| address.parse().ok()).filter(|address| is_ordinary(*address));
     let Some(address) = address else { return Ok(None) };
-    let at = SocketAddr::new(address, port);
-    let of = endpoint.get("targetRef").filter(|of| of.str_field("kind") == "Pod");
-    let pod = match of.filter(|of| of.str_field("namespace") == namespace) {
-        Some(of) => lookup.get("", "pods", namespace, of.str_field("name")).await?,
+    let socket = SocketAddr::new(address, port);
+    let target_ref = endpoint.get("targetRef").filter(|target_ref| target_ref.str_field("kind") == "Pod");
+    let pod = match target_ref.filter(|target_ref| target_ref.str_field("namespace") == namespace) {
+        Some(target_ref) => lookup.get("", "pods", namespace, target_ref.str_field("name")).await?,
         None => None,
     };
     // The pod is authoritative about its node.
     let pod = pod.filter(|pod| addresses(pod).any(|own| own == address));
     Ok(match (pod.as_deref().map(node_name), trust) {
         (Some(""), _) | (None, Trust::Pods) => None,
-        (Some(node), _) => Some(Destination::Pod { node: node.to_owned(), address: at }),
-        (None, Trust::All) => Some(Destination::Address(at)),
+        (Some(node), _) => Some(Destination::Pod { node: node.to_owned(), address: socket }),
+        (None, Trust::All) => Some(Destination::Address(socket)),
     })
 }
 
 /// The addresses that a pod has.
 pub fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> + '_ {
     let status = pod.get("status").unwrap_or(&Value::Null);
-    let several = status.array_field("podIPs").iter().map(|entry| entry.str_field("ip"));
-    std::iter::once(status.str_field("podIP")).chain(several).filter_map(|address| address.parse().ok())
+    let pod_ips = status.array_field("podIPs").iter().map(|entry| entry.str_field("ip"));
+    std::iter::once(status.str_field("podIP")).chain(pod_ips).filter_map(|address| address.parse().ok())
 }

@@ -36,7 +36,7 @@ pub enum DialError {
 /// An open tunnel to a node.
 pub struct Tunnel {
     sender: SendRequest<Empty<Bytes>>,
-    places: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     /// Closes the tunnel.
     pub end: CancellationToken,
     /// The expiry of the certificate that opened it.
@@ -61,18 +61,18 @@ impl Tunnel {
             .keep_alive_while_idle(true)
             .handshake(upgraded)
             .await?;
-        let places = Arc::new(Semaphore::new(STREAMS as usize));
-        Ok((Tunnel { sender, places, end, expires }, connection))
+        let stream_permits = Arc::new(Semaphore::new(STREAMS as usize));
+        Ok((Tunnel { sender, stream_permits, end, expires }, connection))
     }
 
     /// Waits until no stream is open. No new one can be opened meanwhile.
     pub async fn drained(&self) {
-        drop(self.places.acquire_many(STREAMS).await);
+        drop(self.stream_permits.acquire_many(STREAMS).await);
     }
 
     pub async fn dial(&self, address: SocketAddr) -> Result<Stream, DialError> {
         let gone = |error: hyper::Error| DialError::Gone(format!("the node's tunnel: {error}"));
-        let place = self.places.clone().try_acquire_owned().map_err(|_| {
+        let permit = self.stream_permits.clone().try_acquire_owned().map_err(|_| {
             DialError::Refused(format!("the node's tunnel is at its limit of {STREAMS} connections"))
         })?;
         let mut sender = self.sender.clone();
@@ -82,7 +82,7 @@ impl Tunnel {
         let response = sender.send_request(request).await.map_err(gone)?;
         if response.status() == StatusCode::OK {
             let upgraded = hyper::upgrade::on(response).await.map_err(gone)?;
-            return Ok(Box::new(CountedStream { stream: TokioIo::new(upgraded), _place: place }));
+            return Ok(Box::new(CountedStream { stream: TokioIo::new(upgraded), _permit: permit }));
         }
         let code = response.status();
         let text = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
@@ -115,7 +115,7 @@ where
 /// A stream that counts against the tunnel's limit.
 struct CountedStream {
     stream: TokioIo<Upgraded>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl tokio::io::AsyncRead for CountedStream {

@@ -69,7 +69,7 @@ async fn cache_lag(health: &HealthChecks) -> Option<String> {
 }
 
 async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
-    let check = |name, fine: bool, why: &str| Check { name, failure: (!fine).then(|| why.to_owned()) };
+    let check = |name, passes: bool, why: &str| Check { name, failure: (!passes).then(|| why.to_owned()) };
     // Restarting this server does not help while the store is down.
     let store = if endpoint == "livez" { None } else { store(health).await };
     let mut checks = vec![

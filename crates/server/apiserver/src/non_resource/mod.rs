@@ -48,13 +48,13 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     let path = call.info.path.trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let catalog = handler.cache.catalog();
-    let whole = handler.aggregation.whole(&catalog);
+    let discovery = handler.aggregation.whole(&catalog);
     match segments.as_slice() {
-        [""] => plain(call, &whole.root),
+        [""] => plain(call, &discovery.root),
         ["version"] => plain(call, &version(&handler.openapi.git_version)),
-        ["api"] => either(call, || whole.core(handler.advertised), &whole.core_aggregated),
-        ["apis"] => either(call, || whole.groups.clone(), &whole.groups_aggregated),
-        ["apis", group] => found_or_not(call, whole.group(group).as_ref()),
+        ["api"] => either(call, || discovery.core(handler.advertised), &discovery.core_aggregated),
+        ["apis"] => either(call, || discovery.groups.clone(), &discovery.groups_aggregated),
+        ["apis", group] => found_or_not(call, discovery.group(group).as_ref()),
         ["api", version] => found_or_not(call, resources(&catalog, "", version)),
         ["apis", group, version] => found_or_not(call, resources(&catalog, group, version)),
         ["openapi", rest @ ..] => openapi::serve(&handler.openapi, call, rest).await,

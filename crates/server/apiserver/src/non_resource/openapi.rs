@@ -75,9 +75,9 @@ pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Resp
             } else {
                 (Spec::V2, JSON)
             };
-            let foreign = aggregation::foreign(&openapi.backends, &openapi.aggregation.all()).await;
+            let aggregated = aggregation::foreign(&openapi.backends, &openapi.aggregation.all()).await;
             let _one_at_a_time = openapi.last.0.lock().await;
-            Ok(etag::respond(&document(openapi, foreign, spec).await?, call, media))
+            Ok(etag::respond(&document(openapi, aggregated, spec).await?, call, media))
         }
         ["v3"] => index(openapi, call).await,
         ["v3", "api", version] => v3(openapi, call, "", version).await,
@@ -110,13 +110,13 @@ async fn passed(
     *request.method_mut() = call.method.clone();
     *request.headers_mut() = call.headers.clone();
     *request.uri_mut() = call.target.clone();
-    let passing = AggregatedRequest {
+    let forwarded = AggregatedRequest {
         user: call.user.clone(),
         info: call.info.clone(),
         request,
         permit: Permit::free(),
     };
-    aggregation::pass(&openapi.backends, remote, passing).await
+    aggregation::pass(&openapi.backends, remote, forwarded).await
 }
 
 /// The v3 index. Each URL contains its document's hash for caching; only new or changed groups are generated for it.
@@ -131,7 +131,7 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
         .flat_map(|group| group.versions().into_iter().map(|version| (group.name(), version)))
         .map(|(group, version)| Spec::V3 { group: group.to_owned(), version: version.to_owned() })
         .collect();
-    let made = if specs.is_empty() {
+    let generated = if specs.is_empty() {
         Vec::new()
     } else {
         generate(openapi, Value::Null, specs, |spec, bytes| {
@@ -140,12 +140,12 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
         .await?
     };
     for group in groups.iter().filter(unknown) {
-        let own = made.iter().filter_map(|(spec, tag)| match spec {
+        let hashes = generated.iter().filter_map(|(spec, tag)| match spec {
             Spec::V3 { group: name, version } if name == group.name() => Some((version.clone(), tag.clone())),
             _ => None,
         });
-        let own: BTreeMap<String, String> = own.collect_btree();
-        group.described().hashes.get_or_init(|| own);
+        let hashes: BTreeMap<String, String> = hashes.collect_btree();
+        group.described().hashes.get_or_init(|| hashes);
     }
     drop(one_at_a_time);
     let mut paths = Map::new();
@@ -185,15 +185,15 @@ async fn of_version(
     Ok(document)
 }
 
-async fn document(openapi: &OpenApi, foreign: Value, spec: Spec) -> Result<TaggedDocument, ApiError> {
-    let made = generate(openapi, foreign, vec![spec], |_, bytes| TaggedDocument::new(bytes)).await?;
-    made.into_iter().next().ok_or_else(|| ApiError::internal("no OpenAPI document was generated"))
+async fn document(openapi: &OpenApi, aggregated: Value, spec: Spec) -> Result<TaggedDocument, ApiError> {
+    let generated = generate(openapi, aggregated, vec![spec], |_, bytes| TaggedDocument::new(bytes)).await?;
+    generated.into_iter().next().ok_or_else(|| ApiError::internal("no OpenAPI document was generated"))
 }
 
 /// Generates documents on a blocking thread, and maps each through `keep`.
 async fn generate<T: Send + 'static>(
     openapi: &OpenApi,
-    foreign: Value,
+    aggregated: Value,
     specs: Vec<Spec>,
     keep: impl Fn(&Spec, Vec<u8>) -> T + Send + 'static,
 ) -> Result<Vec<T>, ApiError> {
@@ -203,14 +203,15 @@ async fn generate<T: Send + 'static>(
         let descriptions = api_catalog::catalog().descriptions();
         let catalog = cache.catalog();
         let resources = catalog.all().map(|resource| &**resource);
-        let documents = Documents::new(resources, &descriptions, &git_version).with(&foreign);
-        let one = |spec: &Spec| match spec {
+        let documents = Documents::new(resources, &descriptions, &git_version).with(&aggregated);
+        let render = |spec: &Spec| match spec {
             Spec::V2 => documents.v2(),
             Spec::V2Protobuf => documents.v2_protobuf(),
             Spec::V3 { group, version } => documents.v3(group, version),
         };
-        specs.iter().map(|spec| keep(spec, one(spec))).collect()
+        specs.iter().map(|spec| keep(spec, render(spec))).collect()
     };
-    let made = small_code::spawn_blocking(work).await;
-    made.map_err(|error| ApiError::internal(format_args!("failed to generate an OpenAPI document: {error}")))
+    let generated = small_code::spawn_blocking(work).await;
+    generated
+        .map_err(|error| ApiError::internal(format_args!("failed to generate an OpenAPI document: {error}")))
 }

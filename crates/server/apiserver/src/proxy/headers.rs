@@ -58,9 +58,9 @@ fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
 pub fn of_request(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
     let protocol = upgrade::requested(&headers).cloned();
     drop_hop_by_hop(&mut headers);
-    let secret = |name: &HeaderName| IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix));
-    let secret: Vec<HeaderName> = headers.keys().filter(|name| secret(name)).cloned().collect();
-    for name in secret.iter().chain(&[AUTHORIZATION, EXPECT]) {
+    let identity = |name: &HeaderName| IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix));
+    let identity: Vec<HeaderName> = headers.keys().filter(|name| identity(name)).cloned().collect();
+    for name in identity.iter().chain(&[AUTHORIZATION, EXPECT]) {
         headers.remove(name);
     }
     drop_token(&mut headers);
@@ -155,8 +155,8 @@ impl Redirects<'_> {
             }
             None => ("", location),
         };
-        let here = host.is_empty() || host == self.backend || host == self.host;
-        if !here || !path.starts_with('/') {
+        let is_this_backend = host.is_empty() || host == self.backend || host == self.host;
+        if !is_this_backend || !path.starts_with('/') {
             return None;
         }
         if path == self.prefix

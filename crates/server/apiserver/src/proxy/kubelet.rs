@@ -120,11 +120,11 @@ impl KubeletClient {
     fn address(&self, node: &Value) -> Result<KubeletAddress, ApiError> {
         let name = meta::name(node);
         let list = node.pointer("/status/addresses").and_then(Value::as_array);
-        let of = |kind: &str| {
+        let address_of_type = |kind: &str| {
             let mut entries = list.into_iter().flatten();
             entries.find(|entry| entry["type"] == kind).and_then(|entry| entry["address"].as_str())
         };
-        let mut addresses = self.address_types.iter().filter_map(|kind| of(kind)?.parse().ok());
+        let mut addresses = self.address_types.iter().filter_map(|kind| address_of_type(kind)?.parse().ok());
         let address: Option<IpAddr> = addresses.next();
         let address = address.ok_or_else(|| {
             let kinds = self.address_types.join(", ");

@@ -129,11 +129,11 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
             pairs.push((flag, "true".to_owned()));
         }
     }
-    for (field, least) in [("tailLines", 0), ("limitBytes", 1), ("sinceSeconds", 1)] {
+    for (field, minimum) in [("tailLines", 0), ("limitBytes", 1), ("sinceSeconds", 1)] {
         let Some(number) = query.integer(field)? else { continue };
-        if number < least {
+        if number < minimum {
             let detail =
-                if least == 0 { "must be greater than or equal to 0" } else { "must be greater than 0" };
+                if minimum == 0 { "must be greater than or equal to 0" } else { "must be greater than 0" };
             errors.invalid(&Path::new(field), number, detail);
         }
         pairs.push((field, number.to_string()));

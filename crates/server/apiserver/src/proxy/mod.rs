@@ -64,8 +64,8 @@ pub(crate) struct ProxyRequest {
     pub permit: Permit,
 }
 
-pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Response<Body>, ApiError> {
-    let ProxyRequest { call, tail, mut parts, body, permit } = passing;
+pub(crate) async fn pass(proxy: &Proxy, proxied: ProxyRequest) -> Result<Response<Body>, ApiError> {
+    let ProxyRequest { call, tail, mut parts, body, permit } = proxied;
     let upgrading = upgrade::requested(&parts.headers).is_some();
     let stream = streams::is_stream(&call.info.subresource);
     if stream {
@@ -87,19 +87,19 @@ pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Respons
     let host = host(&parts);
     let requested = Streams::of(|name| call.query.flag(name));
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
-    let mut passed = request(&parts, host.as_ref(), &target, &path_and_query, body)?;
+    let mut outgoing = request(&parts, host.as_ref(), &target, &path_and_query, body)?;
     if let Some(translation) = &translation {
-        translation.request(&mut passed);
+        translation.request(&mut outgoing);
     }
-    let (exchanged, backend) = send(&proxy.kubelets, &target, passed, upgrading).await?;
+    let (exchanged, backend) = send(&proxy.kubelets, &target, outgoing, upgrading).await?;
     let Exchanged { mut response, upgraded } = exchanged;
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
         if let Some(translation) = &translation {
             translation.reply(response.headers_mut())?;
         }
-        let carrying = carry(client, backend, permit, translation);
-        proxy.lifecycle.spawn_until_shutdown(carrying);
+        let relaying = carry(client, backend, permit, translation);
+        proxy.lifecycle.spawn_until_shutdown(relaying);
         return Ok(reply(response, &warnings, None));
     }
     refuse(&target, status, upgrading)?;
@@ -169,13 +169,13 @@ fn request(
     *request.uri_mut() =
         path_and_query.parse().map_err(|error| ApiError::bad_request(format!("the path: {error}")))?;
     *request.headers_mut() = headers::of_request(parts.headers.clone(), client, parts.uri.path());
-    let own = match target {
+    let backend_host = match target {
         Target::Kubelet(kubelet) => kubelet.node.clone(),
         Target::Pod { to, .. } => to.address().to_string(),
         Target::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
     };
-    let own = HeaderValue::from_str(&own).map_err(ApiError::internal)?;
-    request.headers_mut().insert(HOST, host.cloned().unwrap_or(own));
+    let backend_host = HeaderValue::from_str(&backend_host).map_err(ApiError::internal)?;
+    request.headers_mut().insert(HOST, host.cloned().unwrap_or(backend_host));
     Ok(request)
 }
 

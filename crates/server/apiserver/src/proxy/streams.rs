@@ -68,15 +68,15 @@ pub(super) async fn of(
         format!("/portForward/{namespace}/{name}")
     } else {
         let container = encode(&container(call, &pod)?);
-        for (field, requested) in
+        for (field, parameter) in
             [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
         {
             if query.flag(field) {
-                pairs.push((requested, "1".to_owned()));
+                pairs.push((parameter, "1".to_owned()));
             }
         }
         if call.info.subresource == "exec" {
-            pairs.extend(query.all("command").map(|word| ("command", word.to_owned())));
+            pairs.extend(query.all("command").map(|argument| ("command", argument.to_owned())));
         }
         format!("/{}/{namespace}/{name}/{container}", call.info.subresource)
     };

@@ -62,10 +62,10 @@ impl<'a> Id<'a> {
         known.then_some(Id { tls: scheme == "https", name, port })
     }
 
-    /// The port number, defaulting to `otherwise` and then to that of the scheme.
-    fn number(&self, otherwise: Option<u16>) -> Option<u16> {
+    /// The port number, defaulting to `default` and then to that of the scheme.
+    fn number(&self, default: Option<u16>) -> Option<u16> {
         if self.port.is_empty() {
-            return otherwise.or(Some(if self.tls { 443 } else { 80 }));
+            return default.or(Some(if self.tls { 443 } else { 80 }));
         }
         self.port.parse().ok().filter(|port| *port != 0)
     }
@@ -79,16 +79,16 @@ pub async fn of(
     tail: &str,
     query: &str,
 ) -> Result<Request, ApiError> {
-    let bad = |what: &str| ApiError::bad_request(format!("invalid {what} request {:?}", call.info.name));
-    let id = |what: &str| Id::parse(&call.info.name).ok_or_else(|| bad(what));
+    let invalid = |kind: &str| ApiError::bad_request(format!("invalid {kind} request {:?}", call.info.name));
+    let id = |kind: &str| Id::parse(&call.info.name).ok_or_else(|| invalid(kind));
     let target = match call.resource.plural.as_ref() {
-        "pods" => pod(cache, call, id("pod")?).await?.ok_or_else(|| bad("pod"))?,
+        "pods" => pod(cache, call, id("pod")?).await?.ok_or_else(|| invalid("pod"))?,
         "services" => {
             let Id { tls, name, port } = id("service")?;
             let [namespace, name, port] = [&call.namespace, name, port].map(str::to_owned);
             Target::Service { namespace, name, port, tls }
         }
-        _ => node(kubelets, id("node")?).await?.ok_or_else(|| bad("node"))?,
+        _ => node(kubelets, id("node")?).await?.ok_or_else(|| invalid("node"))?,
     };
     let question = if query.is_empty() { "" } else { "?" };
     let slash = if tail.is_empty() { "/" } else { "" };

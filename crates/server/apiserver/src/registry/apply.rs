@@ -32,11 +32,11 @@ pub async fn apply(
     let options = WriteOptions::parse_patch(&call.query, true)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let applied = read(call, &lens, body, options.field_validation, warnings)?;
-    let owner = FieldManager::of(registry, call, &lens, &options.manager);
-    let reported = warnings.len();
+    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
+    let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
-        warnings.truncate(reported);
-        let changed = to_existing(registry, call, &lens, &owner, &applied, &options, warnings).await;
+        warnings.truncate(earlier_warnings);
+        let changed = to_existing(registry, call, &lens, &field_manager, &applied, &options, warnings).await;
         match changed {
             Err(error)
                 if error.code() == 404
@@ -44,10 +44,10 @@ pub async fn apply(
                     && current(&registry.backend, call).await?.is_none() => {}
             changed => return changed,
         }
-        match to_new(registry, call, &owner, &applied, &options, warnings).await {
+        match to_new(registry, call, &field_manager, &applied, &options, warnings).await {
             // Created concurrently.
             Err(error) if error.reason() == Reason::AlreadyExists => {}
-            made => return made,
+            created => return created,
         }
     }
     let (group, plural) = call.names();
@@ -58,7 +58,7 @@ async fn to_existing(
     registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
-    owner: &FieldManager<'_>,
+    field_manager: &FieldManager<'_>,
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
@@ -69,38 +69,38 @@ async fn to_existing(
         dry_run: options.dry_run,
         options: options.to_value("UpdateOptions"),
         admit: true,
-        owner,
+        field_manager,
     };
-    let wanted = |old: &Value| wanted(call, owner, Some(old), applied, options.forced());
-    let changed = change.run(registry, warnings, &wanted).await?;
+    let desired = |old: &Value| wanted(call, field_manager, Some(old), applied, options.forced());
+    let changed = change.run(registry, warnings, &desired).await?;
     update::reply(registry, call, lens, changed.into_object()).await
 }
 
 async fn to_new(
     registry: &Registry,
     call: &ResourceCall,
-    owner: &FieldManager<'_>,
+    field_manager: &FieldManager<'_>,
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let wanted = wanted(call, owner, None, applied, options.forced())?;
-    update::create_instead(registry, call, wanted, options, warnings).await
+    let desired = wanted(call, field_manager, None, applied, options.forced())?;
+    update::create_instead(registry, call, desired, options, warnings).await
 }
 
 /// The object with what is applied to it, and its owners.
 fn wanted(
     call: &ResourceCall,
-    owner: &FieldManager<'_>,
+    field_manager: &FieldManager<'_>,
     live: Option<&Value>,
     applied: &Value,
     force: bool,
 ) -> Result<DesiredObject, ApiError> {
-    let done = owner
+    let merged = field_manager
         .apply(live, applied, force)
         .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
-    let (object, empty) = decode::applied(&call.stored, done.object)?;
-    Ok(DesiredObject { object, empty, owners: Some(done.tracked) })
+    let (object, empty) = decode::applied(&call.stored, merged.object)?;
+    Ok(DesiredObject { object, empty, managed_fields: Some(merged.tracked) })
 }
 
 /// Reads the applied object. It stays in the version of the request.

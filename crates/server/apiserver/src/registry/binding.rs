@@ -65,27 +65,28 @@ pub async fn bind(
     };
     complete_subresource_body(call, "v1", "Binding", &mut binding)?;
     meta::set_name(&mut binding, &name);
-    let value = options.to_value("CreateOptions");
-    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
+    let create_options = options.to_value("CreateOptions");
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut binding), warnings).await?;
     validate(&binding, &name)?;
     registry.admission.check(&admission, Some(&mut binding), warnings).await?;
-    let mut pod = call.about(&call.namespace, &name);
+    let mut pod_call = call.about(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.
-    pod.stored = registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
-    pod.resource = pod.stored.clone();
-    store(registry, &pod, &binding, options.dry_run).await?;
+    pod_call.stored =
+        registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
+    pod_call.resource = pod_call.stored.clone();
+    store(registry, &pod_call, &binding, options.dry_run).await?;
     Ok(Reply::created())
 }
 
 /// Writes a binding into its pod, retrying on conflicts.
 async fn store(
     registry: &Registry,
-    pod: &ResourceCall,
+    pod_call: &ResourceCall,
     binding: &Value,
     dry_run: bool,
 ) -> Result<(), ApiError> {
-    let mut states = States::new(registry, pod, !dry_run);
+    let mut states = States::new(registry, pod_call, !dry_run);
     for _ in 0..MAX_ATTEMPTS {
         let stored = states.read().await?;
         let bytes = match bound(&stored, binding, registry.clock.now()) {
@@ -99,14 +100,14 @@ async fn store(
                 continue;
             }
         };
-        registry.sections.carry_over(&pod.stored, &stored.bytes(), &bytes);
-        let txn = storage::replacement(&pod.store_key(), stored.revision, bytes.clone());
+        registry.sections.carry_over(&pod_call.stored, &stored.bytes(), &bytes);
+        let txn = storage::replacement(&pod_call.store_key(), stored.revision, bytes.clone());
         if let Committed::Done(revision) = registry.backend.commit(txn).await? {
-            changes::record(registry, pod, &pod.store_key(), revision, Some(&stored), Some(&bytes));
+            changes::record(registry, pod_call, &pod_call.store_key(), revision, Some(&stored), Some(&bytes));
             return Ok(());
         }
     }
-    Err(ApiError::stale("", "pods", &pod.info.name))
+    Err(ApiError::stale("", "pods", &pod_call.info.name))
 }
 
 /// The stored bytes of the pod after the binding.
@@ -143,13 +144,13 @@ fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
 fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&pod).to_owned();
     let conflict = |why: String| Err(ApiError::conflict("", "pods/binding", &name, why));
-    for (what, wanted, found) in [
+    for (field, expected, found) in [
         ("UID", meta::uid(binding), meta::uid(&pod)),
         ("ResourceVersion", meta::resource_version(binding), meta::resource_version(&pod)),
     ] {
-        if !wanted.is_empty() && wanted != found {
+        if !expected.is_empty() && expected != found {
             return conflict(format!(
-                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}"
+                "Precondition failed: {field} in precondition: {expected}, {field} in object meta: {found}"
             ));
         }
     }
@@ -167,8 +168,8 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     pod["spec"]["nodeName"] = target(binding).into();
-    for (key, value) in meta::annotations(binding).into_iter().flatten() {
-        meta::set_annotation(&mut pod, key, value.str_or_empty());
+    for (key, create_options) in meta::annotations(binding).into_iter().flatten() {
+        meta::set_annotation(&mut pod, key, create_options.str_or_empty());
     }
     topology_labels::hand_on(binding, &mut pod);
     set_scheduled(&mut pod, now);

@@ -130,7 +130,7 @@ async fn visible_since(registry: &Registry, call: &ResourceCall) -> Result<Times
     if registry.gate.authorize(&call.user, &everywhere).await? == Decision::Allow {
         return Ok(Timestamp::MIN);
     }
-    registry.cache.fresh().await?;
+    registry.cache.wait_until_fresh().await?;
     let namespace = registry.cache.get("", "namespaces", "", &call.namespace).await?;
     let created =
         namespace.and_then(|namespace| clock::parse(namespace["metadata"]["creationTimestamp"].as_str()?));

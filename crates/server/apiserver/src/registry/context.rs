@@ -58,9 +58,9 @@ impl Default for QuotaLocks {
 
 impl QuotaLocks {
     pub(super) async fn take(&self, namespace: &str) -> MutexGuard<'_, ()> {
-        let place =
+        let hash =
             namespace.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        self.0[place % QUOTA_LOCK_STRIPES].lock().await
+        self.0[hash % QUOTA_LOCK_STRIPES].lock().await
     }
 }
 

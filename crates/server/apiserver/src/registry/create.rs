@@ -39,7 +39,7 @@ pub struct DesiredObject {
     /// The fields that the request sent empty.
     pub empty: EmptyFields,
     /// Its `managedFields`, if the request is an apply.
-    pub owners: Option<Tracked>,
+    pub managed_fields: Option<Tracked>,
 }
 
 impl From<Value> for DesiredObject {
@@ -50,7 +50,7 @@ impl From<Value> for DesiredObject {
 
 impl DesiredObject {
     pub fn new(object: Value, empty: EmptyFields) -> DesiredObject {
-        DesiredObject { object, empty, owners: None }
+        DesiredObject { object, empty, managed_fields: None }
     }
 }
 
@@ -61,8 +61,8 @@ pub async fn create(
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let owner = FieldManager::of(registry, call, &Lens::Main, &options.manager);
-    let (manager, second) = owner.name_and_second();
+    let field_manager = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let (manager, second) = field_manager.name_and_second();
     let request = CreateRequest {
         resource: &call.resource,
         namespace: &call.namespace,
@@ -78,53 +78,53 @@ pub async fn create(
     let (prepared, _defaults) = match recent {
         Some(prepared) => (prepared, Reservation::default()),
         None => {
-            let before = warnings.len();
+            let earlier_warnings = warnings.len();
             let (object, empty) = decode::object(call, body, None, options.field_validation, warnings)?;
             let defaults = intake::reserve_defaults(registry, call, &object).await?;
             let prepared =
-                Arc::new(prepare_object(call, &owner, DesiredObject::new(object, empty), warnings)?);
+                Arc::new(prepare_object(call, &field_manager, DesiredObject::new(object, empty), warnings)?);
             // Only a request with `generateName` can succeed twice, and a shared result would not repeat warnings.
-            if is_shareable && warnings.len() == before && meta::name(&prepared.object).is_empty() {
+            if is_shareable && warnings.len() == earlier_warnings && meta::name(&prepared.object).is_empty() {
                 registry.creates.add(request, &prepared);
             }
             (prepared, defaults)
         }
     };
-    let made = create_prepared(registry, call, prepared, &options, warnings).await?;
-    Ok(Reply::object(made.into()).with_code(StatusCode::CREATED))
+    let created = create_prepared(registry, call, prepared, &options, warnings).await?;
+    Ok(Reply::object(created.into()).with_code(StatusCode::CREATED))
 }
 
 /// Creates the decoded object of an apply or of a PUT to a new name.
 pub async fn create_object(
     registry: &Registry,
     call: &ResourceCall,
-    wanted: DesiredObject,
+    desired: DesiredObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Cached, ApiError> {
-    let _defaults = intake::reserve_defaults(registry, call, &wanted.object).await?;
-    let owner = FieldManager::of(registry, call, &Lens::Main, &options.manager);
-    let prepared = Arc::new(prepare_object(call, &owner, wanted, warnings)?);
+    let _defaults = intake::reserve_defaults(registry, call, &desired.object).await?;
+    let field_manager = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let prepared = Arc::new(prepare_object(call, &field_manager, desired, warnings)?);
     create_prepared(registry, call, prepared, options, warnings).await
 }
 
 /// The steps before admission. They depend on nothing but a [`CreateRequest`].
 fn prepare_object(
     call: &ResourceCall,
-    owner: &FieldManager<'_>,
-    wanted: DesiredObject,
+    field_manager: &FieldManager<'_>,
+    desired: DesiredObject,
     warnings: &mut Vec<String>,
 ) -> Result<PreparedObject, ApiError> {
-    let DesiredObject { mut object, empty, owners } = wanted;
+    let DesiredObject { mut object, empty, managed_fields } = desired;
     let has_revision = names_revision(&object);
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     let had_labels = meta::labels(&object).is_some();
     wipe_and_default(call, &mut object)?;
     let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
     // No field manager owns what the kind's strategy or admission sets.
-    let owners = owners.unwrap_or_else(|| owner.track(None, &object));
+    let managed_fields = managed_fields.unwrap_or_else(|| field_manager.track(None, &object));
     prepare(call, &mut object);
-    Ok(PreparedObject { object, empty, owners, default_labels, has_revision })
+    Ok(PreparedObject { object, empty, managed_fields, default_labels, has_revision })
 }
 
 /// Admits and stores an object. It starts again while the name that was generated is taken.
@@ -143,13 +143,13 @@ async fn create_prepared(
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     let mut attempts = 0;
-    let before = warnings.len();
+    let earlier_warnings = warnings.len();
     loop {
-        warnings.truncate(before);
+        warnings.truncate(earlier_warnings);
         attempts += 1;
         let may_retry = attempts < MAX_NAME_ATTEMPTS && meta::name(&prepared.object).is_empty();
-        let spare = may_retry.then(|| prepared.clone());
-        let PreparedObject { mut object, mut empty, owners, default_labels, mut has_revision } =
+        let for_retry = may_retry.then(|| prepared.clone());
+        let PreparedObject { mut object, mut empty, managed_fields, default_labels, mut has_revision } =
             Arc::unwrap_or_clone(prepared);
         if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
             // A patch is applied to JSON, which omits them.
@@ -172,15 +172,16 @@ async fn create_prepared(
         warnings.extend((call.stored.rules.derive.on_create)(&mut object));
         empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
         let name = meta::name(&object).to_owned();
-        let made =
-            create_named(registry, &admission, object, &empty, &owners, has_revision, warnings).await?;
-        if let Some(made) = made {
-            return Ok(made);
+        let created =
+            create_named(registry, &admission, object, &empty, &managed_fields, has_revision, warnings)
+                .await?;
+        if let Some(created) = created {
+            return Ok(created);
         }
         if !is_generated {
             return Err(ApiError::already_exists(group, plural, &name));
         }
-        prepared = spare.ok_or_else(|| ApiError::generate_name_conflict(group, plural, &name, 1))?;
+        prepared = for_retry.ok_or_else(|| ApiError::generate_name_conflict(group, plural, &name, 1))?;
     }
 }
 
@@ -287,7 +288,7 @@ async fn create_named(
     admission: &AdmissionAttributes<'_>,
     mut attempt: Value,
     empty: &EmptyFields,
-    owners: &Tracked,
+    managed_fields: &Tracked,
     has_revision: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Cached>, ApiError> {
@@ -297,27 +298,28 @@ async fn create_named(
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
-    let earlier = warnings.len();
+    let warnings_before_rules = warnings.len();
     warnings.extend((call.stored.rules.warnings.object)(object, None));
     warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
-    let may_warn = warnings.len() > earlier && call.stored.rules.section.is_some();
+    let may_warn = warnings.len() > warnings_before_rules && call.stored.rules.section.is_some();
     let has_warnings = may_warn && sections::has_warnings(&call.stored, object);
     let name = meta::name(object).to_owned();
     // Kept so that allocations can be redone after a conflict.
-    let unclaimed = allocation::holds(&call.stored).then(|| object.clone());
+    let before_allocation = allocation::holds(&call.stored).then(|| object.clone());
     let key = storage_keys::key(&call.namespace, &name);
     let store_key = call.prefix() + &key;
-    let before = warnings.len();
+    let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
-        warnings.truncate(before);
-        let claims = allocation::plan(&registry.allocator, admission, &mut attempt).await?;
+        warnings.truncate(earlier_warnings);
+        let allocations = allocation::plan(&registry.allocator, admission, &mut attempt).await?;
         registry.admission.check(admission, Some(&mut attempt), warnings).await?;
         // Quota comes last, as upstream, so that it counts only what all other admission has accepted.
         let charge = quota::charge(registry, call, admission, &attempt).await?;
         if has_revision && !admission.dry_run {
             return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
         }
-        let bytes = storage::encode_with(&*registry.converter.storable(call, &attempt).await?, owners)?;
+        let bytes =
+            storage::encode_with(&*registry.converter.storable(call, &attempt).await?, managed_fields)?;
         storable::check_limits(&bytes, &[])?;
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
@@ -334,7 +336,7 @@ async fn create_named(
         registry.sections.add(&call.stored, &bytes, || has_warnings);
         let txn = storage::creation(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
-        if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
+        if let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? {
             changes::record(registry, call, &store_key, revision, None, Some(&bytes));
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
@@ -342,8 +344,8 @@ async fn create_named(
             return Ok(None);
         }
         // An allocation was taken, or the object with this name is gone again.
-        attempt = match &unclaimed {
-            Some(unclaimed) => unclaimed.clone(),
+        attempt = match &before_allocation {
+            Some(before_allocation) => before_allocation.clone(),
             None => Arc::unwrap_or_clone(registry.converter.value(call, &Cached::new(&key, bytes, 0)).await?),
         };
     }

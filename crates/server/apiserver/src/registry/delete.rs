@@ -83,9 +83,9 @@ pub async fn delete_object(
 ) -> Result<Deletion, ApiError> {
     let built_in_only = options.admitted || !registry.admission.dynamic.may_match(call, Operation::Delete);
     let mut states = States::new(registry, call, built_in_only && !options.dry_run);
-    let before = warnings.len();
+    let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
-        warnings.truncate(before);
+        warnings.truncate(earlier_warnings);
         let stored = states.read().await?;
         let attempted = attempt(registry, call, options, &stored, built_in_only, warnings).await;
         let Some(outcome) = attempted.transpose() else { continue };
@@ -117,7 +117,7 @@ async fn attempt(
     };
     options.check(call, &old)?;
     // Deletion works on the stored version; admission sees the requested one.
-    let shown = if built_in_only {
+    let converted = if built_in_only {
         registry.converter.of_call(call, stored, old.clone()).await?
     } else {
         registry.converter.value(call, stored).await?
@@ -125,7 +125,7 @@ async fn attempt(
     let admission = AdmissionAttributes {
         call,
         operation: Operation::Delete,
-        old: Some(&shown),
+        old: Some(&converted),
         dry_run: options.dry_run,
         options: &options.value,
         built_in_only,
@@ -149,16 +149,16 @@ async fn attempt(
     if options.dry_run {
         return Ok(Some(Deletion { is_removed, object: Cached::new(&key, bytes, stored.revision) }));
     }
-    let (claims, txn) = if is_removed {
+    let (allocations, txn) = if is_removed {
         let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
         (released, storage::removal(&store_key, stored.revision))
     } else {
         (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
     };
     // Free the decoded values before waiting for the disk.
-    drop((shown, old, new));
+    drop((converted, old, new));
     let commit = |txn| registry.backend.commit(txn);
-    let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
+    let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? else {
         return Ok(None);
     };
     changes::record(registry, call, &store_key, revision, Some(stored), (!is_removed).then_some(&bytes));
@@ -179,25 +179,25 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
     let rules = &call.stored.rules;
     let mut new = old.clone();
     set_propagation(&mut new, options.policy, rules.propagation);
-    let waits = !meta::finalizers(&new).is_empty();
+    let has_finalizers = !meta::finalizers(&new).is_empty();
     let grace = rules.graceful_delete.map_or(0, |grace| grace(old, options.grace)).max(0);
     match meta::deletion_timestamp(old) {
         Some(deadline) => {
             let old_grace = meta::deletion_grace_period_seconds(old).unwrap_or(0);
             // A grace period can only be shortened, and only explicitly.
-            let shorter = options.grace.is_some() && grace < old_grace;
-            if (old_grace > 0 && !shorter) || has_spec_finalizers(old) {
+            let is_shortened = options.grace.is_some() && grace < old_grace;
+            if (old_grace > 0 && !is_shortened) || has_spec_finalizers(old) {
                 return Step::Nothing;
             }
-            if shorter {
-                let earlier = SignedDuration::from_secs(old_grace - grace);
+            if is_shortened {
+                let shortened_by = SignedDuration::from_secs(old_grace - grace);
                 // The deadline of a huge grace period was capped, so subtracting can overshoot.
-                let deadline = deadline.checked_sub(earlier).ok().filter(timestamp::is_in_range);
+                let deadline = deadline.checked_sub(shortened_by).ok().filter(timestamp::is_in_range);
                 mark(&mut new, deadline.unwrap_or(now), grace);
             }
-            let left = if shorter { grace } else { old_grace };
-            if left == 0 && !waits {
-                Step::Remove(if shorter { new } else { old.clone() })
+            let remaining_grace = if is_shortened { grace } else { old_grace };
+            if remaining_grace == 0 && !has_finalizers {
+                Step::Remove(if is_shortened { new } else { old.clone() })
             } else if new == *old {
                 Step::Nothing
             } else {
@@ -219,7 +219,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
             meta::set_text(&mut new, "deletionTimestamp", &rfc3339(now));
             Step::Mark(new)
         }
-        None if grace == 0 && !waits && rules.graceful_delete.is_none() => Step::Remove(old.clone()),
+        None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => Step::Remove(old.clone()),
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark(&mut new, deadline, grace);
@@ -227,7 +227,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
                 meta::set_generation(&mut new, meta::generation(old) + 1);
             }
             // The last state of a pod records its deletion time, even with no grace period.
-            if grace == 0 && !waits { Step::Remove(new) } else { Step::Mark(new) }
+            if grace == 0 && !has_finalizers { Step::Remove(new) } else { Step::Mark(new) }
         }
     }
 }
@@ -260,21 +260,21 @@ fn set_propagation(object: &mut Value, requested: Option<Policy>, default: Propa
         Propagation::Orphan => Policy::Orphan,
         Propagation::Background | Propagation::Unsupported => Policy::Background,
     });
-    let wanted = match policy {
+    let required = match policy {
         Policy::Orphan => Some(ORPHAN),
         Policy::Foreground => Some(FOREGROUND),
         Policy::Background => None,
     };
-    let before = finalizers.clone();
+    let earlier_warnings = finalizers.clone();
     finalizers.retain(|finalizer| {
-        (finalizer != ORPHAN && finalizer != FOREGROUND) || wanted == Some(finalizer.as_str())
+        (finalizer != ORPHAN && finalizer != FOREGROUND) || required == Some(finalizer.as_str())
     });
-    if let Some(wanted) = wanted
-        && !has(&finalizers, wanted)
+    if let Some(required) = required
+        && !has(&finalizers, required)
     {
-        finalizers.push(wanted.to_owned());
+        finalizers.push(required.to_owned());
     }
-    if finalizers != before {
+    if finalizers != earlier_warnings {
         meta::set_finalizers(object, finalizers);
     }
 }

@@ -60,9 +60,9 @@ impl DeleteOptions {
         }
         let orphan = value.get("orphanDependents").and_then(Value::as_bool);
         let policy = policy(text("/propagationPolicy"), orphan, &mut errors);
-        let dry =
+        let dry_run_values =
             value.get("dryRun").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        let dry_run = query::dry_run(dry, &mut errors);
+        let dry_run = query::dry_run(dry_run_values, &mut errors);
         if !errors.is_empty() {
             return Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors));
         }
@@ -80,7 +80,7 @@ impl DeleteOptions {
 
     pub(super) fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
         let (group, plural) = call.names();
-        let conflict = |what: &str, wanted: &str, found: &str, hint: &str| {
+        let conflict = |field: &str, expected: &str, found: &str, hint: &str| {
             // Upstream deletes namespaces and CRDs with code of their own.
             let (resource, why) = if call.stored.rules.cleanup.is_some()
                 || (group, plural) == ("", "namespaces")
@@ -88,12 +88,12 @@ impl DeleteOptions {
                 (
                     plural,
                     format!(
-                        "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}"
+                        "Precondition failed: {field} in precondition: {expected}, {field} in object meta: {found}"
                     ),
                 )
             } else {
                 let why = format!(
-                    "the {what} in the precondition ({wanted}) does not match the {what} in record ({found}). \
+                    "the {field} in the precondition ({expected}) does not match the {field} in record ({found}). \
                      The object might have been {hint}"
                 );
                 (&*call.stored.kind, why)
@@ -140,9 +140,9 @@ fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
     if let Some(orphan) = call.query.optional_flag("orphanDependents") {
         value["orphanDependents"] = orphan.into();
     }
-    let dry: Vec<&str> = call.query.all("dryRun").collect();
-    if !dry.is_empty() {
-        value["dryRun"] = dry.into();
+    let dry_run_values: Vec<&str> = call.query.all("dryRun").collect();
+    if !dry_run_values.is_empty() {
+        value["dryRun"] = dry_run_values.into();
     }
     Ok(value)
 }

@@ -42,15 +42,15 @@ pub async fn evict(
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }
     complete_subresource_body(call, "policy/v1", "Eviction", &mut eviction)?;
-    let value = options.to_value("CreateOptions");
-    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
+    let create_options = options.to_value("CreateOptions");
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut eviction), warnings).await?;
     registry.admission.check(&admission, Some(&mut eviction), warnings).await?;
-    let mut delete = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
-    delete.dry_run |= options.dry_run;
-    delete.admitted = true;
+    let mut delete_options = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
+    delete_options.dry_run |= options.dry_run;
+    delete_options.admitted = true;
     for _ in 0..MAX_ATTEMPTS {
-        match attempt(registry, call, &delete, warnings).await? {
+        match attempt(registry, call, &delete_options, warnings).await? {
             EvictionAttempt::Evicted => return Ok(Reply::created()),
             EvictionAttempt::PodChanged => {}
         }
@@ -71,7 +71,7 @@ async fn attempt(
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<EvictionAttempt, ApiError> {
-    let mut delete = options.clone();
+    let mut delete_options = options.clone();
     let pod = current(&registry.backend, call)
         .await?
         .and_then(|pod| pod.value())
@@ -83,34 +83,34 @@ async fn attempt(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
         ));
     }
-    let mut unasked = false;
+    let mut added_precondition = false;
     match budgets.first() {
         Some(budget) if consumes_budget(&pod, budget) => {
-            consume_disruption(registry, call, budget, &delete).await?
+            consume_disruption(registry, call, budget, &delete_options).await?
         }
         // The budget is skipped because of the pod's state, so that state must not change.
-        Some(_) if !meta::is_deleting(&pod) && delete.resource_version.is_none() => {
-            unasked = true;
-            delete.resource_version = Some(meta::resource_version(&pod).to_owned());
+        Some(_) if !meta::is_deleting(&pod) && delete_options.resource_version.is_none() => {
+            added_precondition = true;
+            delete_options.resource_version = Some(meta::resource_version(&pod).to_owned());
         }
         Some(_) | None => {}
     }
     // Delete the pod that was checked, not a new one of the same name.
-    delete.uid = delete.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
+    delete_options.uid = delete_options.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
     let mut target = call.about(&call.namespace, &call.info.name);
     target.info_mut().subresource.clear();
     let deleted = async {
-        if !delete.dry_run {
-            let revision = mark_disrupted(registry, call, &delete).await?;
+        if !delete_options.dry_run {
+            let revision = mark_disrupted(registry, call, &delete_options).await?;
             // That write has checked the precondition, and has changed the revision.
-            if delete.resource_version.is_some() {
-                delete.resource_version = Some(revision.to_string());
+            if delete_options.resource_version.is_some() {
+                delete_options.resource_version = Some(revision.to_string());
             }
         }
-        delete_object(registry, &target, &delete, warnings).await
+        delete_object(registry, &target, &delete_options, warnings).await
     };
     match deleted.await {
-        Err(error) if unasked && error.code() == 409 => Ok(EvictionAttempt::PodChanged),
+        Err(error) if added_precondition && error.code() == 409 => Ok(EvictionAttempt::PodChanged),
         Err(error) => Err(error),
         Ok(_) => Ok(EvictionAttempt::Evicted),
     }
@@ -123,14 +123,14 @@ async fn mark_disrupted(
     options: &DeleteOptions,
 ) -> Result<u64, ApiError> {
     let target = status_of(&registry.cache, call, "", "v1", "pods", &call.info.name)?;
-    let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
+    let field_manager = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
         lens: &Lens::Status,
         dry_run: false,
         options: Cow::Owned(json!({})),
         admit: false,
-        owner: &owner,
+        field_manager: &field_manager,
     };
     let now = registry.clock.now();
     let marked = |pod: &Value| {
@@ -139,7 +139,7 @@ async fn mark_disrupted(
         Ok(DesiredObject {
             object: with_disruption_target(pod.clone(), now),
             empty: EmptyFields::default(),
-            owners: Some(owner.track(Some(pod), pod)),
+            managed_fields: Some(field_manager.track(Some(pod), pod)),
         })
     };
     Ok(change.run(registry, &mut Vec::new(), &marked).await?.into_object().revision)
@@ -151,12 +151,12 @@ fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
         "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
         "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": rfc3339(now),
     });
-    match conditions.iter_mut().find(|known| known["type"] == "DisruptionTarget") {
-        Some(known) => {
-            if known["status"] == "True" {
-                condition["lastTransitionTime"] = known["lastTransitionTime"].take();
+    match conditions.iter_mut().find(|existing| existing["type"] == "DisruptionTarget") {
+        Some(existing) => {
+            if existing["status"] == "True" {
+                condition["lastTransitionTime"] = existing["lastTransitionTime"].take();
             }
-            *known = condition;
+            *existing = condition;
         }
         None => conditions.push(condition),
     }
@@ -172,7 +172,7 @@ async fn budgets_of(
     call: &ResourceCall,
     pod: &Value,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
-    registry.cache.fresh().await?;
+    registry.cache.wait_until_fresh().await?;
     let mut budgets = Vec::new();
     for budget in registry.cache.scan("policy", "poddisruptionbudgets", Some(&call.namespace), "").await? {
         let budget = budget?;
@@ -201,13 +201,16 @@ fn consumes_budget(pod: &Value, budget: &Value) -> bool {
         return false;
     }
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
-    let healthy =
-        conditions.into_iter().flatten().any(|one| one["type"] == "Ready" && one["status"] == "True");
-    let wanted = number(budget, "/status/desiredHealthy");
-    let enough = wanted > 0 && number(budget, "/status/currentHealthy") >= wanted;
-    let always =
+    let healthy = conditions
+        .into_iter()
+        .flatten()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    let desired_healthy = number(budget, "/status/desiredHealthy");
+    let has_enough_healthy =
+        desired_healthy > 0 && number(budget, "/status/currentHealthy") >= desired_healthy;
+    let always_allows =
         budget.pointer("/spec/unhealthyPodEvictionPolicy").is_some_and(|policy| policy == "AlwaysAllow");
-    healthy || !(always || enough)
+    healthy || !(always_allows || has_enough_healthy)
 }
 
 /// Consumes one disruption with a compare-and-swap on the budget's status, so that two evictions never share one.
@@ -219,14 +222,14 @@ async fn consume_disruption(
 ) -> Result<(), ApiError> {
     let target =
         status_of(&registry.cache, call, "policy", "v1", "poddisruptionbudgets", meta::name(budget))?;
-    let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
+    let field_manager = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
         lens: &Lens::Status,
         dry_run: options.dry_run,
         options: Cow::Owned(json!({})),
         admit: false,
-        owner: &owner,
+        field_manager: &field_manager,
     };
     let pod = call.info.name.as_str();
     let now = registry.clock.now();
@@ -253,8 +256,8 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
     }
-    let reported = budget.pointer("/status/disruptedPods").and_then(Value::as_object);
-    if reported.is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
+    let disrupted_pods = budget.pointer("/status/disruptedPods").and_then(Value::as_object);
+    if disrupted_pods.is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {
@@ -275,7 +278,8 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
 fn exhaustion_cause(budget: &Value) -> String {
     let name = meta::name(budget);
     let conditions = budget.array_at("/status/conditions").iter();
-    let mut denials = conditions.filter(|one| one["type"] == "DisruptionAllowed" && one["status"] == "False");
+    let mut denials = conditions
+        .filter(|condition| condition["type"] == "DisruptionAllowed" && condition["status"] == "False");
     let denial = denials.next().unwrap_or(&Value::Null);
     let reason = denial.str_field("reason");
     let message = denial.str_field("message");

@@ -129,11 +129,11 @@ fn program(call: &ResourceCall) -> String {
 /// A name without unprintable characters, truncated to the limit.
 fn shortened(name: &str) -> String {
     let mut short = String::new();
-    for letter in name.chars().filter(|letter| is_printable(*letter)) {
-        if short.len() + letter.len_utf8() > MAX_MANAGER_BYTES {
+    for character in name.chars().filter(|character| is_printable(*character)) {
+        if short.len() + character.len_utf8() > MAX_MANAGER_BYTES {
             break;
         }
-        short.push(letter);
+        short.push(character);
     }
     short
 }

@@ -66,7 +66,7 @@ impl ContinueToken {
     }
 
     fn decode(text: &str, prefix: &str) -> Result<ContinueToken, ApiError> {
-        let bad = |why: &str| {
+        let invalid = |why: &str| {
             ApiError::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
         };
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| {
@@ -74,18 +74,18 @@ impl ContinueToken {
                 base64::DecodeError::InvalidByte(offset, _) => offset,
                 _ => text.len().saturating_sub(1),
             };
-            bad(&format!("illegal base64 data at input byte {offset}"))
+            invalid(&format!("illegal base64 data at input byte {offset}"))
         })?;
         let token: ContinueToken =
-            serde_json::from_slice(&bytes).map_err(|_| bad("not a token of this server"))?;
+            serde_json::from_slice(&bytes).map_err(|_| invalid("not a token of this server"))?;
         if token.api_version != "meta.k8s.io/v1" || token.revision == Some(0) || token.start.is_empty() {
-            return Err(bad("not a token of this server"));
+            return Err(invalid("not a token of this server"));
         }
         if token.prefix != prefix {
-            return Err(bad("the token belongs to another list"));
+            return Err(invalid("the token belongs to another list"));
         }
         if token.start.split('/').any(|part| matches!(part, "" | "." | "..")) || token.start.contains('\0') {
-            return Err(bad("invalid start key"));
+            return Err(invalid("invalid start key"));
         }
         Ok(token)
     }
@@ -154,12 +154,12 @@ impl List<'_> {
                 self.registry.backend.store.list(&self.prefix(), options).await.map_err(store_error)?.revision
             }
         };
-        let future = |_| {
+        let future_revision_error = |_| {
             ApiError::bad_request(
                 "invalid continue token: continue key is not valid: its revision is in the future",
             )
         };
-        self.registry.cache.reach(revision).await.map_err(future)?;
+        self.registry.cache.reach(revision).await.map_err(future_revision_error)?;
         match self.read_store(revision, Some(&token.start)).await {
             Err(error) if error.reason() == Reason::Expired => {
                 let newest = ContinueToken { revision: None, ..token };
@@ -170,9 +170,9 @@ impl List<'_> {
     }
 
     async fn read_cache(&self) -> Result<Page, ApiError> {
-        let all = &self.registry.cache;
+        let caches = &self.registry.cache;
         let limit = self.limit.unwrap_or(usize::MAX);
-        let found = all.snapshot(&*cache(self.registry, self.call)?, &self.selection, limit).await?;
+        let found = caches.snapshot(&*cache(self.registry, self.call)?, &self.selection, limit).await?;
         Ok(match found.remaining {
             0 => Page::whole(found.objects, found.revision),
             remaining => self.page(found.objects, found.revision, remaining as u64),
@@ -205,18 +205,22 @@ impl List<'_> {
         if let Some(cached) = cache.get(key).filter(is_same) {
             return Ok(cached);
         }
-        let all = &self.registry.cache;
+        let caches = &self.registry.cache;
         let object = Cached::new(key, item.value.clone(), item.mod_revision);
-        all.retention().retire(&object);
-        all.shed();
-        if all.retention().is_overflowing() { Err(limits::too_many_requests()) } else { Ok(Arc::new(object)) }
+        caches.retention().retire(&object);
+        caches.shed();
+        if caches.retention().is_overflowing() {
+            Err(limits::too_many_requests())
+        } else {
+            Ok(Arc::new(object))
+        }
     }
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
         self.registry.cache.reach(revision).await?;
         let prefix = self.prefix();
-        let below = self.call.prefix();
-        let mut after = after.map(|key| format!("{below}{key}"));
+        let resource_prefix = self.call.prefix();
+        let mut after = after.map(|key| format!("{resource_prefix}{key}"));
         let cache = cache(self.registry, self.call)?;
         let mean_bytes = cache.mean_bytes().max(1);
         let page_size = (PAGE_BYTES / mean_bytes).clamp(1, PAGE_SIZE);
@@ -230,7 +234,7 @@ impl List<'_> {
             let listing = self.registry.backend.store.list(&prefix, options).await.map_err(store_error)?;
             after = listing.items.last().map(|item| item.key.to_string());
             for item in listing.items {
-                let key = item.key.strip_prefix(&below).unwrap_or(&item.key);
+                let key = item.key.strip_prefix(&resource_prefix).unwrap_or(&item.key);
                 let object = self.shared(&cache, key, &item)?;
                 if self.selection.matches(self.call.cached(), &object) {
                     objects.push(object);
@@ -249,18 +253,22 @@ impl List<'_> {
 pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let options = ListOptions::parse(&call.query, true)?;
     let selection = call.selection()?;
-    let all = &registry.cache;
-    let initial = options.send_initial_events;
+    let caches = &registry.cache;
+    let send_initial_events = options.send_initial_events;
     let mut freshness = Freshness::Newest;
-    let start = match (options.resource_version, initial) {
+    let start = match (options.resource_version, send_initial_events) {
         (Some(revision), None) if revision > 0 => Start::After(revision),
         (Some(revision), _) => {
-            all.reach(revision).await?;
-            if initial == Some(false) && revision > 0 { Start::After(revision) } else { start(initial) }
+            caches.reach(revision).await?;
+            if send_initial_events == Some(false) && revision > 0 {
+                Start::After(revision)
+            } else {
+                start(send_initial_events)
+            }
         }
         (None, _) => {
-            freshness = all.catch_up_for(&call.user).await?;
-            start(initial)
+            freshness = caches.catch_up_for(&call.user).await?;
+            start(send_initial_events)
         }
     };
     let seconds = match options.timeout_seconds {
@@ -273,15 +281,15 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
         selection,
         start,
         bookmarks: options.bookmarks,
-        mark_initial_end: initial == Some(true),
+        mark_initial_end: send_initial_events == Some(true),
         placeholders: call.accepts_placeholders(),
         timeout: Duration::from_secs(seconds),
     };
     Ok(Reply::watch(plan).with_warnings(freshness.warnings()))
 }
 
-fn start(initial: Option<bool>) -> Start {
-    if initial == Some(false) { Start::Now } else { Start::Initial }
+fn start(send_initial_events: Option<bool>) -> Start {
+    if send_initial_events == Some(false) { Start::Now } else { Start::Initial }
 }
 
 #[cfg(test)]

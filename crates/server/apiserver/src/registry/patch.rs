@@ -58,18 +58,18 @@ pub async fn patch(
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let (patch, findings) = Patch::read(call, body)?;
     let parsed = ParsedPatch { patch, findings, validation: options.field_validation };
-    let owner = FieldManager::of(registry, call, &lens, &options.manager);
+    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
         call,
         lens: &lens,
         dry_run: options.dry_run,
         options: options.to_value("UpdateOptions"),
         admit: true,
-        owner: &owner,
+        field_manager: &field_manager,
     };
-    let patching = Patching { call, lens: &lens, parsed, unknown: Mutex::default() };
+    let patching = Patching { call, lens: &lens, parsed, unknown_fields: Mutex::default() };
     let changed = change.edit(registry, warnings, &patching).await;
-    warnings.extend(patching.unknown.into_inner().unwrap_or_else(PoisonError::into_inner));
+    warnings.extend(patching.unknown_fields.into_inner().unwrap_or_else(PoisonError::into_inner));
     reply(registry, call, &lens, changed?.into_object()).await
 }
 
@@ -79,7 +79,7 @@ struct Patching<'a> {
     lens: &'a Lens,
     parsed: ParsedPatch,
     /// The warnings about unknown fields, which follow all others.
-    unknown: Mutex<Vec<String>>,
+    unknown_fields: Mutex<Vec<String>>,
 }
 
 impl Edit for Patching<'_> {
@@ -100,7 +100,7 @@ impl Edit for Patching<'_> {
     ) -> Result<DesiredObject, ApiError> {
         let mut found = Vec::new();
         let (view, empty) = self.parsed.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
-        *self.unknown.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        *self.unknown_fields.lock().unwrap_or_else(PoisonError::into_inner) = found;
         Ok(DesiredObject::new(self.lens.put(view, old)?, empty))
     }
 }
@@ -161,38 +161,38 @@ impl ParsedPatch {
             self.evaluate(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
             return Ok((self.patch.apply(&view, &SchemaRef::any())?, EmptyFields::default()));
         }
-        let shown = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
+        let original = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
         let schema = &call.resource.schema;
-        let patched = self.patch.apply(&shown, schema).map_err(|error| match self.patch {
+        let patched = self.patch.apply(&original, schema).map_err(|error| match self.patch {
             Patch::Strategic(_) => redact::strategic_patch_error(&call.resource, error),
             Patch::Json(_) | Patch::Merge(_) => error,
         })?;
-        if meta::kind(&patched) != meta::kind(&shown)
-            || meta::api_version(&patched) != meta::api_version(&shown)
+        if meta::kind(&patched) != meta::kind(&original)
+            || meta::api_version(&patched) != meta::api_version(&original)
         {
             return Err(ApiError::bad_request("a patch may not change apiVersion or kind"));
         }
-        let (pruned, unknown) = decode::pruned(&call.resource, patched)?;
-        let findings = self.findings.iter().cloned().chain(unknown).collect();
-        self.evaluate(call, findings, &shown, schema, warnings)?;
-        match decode::typed(&call.resource, pruned, Some(&*shown)) {
+        let (pruned, unknown_fields) = decode::pruned(&call.resource, patched)?;
+        let findings = self.findings.iter().cloned().chain(unknown_fields).collect();
+        self.evaluate(call, findings, &original, schema, warnings)?;
+        match decode::typed(&call.resource, pruned, Some(&*original)) {
             Ok((patched, empty)) => Ok(decode::to_stored(call, patched, empty)),
-            Err(error) => Err(self.invalid(call, &shown, schema, error.to_string())),
+            Err(error) => Err(self.invalid(call, &original, schema, error.to_string())),
         }
     }
 
     /// The 422 for a patch whose result does not decode. As upstream, it quotes that result.
-    fn invalid(&self, call: &ResourceCall, shown: &Value, schema: &SchemaRef, why: String) -> ApiError {
-        let about = match &self.patch {
+    fn invalid(&self, call: &ResourceCall, original: &Value, schema: &SchemaRef, detail: String) -> ApiError {
+        let quoted_value = match &self.patch {
             _ if redact::is_secret(&call.resource) => redact::REDACTED.to_owned(),
             Patch::Strategic(patch) => go_value(patch),
-            Patch::Json(_) | Patch::Merge(_) => match self.patch.apply(shown, schema) {
+            Patch::Json(_) | Patch::Merge(_) => match self.patch.apply(original, schema) {
                 Ok(patched) => patched.to_string(),
                 Err(error) => return error,
             },
         };
         let mut errors = Errors::new();
-        errors.invalid(&Path::new("patch"), about, why);
+        errors.invalid(&Path::new("patch"), quoted_value, detail);
         ApiError::invalid("", "", "", errors)
     }
 
@@ -201,14 +201,14 @@ impl ParsedPatch {
         &self,
         call: &ResourceCall,
         findings: Vec<String>,
-        shown: &Value,
+        original: &Value,
         schema: &SchemaRef,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         match self.validation {
             FieldValidation::Strict if !findings.is_empty() => {
-                let why = format!("strict decoding error: {}", findings.join(", "));
-                return Err(self.invalid(call, shown, schema, why));
+                let detail = format!("strict decoding error: {}", findings.join(", "));
+                return Err(self.invalid(call, original, schema, detail));
             }
             FieldValidation::Warn => warnings.extend(findings),
             FieldValidation::Strict | FieldValidation::Ignore => {}

@@ -40,20 +40,20 @@ pub async fn replace(
     let is_reducible = lens.is_whole() && body.is_json() && !telemetry::wants(audit::Level::Request);
     let sent = if is_reducible { Outline::of(&body.bytes, call.stored.rules.section) } else { None };
     let replacement = Replacement { call, lens: &lens, body, validation: options.field_validation, sent };
-    let owner = FieldManager::of(registry, call, &lens, &options.manager);
+    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
         call,
         lens: &lens,
         dry_run: options.dry_run,
         options: options.to_value("UpdateOptions"),
         admit: true,
-        owner: &owner,
+        field_manager: &field_manager,
     };
-    let before = warnings.len();
+    let earlier_warnings = warnings.len();
     match change.edit(registry, warnings, &replacement).await {
         Err(error) if error.code() == 404 && error.message() == call.not_found().message() => {
             // An error in the body comes first.
-            warnings.truncate(before);
+            warnings.truncate(earlier_warnings);
             let (object, empty) = replacement.decode(None, None, warnings)?;
             if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
                 return Err(error);

@@ -22,7 +22,7 @@ const MAX_DECODED_BYTES: usize = 256 << 10;
 pub struct PreparedObject {
     pub object: Value,
     pub empty: EmptyFields,
-    pub owners: Tracked,
+    pub managed_fields: Tracked,
     /// Its labels, if they are defaults.
     pub default_labels: Option<Map<String, Value>>,
     /// Whether the request set a `resourceVersion`.

@@ -14,7 +14,7 @@ use crate::watch::{Cached, WatchPlan};
 pub struct Reply {
     pub code: StatusCode,
     pub warnings: Vec<String>,
-    pub what: Content,
+    pub content: Content,
 }
 
 pub enum Content {
@@ -28,8 +28,8 @@ pub enum Content {
 }
 
 impl Reply {
-    fn new(what: Content) -> Reply {
-        Reply { code: StatusCode::OK, warnings: Vec::new(), what }
+    fn new(content: Content) -> Reply {
+        Reply { code: StatusCode::OK, warnings: Vec::new(), content }
     }
 
     pub fn object(object: Arc<Cached>) -> Reply {

@@ -29,10 +29,10 @@ pub async fn review(
     let (mut object, _) = decode::object(call, body, None, options.field_validation, warnings)?;
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     create::wipe_and_default(call, &mut object)?;
-    let owners = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
+    let managed_fields = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
     decode::default(&call.stored, &mut object);
-    let value = options.to_value("CreateOptions");
-    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
+    let create_options = options.to_value("CreateOptions");
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut object), warnings).await?;
     let mut errors = Errors::new();
     (call.resource.rules.validate)(&object, &mut errors);
@@ -55,10 +55,10 @@ pub async fn review(
             object["metadata"] = json!({});
             object["spec"] = json!({});
         }
-        _ if owners.json.is_empty() => {}
+        _ if managed_fields.json.is_empty() => {}
         _ => {
             object["metadata"]["managedFields"] =
-                serde_json::from_str(&owners.json).map_err(ApiError::internal)?
+                serde_json::from_str(&managed_fields.json).map_err(ApiError::internal)?
         }
     }
     Ok(Reply::value(object).with_code(StatusCode::CREATED))
@@ -81,8 +81,8 @@ pub async fn token(
     }
     request["apiVersion"] = "authentication.k8s.io/v1".into();
     request["kind"] = "TokenRequest".into();
-    let value = options.to_value("CreateOptions");
-    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
+    let create_options = options.to_value("CreateOptions");
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     let stored = current(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
     // Policies that limit tokens read these fields, so they are defaulted first, each at upstream's stage.
@@ -94,7 +94,7 @@ pub async fn token(
     default_field(&mut request, "spec", "audiences", registry.gate.default_token_audiences().into());
     registry.admission.check(&admission, Some(&mut request), warnings).await?;
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
-    registry.gate.token(&call.user, &account, &mut request).await?;
+    registry.gate.issue_token(&call.user, &account, &mut request).await?;
     if let Some(requested) = requested_seconds
         && let Some(granted) = request["spec"]["expirationSeconds"].as_i64()
         && granted < requested
@@ -114,8 +114,11 @@ fn default_field(request: &mut Value, section: &str, field: &str, default: Value
     if !section.is_object() {
         *section = json!({});
     }
-    let value = &mut section[field];
-    if value.is_null() || value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty) {
-        *value = default;
+    let create_options = &mut section[field];
+    if create_options.is_null()
+        || create_options.as_str() == Some("")
+        || create_options.as_array().is_some_and(Vec::is_empty)
+    {
+        *create_options = default;
     }
 }

@@ -36,14 +36,14 @@ fn walk(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {
                 errors.type_invalid(&path, value.clone(), "must be a schema")
             }
             ("not", _) => walk(value, props, &path, errors),
-            ("properties", Value::Object(all)) => {
-                for (name, one) in all {
-                    walk(one, props, &path.key(name), errors);
+            ("properties", Value::Object(schemas)) => {
+                for (name, nested) in schemas {
+                    walk(nested, props, &path.key(name), errors);
                 }
             }
-            ("allOf" | "anyOf" | "oneOf", Value::Array(all)) => {
-                for (index, one) in all.iter().enumerate() {
-                    walk(one, props, &path.index(index), errors);
+            ("allOf" | "anyOf" | "oneOf", Value::Array(schemas)) => {
+                for (index, nested) in schemas.iter().enumerate() {
+                    walk(nested, props, &path.index(index), errors);
                 }
             }
             _ => {}

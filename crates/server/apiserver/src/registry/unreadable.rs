@@ -43,9 +43,11 @@ pub async fn delete(
 }
 
 /// Fails if a resource is unknown only because its CRD or APIService is unreadable. A 404 would report its objects as deleted.
-pub fn check_registration(all: &Cache, info: &RequestInfo) -> Result<(), ApiError> {
+pub fn check_registration(caches: &Cache, info: &RequestInfo) -> Result<(), ApiError> {
     let group = &info.api_group;
-    if !info.is_resource || !group.contains('.') || all.catalog().any_version(group, &info.resource).is_some()
+    if !info.is_resource
+        || !group.contains('.')
+        || caches.catalog().any_version(group, &info.resource).is_some()
     {
         return Ok(());
     }
@@ -53,7 +55,7 @@ pub fn check_registration(all: &Cache, info: &RequestInfo) -> Result<(), ApiErro
         ("apiextensions.k8s.io", "customresourcedefinitions", &info.resource),
         ("apiregistration.k8s.io", "apiservices", &info.api_version),
     ] {
-        if let Some(cache) = all.by_name(registry, plural)
+        if let Some(cache) = caches.by_name(registry, plural)
             && let Some(registration) = cache.get(&format!("{prefix}.{group}"))
         {
             registration.require_readable(cache.resource())?;

@@ -110,7 +110,7 @@ pub struct Change<'a> {
     pub options: Cow<'static, Value>,
     /// Whether the user's admission applies. The server's own steps (eviction) have been admitted as what they are.
     pub admit: bool,
-    pub owner: &'a FieldManager<'a>,
+    pub field_manager: &'a FieldManager<'a>,
 }
 
 #[derive(Debug)]
@@ -150,11 +150,11 @@ pub async fn reply(
 pub async fn create_instead(
     registry: &Registry,
     call: &ResourceCall,
-    wanted: DesiredObject,
+    desired: DesiredObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let DesiredObject { mut object, empty, owners } = wanted;
+    let DesiredObject { mut object, empty, managed_fields } = desired;
     if names_revision(&object) {
         return Err(call.not_found());
     }
@@ -167,9 +167,9 @@ pub async fn create_instead(
     let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
     authz::require(&*registry.gate, &call.user, &create).await?;
     meta::set_name(&mut object, &call.info.name);
-    let wanted = DesiredObject { object, empty, owners };
-    let made = create::create_object(registry, call, wanted, options, warnings).await?;
-    Ok(Reply::object(made.into()).with_code(StatusCode::CREATED))
+    let desired = DesiredObject { object, empty, managed_fields };
+    let created = create::create_object(registry, call, desired, options, warnings).await?;
+    Ok(Reply::object(created.into()).with_code(StatusCode::CREATED))
 }
 
 pub fn other_name(sent: &str, requested: &str) -> ApiError {
@@ -196,7 +196,7 @@ impl Change<'_> {
         warnings: &mut Vec<String>,
         edit: &dyn Edit,
     ) -> Result<Changed, ApiError> {
-        let before = warnings.len();
+        let earlier_warnings = warnings.len();
         let built_in_only =
             !self.admit || !registry.admission.dynamic.may_match(self.call, Operation::Update);
         let mut states = States::new(registry, self.call, built_in_only && !self.dry_run);
@@ -204,9 +204,9 @@ impl Change<'_> {
         for _ in 0..MAX_ATTEMPTS {
             let stored = states.read().await?;
             let outline = if built_in_only { self.outline(registry, &stored, edit).await } else { None };
-            let mut base = Base { stored: &stored, outline, built_in_only, warnings: before };
+            let mut base = Base { stored: &stored, outline, built_in_only, warnings: earlier_warnings };
             let outcome = loop {
-                warnings.truncate(before);
+                warnings.truncate(earlier_warnings);
                 match self.attempt(registry, warnings, edit, &base).await {
                     Ok(Attempt::Done(changed)) => break Some(Ok(changed)),
                     Ok(Attempt::Conflict) => break None,
@@ -276,9 +276,9 @@ impl Change<'_> {
         let sends_list =
             || self.call.info.subresource.is_empty() && !new["metadata"]["managedFields"].is_null();
         match base.outline.as_ref().and_then(Outline::managed_fields) {
-            None => Some(self.owner.track(Some(old), new)),
+            None => Some(self.field_manager.track(Some(old), new)),
             Some(_) if sends_list() => None,
-            Some(list) => self.owner.track_stored(list, old, new),
+            Some(list) => self.field_manager.track_stored(list, old, new),
         }
     }
 
@@ -296,7 +296,7 @@ impl Change<'_> {
             },
             None => registry.converter.value(self.call, base.stored).await?,
         };
-        let DesiredObject { object: mut new, empty, mut owners } =
+        let DesiredObject { object: mut new, empty, mut managed_fields } =
             edit.apply(&old, base.outline.as_ref(), warnings)?;
         let _defaults = intake::reserve_defaults(registry, self.call, &new).await?;
         let empty = empty_fields::new_since(&empty, &old);
@@ -317,11 +317,11 @@ impl Change<'_> {
             Lens::Part(_) => self.call.stored.rules.managed_spec,
             Lens::Status | Lens::Scale(_) => false,
         };
-        if owners.is_none() && owns_sent {
+        if managed_fields.is_none() && owns_sent {
             keep_metadata(&mut new, &old);
             normalize::decoded_with_defaults(&self.call.stored, &mut new);
-            owners = self.track(base, &new, &empty, &old);
-            if owners.is_none() {
+            managed_fields = self.track(base, &new, &empty, &old);
+            if managed_fields.is_none() {
                 return Ok(Attempt::NeedsWhole);
             }
         }
@@ -329,11 +329,11 @@ impl Change<'_> {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
         self.prepare(&mut new, &old)?;
-        let Some(owners) = owners.or_else(|| self.track(base, &new, &empty, &old)) else {
+        let Some(managed_fields) = managed_fields.or_else(|| self.track(base, &new, &empty, &old)) else {
             return Ok(Attempt::NeedsWhole);
         };
         meta::metadata_mut(&mut new).remove("managedFields");
-        self.finish(registry, warnings, base, OldAndNew { old, new, empty }, &owners).await
+        self.finish(registry, warnings, base, OldAndNew { old, new, empty }, &managed_fields).await
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
@@ -378,8 +378,8 @@ impl Change<'_> {
     /// Increments the generation if the spec has changed. This follows mutating admission, which may undo a change.
     fn count_generation(&self, new: &mut Value, old: &Value, empty: &EmptyFields) {
         let resource = &*self.call.stored;
-        let counted = resource.has_generation && *self.lens != Lens::Status;
-        if counted
+        let has_generation = resource.has_generation && *self.lens != Lens::Status;
+        if has_generation
             && (spec_changed(resource, new, old) || empty_fields::change_generation(resource, empty, new))
         {
             // The kind's own rules may have counted this change already.
@@ -447,12 +447,13 @@ impl Change<'_> {
         registry: &Registry,
         base: &Base<'_>,
         new: &Value,
-        owners: &Tracked,
+        managed_fields: &Tracked,
     ) -> Result<Bytes, ApiError> {
         let resource = &*self.call.stored;
         let old_bytes = base.stored.bytes();
         let storable = registry.converter.storable(self.call, new).await?;
-        let bytes = sections::encode(resource, &storable, owners.json.as_bytes(), base.outline.as_ref())?;
+        let bytes =
+            sections::encode(resource, &storable, managed_fields.json.as_bytes(), base.outline.as_ref())?;
         storable::check_limits(&bytes, &old_bytes)?;
         registry.memory.check_stored(&bytes, &old_bytes, *self.lens == Lens::Status)?;
         if !base.withholds_section() {
@@ -468,7 +469,7 @@ impl Change<'_> {
         warnings: &mut Vec<String>,
         base: &Base<'_>,
         objects: OldAndNew,
-        owners: &Tracked,
+        managed_fields: &Tracked,
     ) -> Result<Attempt, ApiError> {
         let OldAndNew { old: decoded_old, mut new, mut empty } = objects;
         let call = self.call;
@@ -483,7 +484,7 @@ impl Change<'_> {
         type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
-        let claims = allocation::plan(&registry.allocator, &admission, &mut new).await?;
+        let allocations = allocation::plan(&registry.allocator, &admission, &mut new).await?;
         let mut charge = Charge::nothing();
         if self.admit {
             registry.admission.check(&admission, Some(&mut new), warnings).await?;
@@ -495,10 +496,10 @@ impl Change<'_> {
         }
         let key = call.key();
         let store_key = call.store_key();
-        let bytes = self.encode(registry, base, &new, owners).await?;
+        let bytes = self.encode(registry, base, &new, managed_fields).await?;
         // An object in another storage version is rewritten, which is how storage migration works.
-        let current = call.custom.is_none() || bytes == stored.bytes();
-        let is_unchanged = !owners.changed && is_same(&new, old) && current;
+        let is_in_storage_version = call.custom.is_none() || bytes == stored.bytes();
+        let is_unchanged = !managed_fields.changed && is_same(&new, old) && is_in_storage_version;
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
             return Ok(Attempt::Done(Changed::Stored(stored.at(stored.revision))));
@@ -506,26 +507,33 @@ impl Change<'_> {
         if self.dry_run {
             return Ok(Attempt::Done(Changed::Stored(Cached::new(&key, bytes, stored.revision))));
         }
-        let done = super::delete::is_done(&new);
-        let (claims, txn) = if done {
+        let is_removed = super::delete::is_done(&new);
+        let (allocations, txn) = if is_removed {
             let released = allocation::plan_removal(&registry.allocator, call, old).await?;
             (released, storage::removal(&store_key, stored.revision))
         } else {
-            (claims, storage::replacement(&store_key, stored.revision, bytes.clone()))
+            (allocations, storage::replacement(&store_key, stored.revision, bytes.clone()))
         };
         let is_recorded =
-            changes::is_recorded(registry, call) && (done || changes::is_notable(call, &new, old));
+            changes::is_recorded(registry, call) && (is_removed || changes::is_notable(call, &new, old));
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((decoded_old, new));
         let commit = |txn| charge.commit(&registry.backend, txn);
-        let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
+        let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? else {
             return Ok(Attempt::Conflict);
         };
         if is_recorded {
-            changes::record(registry, call, &store_key, revision, Some(stored), (!done).then_some(&bytes));
+            changes::record(
+                registry,
+                call,
+                &store_key,
+                revision,
+                Some(stored),
+                (!is_removed).then_some(&bytes),
+            );
         }
         let object = Cached::new(&key, bytes, revision);
-        Ok(Attempt::Done(if done { Changed::Removed(object) } else { Changed::Stored(object) }))
+        Ok(Attempt::Done(if is_removed { Changed::Removed(object) } else { Changed::Stored(object) }))
     }
 }
 

@@ -125,7 +125,7 @@ fn addressable(object: &Value, errors: &mut Errors) {
     for message in names::is_path_segment(name) {
         errors.invalid(&path, name, message);
     }
-    if name.contains(|letter: char| letter == '\\' || letter.is_control()) {
+    if name.contains(|character: char| character == '\\' || character.is_control()) {
         errors.invalid(&path, name, "may not contain '\\' or control characters");
     }
     if name.len() > MAX_NAME_BYTES {

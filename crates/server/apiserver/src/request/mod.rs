@@ -94,7 +94,7 @@ impl RequestHandler {
 
     async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let head = parts.method == http::Method::HEAD;
+        let is_head = parts.method == http::Method::HEAD;
         let is_safe = parts.method.is_safe();
         let accept = parts.headers.get(ACCEPT).cloned();
         let mut state = RequestState {
@@ -119,7 +119,7 @@ impl RequestHandler {
             // Bytes that the client sent after a failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        let response = if head { encode::without_body(response) } else { response };
+        let response = if is_head { encode::without_body(response) } else { response };
         state.observation.metrics.exclude(state.flow.queued);
         let mut response = self.flow.finish(state.flow, response);
         if let Some(account) = account {
@@ -174,8 +174,8 @@ impl RequestHandler {
         if let Some(remote) = self.aggregation.responsible(&parsed.info) {
             state.flow.forward();
             let request = Request::from_parts(parts, body);
-            let passing = aggregation::AggregatedRequest { user, info: parsed.info, request, permit };
-            return Box::pin(aggregation::pass(&self.backends, &remote, passing)).await;
+            let forwarded = aggregation::AggregatedRequest { user, info: parsed.info, request, permit };
+            return Box::pin(aggregation::pass(&self.backends, &remote, forwarded)).await;
         }
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
         match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await?
@@ -188,8 +188,8 @@ impl RequestHandler {
                 self.flow.pace(&state.flow).run(serving.as_mut()).await
             }
             Route::Proxy { call, tail } => {
-                let passing = ProxyRequest { call, tail, parts, body, permit };
-                Box::pin(proxy::pass(&self.proxy, passing)).await
+                let forwarded = ProxyRequest { call, tail, parts, body, permit };
+                Box::pin(proxy::pass(&self.proxy, forwarded)).await
             }
             Route::Read(call) => {
                 self.flow.pace(&state.flow).run(pin!(self.serve_read(call, parts, permit, state))).await
@@ -227,15 +227,17 @@ impl RequestHandler {
         state.warnings.extend(call.deprecation.clone());
         let reading = registry::receive(&self.registry, &call, body, self.max_body);
         let body = self.flow.upload(&mut state.flow, &call, reading).await?;
-        let this = self.clone();
+        let handler = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
             let mut warnings = Vec::new();
-            let (written, in_webhooks) =
-                with_webhook_time(pin!(registry::write(&this.registry, &call, &body, &mut warnings))).await;
+            let (written, webhook_time) =
+                with_webhook_time(pin!(registry::write(&handler.registry, &call, &body, &mut warnings)))
+                    .await;
             let outcome = match written {
                 Ok(reply) => {
-                    Ok(response::send(&this.responder, &call, reply.with_warnings(warnings), permit).await?)
+                    Ok(response::send(&handler.responder, &call, reply.with_warnings(warnings), permit)
+                        .await?)
                 }
                 Err(error) => {
                     // The client may have disconnected.
@@ -243,11 +245,11 @@ impl RequestHandler {
                     Err((error, warnings))
                 }
             };
-            Ok((outcome, in_webhooks))
+            Ok((outcome, webhook_time))
         };
-        let (outcome, in_webhooks) =
+        let (outcome, webhook_time) =
             self.detach(self.flow.pace_write(&mut state.flow, Box::pin(work))).await?;
-        state.observation.metrics.exclude(in_webhooks);
+        state.observation.metrics.exclude(webhook_time);
         outcome.map_err(|(error, warnings)| {
             state.warnings.extend(warnings);
             error
@@ -256,8 +258,8 @@ impl RequestHandler {
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.
     async fn authenticate(&self, parts: &Parts) -> Result<UserInfo, ApiError> {
-        if let Some(known) = parts.extensions.get::<InProcessUser>() {
-            return Ok(known.user().clone());
+        if let Some(in_process) = parts.extensions.get::<InProcessUser>() {
+            return Ok(in_process.user().clone());
         }
         let user = self.gate.authenticate(parts).await?;
         if user.name == ANONYMOUS && parts.extensions.get::<UntrustedCertificate>().is_some() {

@@ -24,8 +24,8 @@ pub struct Parsed {
 }
 
 pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<Parsed, ApiError> {
-    let (own, tail) = split_tail(raw_path)?;
-    let mut segments = segments(own)?;
+    let (api_path, tail) = split_tail(raw_path)?;
+    let mut segments = segments(api_path)?;
     let mut info = RequestInfo {
         verb: method.as_str().to_ascii_lowercase(),
         path: raw_path.to_owned(),
@@ -78,16 +78,16 @@ fn locate(info: &mut RequestInfo, rest: &mut Vec<String>) {
 }
 
 fn verb(method: &Method, info: &RequestInfo, watch_prefix: bool, query: &Query) -> Result<String, ApiError> {
-    let collection = info.name.is_empty();
+    let is_collection = info.name.is_empty();
     let verb = match *method {
         Method::GET | Method::HEAD if watch_prefix => "watch",
         Method::GET | Method::HEAD if info.subresource.is_empty() && query.flag("watch") => "watch",
-        Method::GET | Method::HEAD if collection => "list",
+        Method::GET | Method::HEAD if is_collection => "list",
         Method::GET | Method::HEAD => "get",
         Method::POST => "create",
         Method::PUT => "update",
         Method::PATCH => "patch",
-        Method::DELETE if collection => "deletecollection",
+        Method::DELETE if is_collection => "deletecollection",
         Method::DELETE => "delete",
         // It has no verb, so only a wildcard permission allows it.
         Method::OPTIONS if info.subresource == "proxy" => "",
@@ -124,13 +124,13 @@ fn proxy_end(raw: &str) -> Option<usize> {
         "apis" => 3,
         _ => return None,
     };
-    let at = match *segments.get(base)? {
+    let proxy_index = match *segments.get(base)? {
         "watch" => return None,
         "namespaces" => base + 4,
         _ => base + 2,
     };
-    let before = segments.get(..at)?.iter().map(|segment| 1 + segment.len()).sum::<usize>();
-    (*segments.get(at)? == "proxy").then_some(before + "/proxy".len())
+    let before = segments.get(..proxy_index)?.iter().map(|segment| 1 + segment.len()).sum::<usize>();
+    (*segments.get(proxy_index)? == "proxy").then_some(before + "/proxy".len())
 }
 
 /// Splits off the path after the `proxy` subresource, rejecting any that would escape it.
@@ -138,18 +138,18 @@ fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
     if raw.len() > MAX_PATH_BYTES {
         return Err(uri_too_long());
     }
-    let (own, tail) = raw.split_at(proxy_end(raw).unwrap_or(raw.len()));
+    let (api_path, tail) = raw.split_at(proxy_end(raw).unwrap_or(raw.len()));
     for segment in tail.split_terminator('/') {
-        let bad = |why: &str| ApiError::bad_request(format!("invalid path segment {segment:?}: {why}"));
+        let invalid = |why: &str| ApiError::bad_request(format!("invalid path segment {segment:?}: {why}"));
         let decoded: Vec<u8> = percent_decode_str(segment).collect();
         if matches!(decoded.as_slice(), b"." | b"..") {
-            return Err(bad("may not be '.' or '..'"));
+            return Err(invalid("may not be '.' or '..'"));
         }
         if decoded.iter().any(u8::is_ascii_control) {
-            return Err(bad("may not contain control characters"));
+            return Err(invalid("may not contain control characters"));
         }
     }
-    Ok((own, tail))
+    Ok((api_path, tail))
 }
 
 /// Splits and decodes a path. One slash at the end is allowed, nothing else that is empty.
@@ -171,23 +171,23 @@ fn segment(raw: &str) -> Result<String, ApiError> {
     if !matches!(raw, "" | "." | "..") && raw.bytes().all(is_plain) {
         return Ok(raw.to_owned());
     }
-    let bad = |why: &str| ApiError::bad_request(format!("invalid path segment {raw:?}: {why}"));
-    let decoded = percent_decode_str(raw).decode_utf8().map_err(|_| bad("not valid UTF-8"))?;
+    let invalid = |why: &str| ApiError::bad_request(format!("invalid path segment {raw:?}: {why}"));
+    let decoded = percent_decode_str(raw).decode_utf8().map_err(|_| invalid("not valid UTF-8"))?;
     if decoded.is_empty() {
-        return Err(bad("must not be empty"));
+        return Err(invalid("must not be empty"));
     }
     if decoded == "." || decoded == ".." {
-        return Err(bad("may not be '.' or '..'"));
+        return Err(invalid("may not be '.' or '..'"));
     }
     if decoded.contains(['/', '\\']) {
-        return Err(bad("may not contain '/'"));
+        return Err(invalid("may not contain '/'"));
     }
     // A percent sign left after decoding was encoded twice; no name may contain one.
     if decoded.contains('%') {
-        return Err(bad("may not contain '%'"));
+        return Err(invalid("may not contain '%'"));
     }
     if decoded.chars().any(char::is_control) {
-        return Err(bad("may not contain control characters"));
+        return Err(invalid("may not contain control characters"));
     }
     Ok(decoded.into_owned())
 }

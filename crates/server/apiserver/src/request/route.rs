@@ -65,7 +65,7 @@ pub async fn find(
         return Err(ApiError::no_such_path());
     }
     nameable(&resource, info)?;
-    let reads = matches!(call.info.verb.as_str(), "get" | "list" | "watch");
+    let is_read = matches!(call.info.verb.as_str(), "get" | "list" | "watch");
     let (stored, custom) = stored(&catalog, &resource)?;
     let deprecation = deprecation(&catalog, &resource);
     if call.info.subresource == "proxy" || streams::is_stream(&call.info.subresource) {
@@ -79,7 +79,7 @@ pub async fn find(
     let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };
     let accept = Accept::of(&call.headers, offer)?;
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
-    Ok(if reads { Route::Read(call) } else { Route::Write(call) })
+    Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
 }
 
 /// The resource that stores the objects, and its CRD.
@@ -124,29 +124,34 @@ async fn served(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog>, Arc<
 fn namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError> {
     if resource.namespaced() {
         // Below a name, a namespaced object needs its namespace.
-        let object =
+        let names_object =
             !info.name.is_empty() && !matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
-        return if object && info.namespace.is_empty() {
+        return if names_object && info.namespace.is_empty() {
             Err(ApiError::no_such_path())
         } else {
             Ok(info.namespace.clone())
         };
     }
-    let itself = info.resource == "namespaces" && info.api_group.is_empty() && info.namespace == info.name;
-    if info.namespace.is_empty() || itself { Ok(String::new()) } else { Err(ApiError::no_such_path()) }
+    let is_the_namespace =
+        info.resource == "namespaces" && info.api_group.is_empty() && info.namespace == info.name;
+    if info.namespace.is_empty() || is_the_namespace {
+        Ok(String::new())
+    } else {
+        Err(ApiError::no_such_path())
+    }
 }
 
 fn nameable(resource: &Resource, info: &RequestInfo) -> Result<(), ApiError> {
-    let whole = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
+    let is_collection = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
     // The name before `proxy` may include a scheme and a port.
-    if whole || info.subresource == "proxy" || info.name.len() <= MAX_NAME_LENGTH {
+    if is_collection || info.subresource == "proxy" || info.name.len() <= MAX_NAME_LENGTH {
         return Ok(());
     }
-    let wrong = (resource.rules.name)(&info.name, false);
-    if wrong.is_empty() {
+    let problems = (resource.rules.name)(&info.name, false);
+    if problems.is_empty() {
         Ok(())
     } else {
-        Err(ApiError::bad_request(format!("invalid name: {}", wrong.join("; "))))
+        Err(ApiError::bad_request(format!("invalid name: {}", problems.join("; "))))
     }
 }
 
@@ -157,9 +162,9 @@ fn placed(resource: &Resource, namespace: &str, info: &RequestInfo) -> bool {
 
 /// Whether the verb fits the path, or `None` if there is nothing at the path.
 fn permits(resource: &Resource, info: &RequestInfo) -> Option<bool> {
-    let other = |name: &str| resource.subresources.others.iter().find(|entry| entry.name == name);
+    let find_subresource = |name: &str| resource.subresources.others.iter().find(|entry| entry.name == name);
     if info.verb.is_empty() {
-        return other(&info.subresource).map(|_| true);
+        return find_subresource(&info.subresource).map(|_| true);
     }
     let Some(verb) = Verb::ALL.into_iter().find(|verb| verb.as_str() == info.verb) else {
         return Some(false);
@@ -167,16 +172,16 @@ fn permits(resource: &Resource, info: &RequestInfo) -> Option<bool> {
     let verbs = match info.subresource.as_str() {
         "" => {
             let named = !info.name.is_empty();
-            let fits = match verb {
+            let fits_path = match verb {
                 Verb::Create => !named,
                 Verb::Get | Verb::Update | Verb::Patch | Verb::Delete => named,
                 Verb::List | Verb::Watch | Verb::DeleteCollection => true,
             };
-            return Some(fits && resource.verbs.contains(verb));
+            return Some(fits_path && resource.verbs.contains(verb));
         }
         "status" if resource.subresources.status => Verbs::GET_PATCH_UPDATE,
         "scale" if resource.subresources.scale.is_some() => Verbs::GET_PATCH_UPDATE,
-        name => other(name)?.verbs,
+        name => find_subresource(name)?.verbs,
     };
     Some(verbs.contains(verb))
 }

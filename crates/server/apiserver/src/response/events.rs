@@ -110,8 +110,8 @@ impl EventRenderer {
 
     /// The shared encoding of an event, if sharing pays. Other watchers get a `live` event at about the same time.
     fn shared(&self, kind: &'static str, object: &Cached, live: bool) -> Option<Bytes> {
-        let pays = object.size() > MAX_COPIED_BYTES || (live && !self.is_copy());
-        if !pays || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
+        let is_worth_sharing = object.size() > MAX_COPIED_BYTES || (live && !self.is_copy());
+        if !is_worth_sharing || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
             return None;
         }
         let time = if self.is_table() { self.clock.now().as_second() } else { 0 };

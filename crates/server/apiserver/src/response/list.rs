@@ -78,28 +78,29 @@ pub async fn list(
     call: &ResourceCall,
     page: Page,
 ) -> Result<Response<Body>, ApiError> {
-    let total: usize = page.objects.iter().map(|object| object.size() + 64).sum();
+    let total_bytes: usize = page.objects.iter().map(|object| object.size() + 64).sum();
     let items = table::items(&responder.clock, call);
     let mut encoder = ListEncoder::new(call.accept.format, items, responder.memory.clone());
     encoder.protobuf = responder.protobuf(call);
-    if total > MAX_UNCHUNKED_BYTES {
-        return Box::pin(long_list(responder, call, page, encoder, total)).await;
+    if total_bytes > MAX_UNCHUNKED_BYTES {
+        return Box::pin(long_list(responder, call, page, encoder, total_bytes)).await;
     }
     let list = table::without_items(&responder.clock, call, &page);
     let objects = responder.converter.shown(call, page.objects).await?;
     // Only JSON's head does not depend on the items, which can then be written in place.
-    let early = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
-    let mut out =
-        BytesMut::with_capacity(early.as_ref().map_or(0, Bytes::len) + total + encoder.tail().len());
-    out.extend_from_slice(early.as_deref().unwrap_or_default());
+    let json_head = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
+    let mut out = BytesMut::with_capacity(
+        json_head.as_ref().map_or(0, Bytes::len) + total_bytes + encoder.tail().len(),
+    );
+    out.extend_from_slice(json_head.as_deref().unwrap_or_default());
     encoder.write_all(&objects, &mut out)?;
     let item_bytes = out.len();
     out.extend_from_slice(encoder.tail());
-    let whole = match early {
+    let body = match json_head {
         Some(_) => shared::compact(out),
         None => [&encoder.head(&list, item_bytes)?[..], &out[..]].concat().into(),
     };
-    Ok(encode::whole(whole, call.accept))
+    Ok(encode::whole(body, call.accept))
 }
 
 async fn long_list(
@@ -107,7 +108,7 @@ async fn long_list(
     call: &ResourceCall,
     mut page: Page,
     mut encoder: ListEncoder,
-    total: usize,
+    total_bytes: usize,
 ) -> Result<Response<Body>, ApiError> {
     let tenant = Tenant::of(&call.user);
     let list = table::without_items(&responder.clock, call, &page);
@@ -116,8 +117,8 @@ async fn long_list(
         Some(claim) => (claim, None),
         None => {
             let permit = responder.long_lists.acquire(call, tenant)?;
-            let state = LIST_STATE_BYTES + page.objects.capacity() * size_of::<usize>();
-            (responder.memory.open_stream(tenant, state)?, permit)
+            let state_bytes = LIST_STATE_BYTES + page.objects.capacity() * size_of::<usize>();
+            (responder.memory.open_stream(tenant, state_bytes)?, permit)
         }
     };
     if call.info.verb == "list" && page.revision > 0 {
@@ -127,11 +128,11 @@ async fn long_list(
     }
     let item_bytes = match call.accept.format {
         Media::Protobuf => protobuf_size(&encoder, &page.objects).await?,
-        Media::Json | Media::Yaml => total,
+        Media::Json | Media::Yaml => total_bytes,
     };
     responder.converter.prepare(call, &page.objects, MAX_PRECONVERTED_BYTES).await?;
     // Compression is dropped first when memory is short.
-    let compress = call.accept.gzip && total >= MIN_COMPRESSED_BYTES && claim.grow(GZIP_STATE_BYTES);
+    let compress = call.accept.gzip && total_bytes >= MIN_COMPRESSED_BYTES && claim.grow(GZIP_STATE_BYTES);
     let stream = ListStream {
         head: Some(encoder.head(&list, item_bytes)?),
         encoder,
@@ -153,17 +154,17 @@ async fn long_list(
 
 /// A protobuf list is prefixed with its length, so its items are measured before any is sent.
 async fn protobuf_size(encoder: &ListEncoder, objects: &[Arc<Cached>]) -> Result<usize, ApiError> {
-    let mut total = 0;
+    let mut total_bytes = 0;
     let mut since_yield = 0;
     for object in objects {
-        total += encoder.protobuf_size(object)?;
+        total_bytes += encoder.protobuf_size(object)?;
         since_yield += object.size();
         if since_yield > CHUNK_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
-    Ok(total)
+    Ok(total_bytes)
 }
 
 /// The body of a long list.

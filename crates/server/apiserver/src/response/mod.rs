@@ -71,17 +71,17 @@ pub async fn send(
     reply: Reply,
     permit: Permit,
 ) -> Result<Response<Body>, ApiError> {
-    let Reply { code, warnings, what } = reply;
+    let Reply { code, warnings, content } = reply;
     let mut permit = Some(permit);
-    let mut response = match what {
+    let mut response = match content {
         Content::Object(object) => {
             if object.size() > shared::MAX_COPIED_BYTES {
                 let waiting = responder.memory.outbox.wait_for_capacity(Tenant::of(&call.user));
                 Box::pin(waiting).await;
             }
-            let shown = responder.converter.shown(call, vec![object]).await?;
-            audited::object(&responder.clock, call, &shown[0]);
-            one(responder, call, &shown[0])?
+            let converted = responder.converter.shown(call, vec![object]).await?;
+            audited::object(&responder.clock, call, &converted[0]);
+            one(responder, call, &converted[0])?
         }
         Content::Value(value) => {
             audited::value(&value);
@@ -138,22 +138,22 @@ fn watch(responder: &Responder, call: &ResourceCall, plan: WatchPlan) -> Result<
         return Err(ApiError::not_acceptable(&["application/json", "application/json;stream=watch"]));
     }
     // Headers may be large, and would keep the connection's read buffer alive.
-    let mut kept = call.clone();
-    kept.call.headers = http::HeaderMap::new();
-    kept.call.target = http::Uri::default();
+    let mut watch_call = call.clone();
+    watch_call.call.headers = http::HeaderMap::new();
+    watch_call.call.target = http::Uri::default();
     let render = Arc::new(EventRenderer {
         converter: responder.converter.clone(),
         memory: responder.memory.clone(),
         clock: responder.clock.clone(),
-        call: kept,
+        call: watch_call,
         sharing: responder.encodings.for_call(call),
         protobuf: responder.protobuf(call).map(Box::new),
         rows: table::row_writer(call),
         sent_columns: AtomicBool::new(false),
     });
-    let state = WATCH_STATE_BYTES + call.target.query().map_or(0, str::len) * QUERY_GROWTH;
+    let state_bytes = WATCH_STATE_BYTES + call.target.query().map_or(0, str::len) * QUERY_GROWTH;
     let admit = |objects: usize| {
-        responder.memory.open_stream(Tenant::of(&call.user), state + objects * size_of::<usize>())
+        responder.memory.open_stream(Tenant::of(&call.user), state_bytes + objects * size_of::<usize>())
     };
     let request = plan.with(responder.cache.clone(), render, responder.lifecycle.shutdown.clone());
     let mut response = head(format, watch_body(request, admit)?);

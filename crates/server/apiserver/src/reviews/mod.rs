@@ -74,17 +74,17 @@ fn requested(review: &Value) -> RequestInfo {
         };
     }
     let attributes = review.pointer("/spec/resourceAttributes").unwrap_or(&Value::Null);
-    let of = |field: &str| attributes.str_field(field).to_owned();
+    let attribute = |field: &str| attributes.str_field(field).to_owned();
     RequestInfo {
-        verb: of("verb"),
-        api_group: of("group"),
-        api_version: Some(of("version"))
+        verb: attribute("verb"),
+        api_group: attribute("group"),
+        api_version: Some(attribute("version"))
             .filter(|version| !version.is_empty())
             .unwrap_or_else(|| "*".to_owned()),
-        resource: of("resource"),
-        subresource: of("subresource"),
-        namespace: of("namespace"),
-        name: of("name"),
+        resource: attribute("resource"),
+        subresource: attribute("subresource"),
+        namespace: attribute("namespace"),
+        name: attribute("name"),
         is_resource: true,
         field_selector: field_selector(&attributes["fieldSelector"]),
         label_selector: label_selector(&attributes["labelSelector"]),
@@ -150,18 +150,18 @@ async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) ->
 fn selector_error(review: &Value, name: &str) -> Option<String> {
     let selector = review["spec"]["resourceAttributes"].get(name)?;
     let raw = selector.str_field("rawSelector");
-    let of_labels = name == "labelSelector";
+    let is_label_selector = name == "labelSelector";
     let requirements = selector.array_field("requirements");
     let is_usable = |requirement: &&Value| match requirement.str_field("operator") {
         "In" | "NotIn" => {
-            of_labels || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
+            is_label_selector || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
         }
-        "Exists" | "DoesNotExist" => of_labels,
+        "Exists" | "DoesNotExist" => is_label_selector,
         _ => false,
     };
     let usable = requirements.iter().filter(is_usable).count();
     let parses =
-        if of_labels { LabelSelector::parse(raw).is_ok() } else { FieldSelector::parse(raw).is_ok() };
+        if is_label_selector { LabelSelector::parse(raw).is_ok() } else { FieldSelector::parse(raw).is_ok() };
     let extent = if usable > 0 { "partially " } else { "" };
     (!parses || usable < requirements.len())
         .then(|| format!("spec.resourceAttributes.{name} {extent}ignored due to parse error"))
@@ -171,13 +171,13 @@ async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> 
     let namespace = review.str_at("/spec/namespace").to_owned();
     let (found, errors) = authorizer.rules(user, &namespace).await?;
     let mut resources = Vec::new();
-    let mut others = Vec::new();
+    let mut non_resources = Vec::new();
     for rule in &found {
         let value = rule_value(rule);
-        if rule.urls.is_empty() { resources.push(value) } else { others.push(value) }
+        if rule.urls.is_empty() { resources.push(value) } else { non_resources.push(value) }
     }
     let mut status = json!({
-        "resourceRules": resources, "nonResourceRules": others, "incomplete": !errors.is_empty(),
+        "resourceRules": resources, "nonResourceRules": non_resources, "incomplete": !errors.is_empty(),
     });
     if !errors.is_empty() {
         status["evaluationError"] = aggregate(&errors).into();

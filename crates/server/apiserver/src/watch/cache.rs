@@ -93,7 +93,7 @@ impl Freshness {
 pub struct Cache {
     store: Arc<dyn Store>,
     /// Whether people get the last known state while the store has no quorum.
-    stale: bool,
+    allows_stale_reads: bool,
     /// Built-in resources, by key prefix.
     built_in: Resources,
     /// The same by plural, with their group.
@@ -122,12 +122,12 @@ struct LocatedKey<'a> {
 }
 
 impl Cache {
-    /// Fills the caches from the store. `stale` lets consistent reads use the last known state while the store has no
+    /// Fills the caches from the store. `allows_stale_reads` lets consistent reads use the last known state while the store has no
     /// quorum.
     pub async fn load(
         store: Arc<dyn Store>,
         catalog: Catalog,
-        stale: bool,
+        allows_stale_reads: bool,
     ) -> Result<Arc<Cache>, StoreError> {
         let retention = Arc::<Retention>::default();
         let mut built_in = Resources::new();
@@ -143,8 +143,18 @@ impl Cache {
         let revision = watch::Sender::new(0);
         let packer = Mutex::default();
         let recent = Mutex::default();
-        let cache =
-            Cache { store, stale, built_in, by_plural, custom, catalog, revision, packer, recent, retention };
+        let cache = Cache {
+            store,
+            allows_stale_reads,
+            built_in,
+            by_plural,
+            custom,
+            catalog,
+            revision,
+            packer,
+            recent,
+            retention,
+        };
         let (mut listed, revision) = cache.list_store().await?;
         for (prefix, resource) in cache.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
@@ -305,7 +315,7 @@ impl Cache {
 
     /// Whether this user's read may continue with the last known state after the store failed.
     pub fn despite(&self, error: StoreError, user: &UserInfo) -> Result<Freshness, ApiError> {
-        if self.stale && matches!(error, StoreError::Unavailable(_)) && is_person(user) {
+        if self.allows_stale_reads && matches!(error, StoreError::Unavailable(_)) && is_person(user) {
             tracing::debug!(%error, "serving a read from the last known state");
             return Ok(Freshness::LastKnown);
         }
@@ -332,14 +342,14 @@ impl Cache {
 
     /// Lists the store, after applying its CRDs.
     async fn list_store(&self) -> Result<(Listed, u64), StoreError> {
-        let mut definitions = BTreeMap::new();
+        let mut crds = BTreeMap::new();
         let revision = self
             .each(CRD_PREFIX, None, |item| {
                 let name = item.key.strip_prefix(CRD_PREFIX).unwrap_or_default().to_owned();
-                definitions.insert(name, (item.value, item.mod_revision));
+                crds.insert(name, (item.value, item.mod_revision));
             })
             .await?;
-        self.define_all(&definitions, revision);
+        self.define_all(&crds, revision);
         let mut listed = Listed::new();
         self.each(REGISTRY, Some(revision), |item| {
             if let Some(LocatedKey { prefix, key, .. }) = self.place(&item.key) {
@@ -405,13 +415,13 @@ impl Cache {
     }
 
     /// Applies all CRDs at once. New resources get empty caches, which the caller fills.
-    fn define_all(&self, definitions: &BTreeMap<String, (Bytes, u64)>, revision: u64) {
+    fn define_all(&self, crds: &BTreeMap<String, (Bytes, u64)>, revision: u64) {
         let catalog = self.catalog();
-        for custom in catalog.customs().filter(|custom| !definitions.contains_key(&*custom.name)) {
+        for custom in catalog.customs().filter(|custom| !crds.contains_key(&*custom.name)) {
             self.define(&custom.name, None, Vec::new(), revision);
         }
-        for (name, (bytes, at)) in definitions {
-            let change = CrdChange::of(&self.catalog(), name, Some((bytes, *at)));
+        for (name, (bytes, crd_revision)) in crds {
+            let change = CrdChange::of(&self.catalog(), name, Some((bytes, *crd_revision)));
             if let Some(change) = change {
                 self.define(name, change.custom, Vec::new(), revision);
             }
@@ -440,12 +450,12 @@ impl Cache {
             }
             None => {}
         }
-        let gone = custom.is_none();
+        let is_deleted = custom.is_none();
         {
             let mut catalog = self.catalog.write().unwrap_or_else(PoisonError::into_inner);
             *catalog = Arc::new(catalog.with(group, plural, custom));
         }
-        if gone {
+        if is_deleted {
             if let Some(removed) = self.custom_mut().remove(&prefix) {
                 removed.end();
             }

@@ -29,7 +29,7 @@ pub(super) enum Attribute {
 impl Attribute {
     fn of<'a>(&self, resource: &Resource, object: &'a Cached) -> Option<&'a str> {
         match self {
-            Attribute::Field(at) => object.selected(resource).field(*at),
+            Attribute::Field(position) => object.selected(resource).field(*position),
             Attribute::Label(key) => object.selected(resource).label(key),
         }
     }
@@ -43,7 +43,7 @@ pub(super) struct FieldIndices(BTreeMap<Attribute, FieldIndex>);
 struct FieldIndex {
     by_value: BTreeMap<Box<str>, BTreeSet<Entry>>,
     /// Changes since the index was last used.
-    unasked: usize,
+    changes_since_use: usize,
 }
 
 impl FieldIndices {
@@ -67,7 +67,7 @@ impl FieldIndices {
             }
             self.0.insert(attribute.clone(), index);
         }
-        self.0.get_mut(attribute)?.unasked = 0;
+        self.0.get_mut(attribute)?.changes_since_use = 0;
         Some(self.find(attribute, value).map_or(0, BTreeSet::len))
     }
 
@@ -76,26 +76,26 @@ impl FieldIndices {
         self.0.get(attribute)?.by_value.get(value)
     }
 
-    /// One object was `before` and is `now`. `total` is how many there are.
+    /// One object was `previous` and is `current`. `total` is how many there are.
     pub(super) fn change(
         &mut self,
         resource: &Resource,
         total: usize,
-        before: Option<&Arc<Cached>>,
-        now: Option<&Arc<Cached>>,
+        previous: Option<&Arc<Cached>>,
+        current: Option<&Arc<Cached>>,
     ) {
-        let timeout = MIN_UNUSED_CHANGES.max(2 * total);
+        let max_unused_changes = MIN_UNUSED_CHANGES.max(2 * total);
         self.0.retain(|attribute, index| {
-            index.unasked += 1;
-            if index.unasked > timeout {
+            index.changes_since_use += 1;
+            if index.changes_since_use > max_unused_changes {
                 return false;
             }
-            let value = now.and_then(|now| attribute.of(resource, now));
-            if let Some(before) = before {
-                index.remove(attribute.of(resource, before).filter(|old| Some(*old) != value), before);
+            let value = current.and_then(|current| attribute.of(resource, current));
+            if let Some(previous) = previous {
+                index.remove(attribute.of(resource, previous).filter(|old| Some(*old) != value), previous);
             }
-            if let Some(now) = now {
-                index.insert(value, now);
+            if let Some(current) = current {
+                index.insert(value, current);
             }
             true
         });

@@ -106,7 +106,7 @@ impl Lookup for Cache {
         Ok(self.scan_selected("", "pods", &Selection::by(namespace, "spec.nodeName", node), text))
     }
 
-    async fn labelled(
+    async fn list_by_label(
         &self,
         group: &str,
         plural: &str,
@@ -144,7 +144,7 @@ impl Lookup for Cache {
         built_in.unwrap_or_else(|| self.by_name(group, plural).map_or(0, |cache| cache.changed_at()))
     }
 
-    async fn fresh(&self) -> Result<(), ApiError> {
+    async fn wait_until_fresh(&self) -> Result<(), ApiError> {
         self.catch_up().await
     }
 }

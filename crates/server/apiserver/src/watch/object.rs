@@ -51,8 +51,8 @@ impl Index {
 
     /// The value of a label.
     pub fn label(&self, key: &str) -> Option<&str> {
-        let at = self.labels.binary_search_by(|(name, _)| self.part(name).cmp(key)).ok()?;
-        Some(self.part(&self.labels[at].1))
+        let position = self.labels.binary_search_by(|(name, _)| self.part(name).cmp(key)).ok()?;
+        Some(self.part(&self.labels[position].1))
     }
 
     /// The keys and values of all labels.
@@ -61,8 +61,8 @@ impl Index {
     }
 
     /// The value of the selectable field at this position.
-    pub fn field(&self, at: usize) -> Option<&str> {
-        self.fields.get(at).map(|span| self.part(span))
+    pub fn field(&self, position: usize) -> Option<&str> {
+        self.fields.get(position).map(|span| self.part(span))
     }
 }
 
@@ -200,8 +200,8 @@ impl Cached {
     pub fn selected(&self, resource: &Resource) -> &Index {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
-            let places: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
-            let read = partial::read(&self.bytes(), &places);
+            let pointers: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
+            let read = partial::read(&self.bytes(), &pointers);
             let read = read.inspect_err(|error| self.log_decode_error(error));
             Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
         })
@@ -214,12 +214,12 @@ impl Cached {
 
     /// The value without `managedFields`, shared while any reader holds it. Not for updates or responses.
     pub fn content(&self) -> Option<Arc<Value>> {
-        let mut held = self.content.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(value) = held.upgrade() {
+        let mut shared = self.content.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(value) = shared.upgrade() {
             return Some(value);
         }
         let value = Arc::new(self.decode(encode::parse_unowned)?);
-        *held = Arc::downgrade(&value);
+        *shared = Arc::downgrade(&value);
         Some(value)
     }
 

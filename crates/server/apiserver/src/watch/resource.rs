@@ -46,15 +46,15 @@ struct Channel {
     wake: watch::Sender<u64>,
     watchers: usize,
     /// The subscribers that have unread events.
-    behind: usize,
+    lagging_watchers: usize,
 }
 
 impl Channel {
     /// A subscriber has caught up. Events that all have read are dropped: otherwise per-node rings would keep every
     /// state of every pod.
     fn caught_up(&mut self) {
-        self.behind -= 1;
-        if self.behind == 0 {
+        self.lagging_watchers -= 1;
+        if self.lagging_watchers == 0 {
             self.ring.clear();
         }
     }
@@ -67,7 +67,7 @@ struct Inner {
     bytes: usize,
     /// Those of `objects` that the store could not read.
     unreadable: BTreeSet<Entry>,
-    by_field: FieldIndices,
+    indexes: FieldIndices,
     history: Ring,
     /// Watching is possible from this revision on: the history holds every later event.
     oldest: u64,
@@ -172,11 +172,11 @@ impl ResourceCache {
         let mut inner = self.lock();
         let revision = inner.changed;
         // Selectors are evaluated outside the lock, so with one the limit can only be applied afterwards.
-        let most = if selection.is_filtered() { usize::MAX } else { limit };
-        let (found, more) = inner.candidates(&self.resource, selection, most);
+        let max_count = if selection.is_filtered() { usize::MAX } else { limit };
+        let (found, omitted) = inner.candidates(&self.resource, selection, max_count);
         drop(inner);
         let mut objects = self.filter(selection, found);
-        let remaining = more + objects.len().saturating_sub(limit);
+        let remaining = omitted + objects.len().saturating_sub(limit);
         objects.truncate(limit);
         Found { objects, remaining, revision }
     }
@@ -193,7 +193,7 @@ impl ResourceCache {
         let mut inner = self.lock();
         inner.oldest = revision;
         inner.changed = revision;
-        inner.by_field.clear();
+        inner.indexes.clear();
         inner.bytes = objects.iter().map(|object| object.size()).sum();
         // `collect` fills the nodes of the tree, where inserting in order leaves them half empty.
         inner.objects = objects.into_iter().map(Entry).collect();
@@ -206,7 +206,7 @@ impl ResourceCache {
 
     /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.
     pub(super) fn catch_up_with(&self, mut changed: Vec<Arc<Cached>>, revision: u64) {
-        let gone: Vec<String> = {
+        let deleted_keys: Vec<String> = {
             let listed: BTreeSet<&str> = changed.iter().map(|object| &*object.key).collect_btree();
             let inner = self.lock();
             let keys = inner.objects.iter().map(|entry| &*entry.0.key);
@@ -219,7 +219,7 @@ impl ResourceCache {
         for object in changed {
             self.put_locked(&mut inner, object);
         }
-        for key in gone {
+        for key in deleted_keys {
             self.delete_locked(&mut inner, &key, revision);
         }
     }
@@ -297,7 +297,7 @@ impl ResourceCache {
             ring: Ring::default(),
             wake: watch::Sender::new(0),
             watchers: 0,
-            behind: 0,
+            lagging_watchers: 0,
         });
         channel.watchers += 1;
         let next = channel.ring.next();
@@ -307,13 +307,13 @@ impl ResourceCache {
 }
 
 impl Inner {
-    /// A superset of the selection in key order, narrowed by keys and indexes. Objects after the first `most` are only
+    /// A superset of the selection in key order, narrowed by keys and indexes. Objects after the first `max_count` are only
     /// counted.
     fn candidates(
         &mut self,
         resource: &Resource,
         selection: &Selection,
-        most: usize,
+        max_count: usize,
     ) -> (Vec<Arc<Cached>>, usize) {
         let interest = selection.interest(resource);
         if let Interest::Object(key) = &interest {
@@ -326,25 +326,25 @@ impl Inner {
         let indexed = match &interest {
             Interest::Field { position, value } => {
                 let attribute = Attribute::Field(*position);
-                self.by_field
+                self.indexes
                     .prepare(resource, &self.objects, &attribute, value)
                     .map(|_| (attribute, value.as_str()))
             }
             _ => self.narrowest_label(resource, selection, range),
         };
-        let among = match &indexed {
-            Some((attribute, value)) => self.by_field.find(attribute, value),
+        let entries = match &indexed {
+            Some((attribute, value)) => self.indexes.find(attribute, value),
             None => Some(&self.objects),
         };
         // An unreadable object may have any labels and fields.
         let widened = (indexed.is_some() && !self.unreadable.is_empty()).then(|| {
-            among.into_iter().flatten().chain(&self.unreadable).cloned().collect_btree::<BTreeSet<_>>()
+            entries.into_iter().flatten().chain(&self.unreadable).cloned().collect_btree::<BTreeSet<_>>()
         });
-        let Some(among) = widened.as_ref().or(among) else { return (Vec::new(), 0) };
-        let mut found = among.range::<str, _>(range);
-        let first: Vec<_> = found.by_ref().take(most).map(|entry| entry.0.clone()).collect();
-        let more = if namespace.is_none() { among.len() - first.len() } else { found.count() };
-        (first, more)
+        let Some(entries) = widened.as_ref().or(entries) else { return (Vec::new(), 0) };
+        let mut found = entries.range::<str, _>(range);
+        let first: Vec<_> = found.by_ref().take(max_count).map(|entry| entry.0.clone()).collect();
+        let omitted = if namespace.is_none() { entries.len() - first.len() } else { found.count() };
+        (first, omitted)
     }
 
     /// The required label that the fewest objects have, if an index of it pays.
@@ -360,7 +360,7 @@ impl Inner {
         }
         let counted = selection.required_labels().filter_map(|(key, value)| {
             let attribute = Attribute::Label(key.into());
-            Some((self.by_field.prepare(resource, &self.objects, &attribute, value)?, attribute, value))
+            Some((self.indexes.prepare(resource, &self.objects, &attribute, value)?, attribute, value))
         });
         counted.min_by_key(|(count, ..)| *count).map(|(_, attribute, value)| (attribute, value))
     }
@@ -368,13 +368,15 @@ impl Inner {
     /// The ring for a new watcher. Of several required labels, it takes the one that the fewest others watch, since a
     /// label that many selectors have in common is on many objects.
     fn interest(&self, resource: &Resource, selection: &Selection) -> Interest {
-        let wide = selection.interest(resource);
-        if !matches!(wide, Interest::All | Interest::Namespace(_)) {
-            return wide;
+        let without_labels = selection.interest(resource);
+        if !matches!(without_labels, Interest::All | Interest::Namespace(_)) {
+            return without_labels;
         }
         let rings =
             selection.required_labels().map(|(key, value)| Interest::label(&selection.namespace, key, value));
-        rings.min_by_key(|ring| self.channels.get(ring).map_or(0, |channel| channel.watchers)).unwrap_or(wide)
+        rings
+            .min_by_key(|ring| self.channels.get(ring).map_or(0, |channel| channel.watchers))
+            .unwrap_or(without_labels)
     }
 
     fn capacity(&self) -> Capacity {
@@ -382,13 +384,13 @@ impl Inner {
     }
 
     fn publish(&mut self, resource: &Resource, event: Event) {
-        let now = (!event.deleted).then_some(&event.object);
-        self.by_field.change(resource, self.objects.len(), event.previous.as_ref(), now);
+        let current = (!event.deleted).then_some(&event.object);
+        self.indexes.change(resource, self.objects.len(), event.previous.as_ref(), current);
         self.changed = event.revision;
-        self.bytes += now.map_or(0, |object| object.size());
+        self.bytes += current.map_or(0, |object| object.size());
         self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.size());
         let mut fields_unknown = self.unreadable.remove(&*event.object.key);
-        if let Some(object) = now.filter(|object| object.is_unreadable()) {
+        if let Some(object) = current.filter(|object| object.is_unreadable()) {
             log_unreadable(resource, object);
             self.unreadable.insert(Entry(object.clone()));
             fields_unknown = true;
@@ -406,11 +408,11 @@ impl Inner {
         }
         // The old or the new state is unreadable, so the event may concern any field or label.
         if fields_unknown {
-            let by_field = self
+            let indexes = self
                 .channels
                 .keys()
                 .filter(|interest| matches!(interest, Interest::Field { .. } | Interest::Label(_)));
-            for interest in by_field.cloned().collect::<Vec<_>>() {
+            for interest in indexes.cloned().collect::<Vec<_>>() {
                 self.deliver(&interest, &event);
             }
             return;
@@ -440,10 +442,11 @@ impl Inner {
         if !matches!(next, Some((Interest::Label(label), _)) if label.starts_with(&prefix)) {
             return;
         }
-        let now = (!event.deleted).then(|| event.object.selected(resource));
+        let current = (!event.deleted).then(|| event.object.selected(resource));
         let before = event.previous.iter().flat_map(|previous| previous.selected(resource).labels());
-        let removed = before.filter(|(key, value)| now.is_none_or(|now| now.label(key) != Some(*value)));
-        for (key, value) in removed.chain(now.into_iter().flat_map(|now| now.labels())) {
+        let removed =
+            before.filter(|(key, value)| current.is_none_or(|current| current.label(key) != Some(*value)));
+        for (key, value) in removed.chain(current.into_iter().flat_map(|current| current.labels())) {
             self.deliver(&Interest::label(namespace, key, value), event);
         }
     }
@@ -451,15 +454,15 @@ impl Inner {
     /// An event concerns the value that a field has, and the one that it had.
     fn deliver_by_field(&mut self, resource: &Resource, position: usize, event: &Arc<Event>) {
         let value = |object: &Cached| object.selected(resource).field(position).map(str::to_owned);
-        let now = if event.deleted { None } else { value(&event.object) };
+        let current = if event.deleted { None } else { value(&event.object) };
         let before = event.previous.as_deref().and_then(value);
-        if before != now
+        if before != current
             && let Some(before) = before
         {
             self.deliver(&Interest::Field { position, value: before }, event);
         }
-        if let Some(now) = now {
-            self.deliver(&Interest::Field { position, value: now }, event);
+        if let Some(current) = current {
+            self.deliver(&Interest::Field { position, value: current }, event);
         }
     }
 
@@ -467,7 +470,7 @@ impl Inner {
         let capacity = self.capacity();
         if let Some(channel) = self.channels.get_mut(interest) {
             channel.ring.push(event.clone(), capacity);
-            channel.behind = channel.watchers;
+            channel.lagging_watchers = channel.watchers;
             channel.wake.send_replace(channel.ring.next());
         }
     }
@@ -502,12 +505,13 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Up to `most` further events of at most `bytes` together, or one that is larger.
-    pub fn take(&mut self, most: usize, bytes: usize) -> Next {
+    /// Up to `max_count` further events of at most `bytes` together, or one that is larger.
+    pub fn take(&mut self, max_count: usize, bytes: usize) -> Next {
         let inner = &mut *self.cache.lock();
         if !self.missed.is_empty() {
-            let most = most.min(usize::try_from(self.missed.end - self.missed.start).unwrap_or(usize::MAX));
-            let Some(events) = inner.history.read(self.missed.start, most, bytes) else {
+            let max_count =
+                max_count.min(usize::try_from(self.missed.end - self.missed.start).unwrap_or(usize::MAX));
+            let Some(events) = inner.history.read(self.missed.start, max_count, bytes) else {
                 return Next::Lost(TooOld { requested: self.changed, oldest: inner.oldest });
             };
             self.missed.start += events.len() as u64;
@@ -518,7 +522,7 @@ impl Subscription {
         if inner.ended && self.next >= channel.ring.next() {
             return Next::Ended;
         }
-        let Some(events) = channel.ring.read(self.next, most, bytes) else {
+        let Some(events) = channel.ring.read(self.next, max_count, bytes) else {
             let oldest = channel.ring.events.front().map_or(inner.changed, |event| event.revision);
             return Next::Lost(TooOld { requested: self.changed, oldest });
         };

@@ -95,10 +95,10 @@ impl Ring {
         last
     }
 
-    /// Events from a sequence number on, up to `most` and `bytes` or one larger; `None` if it was dropped.
-    pub fn read(&self, from: u64, most: usize, bytes: usize) -> Option<Vec<Arc<Event>>> {
+    /// Events from a sequence number on, up to `max_count` and `bytes` or one larger; `None` if it was dropped.
+    pub fn read(&self, from: u64, max_count: usize, bytes: usize) -> Option<Vec<Arc<Event>>> {
         let start = usize::try_from(from.checked_sub(self.first)?).unwrap_or(usize::MAX);
-        let waiting = self.events.iter().skip(start).take(most);
+        let waiting = self.events.iter().skip(start).take(max_count);
         let count = batch_length(waiting.clone().map(|event| event.size()), bytes);
         Some(waiting.take(count).cloned().collect())
     }

@@ -33,12 +33,12 @@ impl Selection {
         let fields =
             FieldSelector::parse(fields).map_err(|error| ApiError::bad_request(error.to_string()))?;
         for term in fields.terms() {
-            let known = match term.field.as_str() {
+            let is_selectable = match term.field.as_str() {
                 "metadata.name" => true,
                 "metadata.namespace" => resource.namespaced(),
                 other => resource.selectable.iter().any(|field| field.field == other),
             };
-            if !known {
+            if !is_selectable {
                 return Err(ApiError::bad_request(if resource.selectable.is_empty() {
                     format!(
                         "{:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"",
@@ -60,10 +60,14 @@ impl Selection {
     /// The same with the fields of a view, such as an Event of `events.k8s.io`, under the stored resource's names.
     pub fn stored_as(self, view: &Resource, stored: &Resource) -> Selection {
         let renamed = self.fields.terms().iter().map(|term| {
-            let own = view.selectable.iter().find(|field| field.field == term.field);
-            let same =
-                own.and_then(|own| stored.selectable.iter().find(|field| field.pointers == own.pointers));
-            FieldTerm { field: same.map_or(&*term.field, |same| &same.field).to_owned(), ..term.clone() }
+            let view_field = view.selectable.iter().find(|field| field.field == term.field);
+            let stored_field = view_field.and_then(|view_field| {
+                stored.selectable.iter().find(|field| field.pointers == view_field.pointers)
+            });
+            FieldTerm {
+                field: stored_field.map_or(&*term.field, |stored_field| &stored_field.field).to_owned(),
+                ..term.clone()
+            }
         });
         Selection { fields: renamed.collect(), ..self }
     }

@@ -77,8 +77,13 @@ pub struct WatchPlan {
 
 impl WatchPlan {
     /// The watch, written by `render`, until `shutdown`.
-    pub fn with(self, all: Arc<Cache>, render: Arc<dyn Render>, shutdown: CancellationToken) -> WatchRequest {
-        WatchRequest { plan: self, all, render, shutdown }
+    pub fn with(
+        self,
+        caches: Arc<Cache>,
+        render: Arc<dyn Render>,
+        shutdown: CancellationToken,
+    ) -> WatchRequest {
+        WatchRequest { plan: self, caches, render, shutdown }
     }
 }
 
@@ -87,7 +92,7 @@ pub struct WatchRequest {
     /// The watched resource.
     plan: WatchPlan,
     /// The cache of all resources, whose revision bookmarks report.
-    all: Arc<Cache>,
+    caches: Arc<Cache>,
     /// The encoding of objects.
     render: Arc<dyn Render>,
     /// Ends all watches.
@@ -103,8 +108,8 @@ pub(crate) fn watch_body(
     let (mut watcher, objects) = match Watcher::new(request) {
         Ok(started) => started,
         // Once a watch is authorized and well-formed, errors are sent as events.
-        Err(lost) => {
-            let event = Full::new(render.frame(error_frame(lost)));
+        Err(too_old) => {
+            let event = Full::new(render.frame(error_frame(too_old)));
             return Ok(event.map_err(|never| match never {}).boxed_unsync());
         }
     };
@@ -122,8 +127,8 @@ pub(crate) fn watch_body(
 }
 
 /// The ERROR event that tells a client to list again.
-fn error_frame(lost: TooOld) -> Bytes {
-    frame_of(&ApiError::too_old_resource_version(lost.requested, lost.oldest))
+fn error_frame(too_old: TooOld) -> Bytes {
+    frame_of(&ApiError::too_old_resource_version(too_old.requested, too_old.oldest))
 }
 
 fn frame_of(error: &ApiError) -> Bytes {
@@ -133,7 +138,7 @@ fn frame_of(error: &ApiError) -> Bytes {
 /// Changes that are sent together.
 #[derive(Default)]
 struct Batch {
-    kinds: Vec<&'static str>,
+    event_types: Vec<&'static str>,
     objects: Vec<Arc<Cached>>,
     /// The states before the MODIFIED events, in their order; only if the selection has deferred fields.
     previous: Vec<Arc<Cached>>,
@@ -145,7 +150,7 @@ struct Batch {
 
 impl Batch {
     fn push(&mut self, kind: &'static str, object: Arc<Cached>) {
-        self.kinds.push(kind);
+        self.event_types.push(kind);
         self.objects.push(object);
     }
 }
@@ -160,7 +165,7 @@ struct Watcher {
     /// Changes up to here were seen by the client before.
     skip_until: u64,
     /// The newest revision that the client knows.
-    sent: u64,
+    sent_revision: u64,
     deadline: Instant,
     bookmark_at: Instant,
     ended: bool,
@@ -173,12 +178,12 @@ impl Watcher {
         let mut count = 0;
         let mut skip_until = 0;
         // Read before the cursor is created, so the cursor's initial state includes this revision.
-        let reached = request.all.revision();
-        let (subscription, sent) = match request.plan.start {
+        let reached = request.caches.revision();
+        let (subscription, sent_revision) = match request.plan.start {
             Start::Initial => {
                 let (objects, subscription) = request.plan.cache.list_and_subscribe(&request.plan.selection);
                 count = objects.capacity();
-                initial = Some(request.all.retention().backlog(objects));
+                initial = Some(request.caches.retention().backlog(objects));
                 (subscription, reached)
             }
             Start::Now => (request.plan.cache.subscribe(&request.plan.selection, None)?, reached),
@@ -191,10 +196,10 @@ impl Watcher {
         let watcher = Watcher {
             _claim: None,
             initial,
-            initial_end: request.plan.mark_initial_end.then_some(sent),
+            initial_end: request.plan.mark_initial_end.then_some(sent_revision),
             subscription,
             skip_until,
-            sent,
+            sent_revision,
             deadline: now + request.plan.timeout,
             bookmark_at: now + BOOKMARK_INTERVAL,
             ended: false,
@@ -287,9 +292,9 @@ impl Watcher {
                     self.ended = true;
                     break;
                 }
-                Next::Lost(lost) => {
+                Next::Lost(too_old) => {
                     self.ended = true;
-                    batch.error = Some(error_frame(lost));
+                    batch.error = Some(error_frame(too_old));
                     break;
                 }
             }
@@ -300,7 +305,7 @@ impl Watcher {
     /// Encodes a non-empty batch; the result is empty if nothing is selected after conversion. A failed conversion
     /// closes the watch.
     async fn written(&mut self, batch: Batch) -> Option<Bytes> {
-        let Batch { kinds, mut objects, previous, live, error } = batch;
+        let Batch { event_types, mut objects, previous, live, error } = batch;
         let error = error.map(|line| self.request.render.frame(line));
         if objects.is_empty() {
             return error;
@@ -322,12 +327,12 @@ impl Watcher {
                 }
             }
         }
-        let (objects, previous) = objects.split_at(kinds.len());
+        let (objects, previous) = objects.split_at(event_types.len());
         let mut previous = previous.iter();
         let WatchPlan { selection, cache, .. } = &self.request.plan;
         let selected = |object: &Cached| selection.matches_converted(cache.resource(), object);
-        let mut events = Vec::with_capacity(kinds.len());
-        for (kind, object) in kinds.into_iter().zip(objects) {
+        let mut events = Vec::with_capacity(event_types.len());
+        for (kind, object) in event_types.into_iter().zip(objects) {
             let before = if kind == "MODIFIED" { previous.next() } else { None };
             match (before, selected(object)) {
                 (Some(before), true) if !selected(before) => events.push(("ADDED", object.clone())),
@@ -351,17 +356,17 @@ impl Watcher {
         if event.revision <= self.skip_until || batch.error.is_some() {
             return;
         }
-        self.sent = self.sent.max(event.revision);
+        self.sent_revision = self.sent_revision.max(event.revision);
         let selected =
             |object: &Cached| self.request.plan.selection.matches(self.request.plan.cache.resource(), object);
         let is_selected = !event.deleted && selected(&event.object);
         let was_selected = event.previous.as_deref().is_some_and(selected);
-        let hidden = |object: &Cached| object.is_unreadable() && !self.request.plan.placeholders;
+        let is_hidden = |object: &Cached| object.is_unreadable() && !self.request.plan.placeholders;
         match (was_selected, is_selected, &event.previous) {
             // The client keeps the last state that it saw.
-            (_, true, _) if hidden(&event.object) => {}
+            (_, true, _) if is_hidden(&event.object) => {}
             // A DELETED event needs the last state, so the client has to list again.
-            (true, false, Some(previous)) if hidden(previous) => {
+            (true, false, Some(previous)) if is_hidden(previous) => {
                 self.fail(batch, &ApiError::expired("an unreadable object was deleted or replaced"));
             }
             (false, true, _) => batch.push("ADDED", event.object.clone()),
@@ -378,7 +383,7 @@ impl Watcher {
     }
 
     fn bookmark(&mut self, revision: u64, initial_end: bool) -> Bytes {
-        self.sent = self.sent.max(revision);
+        self.sent_revision = self.sent_revision.max(revision);
         let render = &self.request.render;
         let object = render.bookmark(revision, initial_end);
         render.frame(format!("{{\"type\":\"BOOKMARK\",\"object\":{object}}}\n").into())
@@ -387,12 +392,12 @@ impl Watcher {
     /// A bookmark, or the changes that came before one could be sent.
     async fn progress(&mut self) -> Option<Bytes> {
         // In this order: all changes up to `reached` are in the ring once `reached` is read.
-        let reached = self.request.all.revision();
+        let reached = self.request.caches.revision();
         let changes = self.changes();
         if let Some(bytes) = self.written(changes).await {
             return Some(bytes);
         }
-        (reached > self.sent).then(|| self.bookmark(reached, false))
+        (reached > self.sent_revision).then(|| self.bookmark(reached, false))
     }
 
     async fn end(&mut self) -> Option<Bytes> {

@@ -73,13 +73,13 @@ impl BoundPolicy {
         subject: &Subject<'_>,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ConfigurationError> {
-        let form = self.matching.matching_resource(cache, subject, object).await;
-        let form = form.map_err(ConfigurationError::Lookup)?;
+        let matched_resource = self.matching.matching_resource(cache, subject, object).await;
+        let matched_resource = matched_resource.map_err(ConfigurationError::Lookup)?;
         // An unknown `paramKind` is an error of the policy, whatever its bindings match or refer to.
-        if let Some(param_kind) = self.param_kind.as_ref().filter(|_| form.is_some()) {
+        if let Some(param_kind) = self.param_kind.as_ref().filter(|_| matched_resource.is_some()) {
             param_kind.resource(&cache.catalog())?;
         }
-        Ok(form)
+        Ok(matched_resource)
     }
 
     /// Whether the policy's rules match a request.
@@ -97,8 +97,8 @@ impl BoundPolicy {
         binding: &Binding,
     ) -> Result<Vec<Option<Arc<Value>>>, ConfigurationError> {
         if let Some(matching) = &binding.matching {
-            let form = matching.matching_resource(&dynamic.cache, subject, object).await;
-            if form.map_err(ConfigurationError::Lookup)?.is_none() {
+            let matched_resource = matching.matching_resource(&dynamic.cache, subject, object).await;
+            if matched_resource.map_err(ConfigurationError::Lookup)?.is_none() {
                 return Ok(Vec::new());
             }
         }

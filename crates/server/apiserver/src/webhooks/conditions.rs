@@ -38,7 +38,7 @@ impl<'a> Input<'a> {
     pub async fn new(
         converter: &Converter,
         subject: &Subject<'a>,
-        form: &Resource,
+        matched_resource: &Resource,
         object: Option<&'a Value>,
     ) -> Result<Input<'a>, ApiError> {
         let resource = Attributes {
@@ -50,9 +50,9 @@ impl<'a> Input<'a> {
             name: subject.name().to_owned(),
             ..Attributes::default()
         };
-        let [object, old] = subject.both(converter, form, object).await?;
+        let [object, old] = subject.both(converter, matched_resource, object).await?;
         Ok(Input {
-            request: Value::Object(subject.request(form)),
+            request: Value::Object(subject.request(matched_resource)),
             object,
             old,
             resource,
@@ -66,16 +66,16 @@ impl<'a> Input<'a> {
 /// The resolved authorization checks, and the first unresolved one.
 #[derive(Default)]
 pub struct AuthorizerChecks {
-    replies: Vec<(Attributes, Decision)>,
-    open: RefCell<Option<Attributes>>,
+    resolved: Vec<(Attributes, Decision)>,
+    unresolved: RefCell<Option<Attributes>>,
 }
 
 impl Authorizer for AuthorizerChecks {
-    fn authorize(&self, question: &Attributes) -> Decision {
-        if let Some((_, decision)) = self.replies.iter().find(|(known, _)| known == question) {
+    fn authorize(&self, attributes: &Attributes) -> Decision {
+        if let Some((_, decision)) = self.resolved.iter().find(|(checks, _)| checks == attributes) {
             return decision.clone();
         }
-        self.open.borrow_mut().get_or_insert_with(|| question.clone());
+        self.unresolved.borrow_mut().get_or_insert_with(|| attributes.clone());
         Decision::default()
     }
 }
@@ -86,15 +86,15 @@ pub async fn evaluate<T>(
     input: &Input<'_>,
     evaluate: impl Fn(&AuthorizerChecks) -> T,
 ) -> Result<T, ApiError> {
-    let mut responses = Vec::new();
+    let mut resolved = Vec::new();
     loop {
-        let (verdict, open) = attempt(&evaluate, &mut responses);
-        let Some(question) = open else { return Ok(verdict) };
-        if responses.len() >= MAX_AUTHORIZER_CHECKS {
+        let (verdict, unresolved) = attempt(&evaluate, &mut resolved);
+        let Some(attributes) = unresolved else { return Ok(verdict) };
+        if resolved.len() >= MAX_AUTHORIZER_CHECKS {
             return Err(ApiError::internal("too many authorization checks in one expression"));
         }
-        let decision = authorize_check(gate, input.user, &question).await;
-        responses.push((question, decision));
+        let decision = authorize_check(gate, input.user, &attributes).await;
+        resolved.push((attributes, decision));
     }
 }
 
@@ -109,16 +109,16 @@ pub fn with_compile_error(verdict: Verdict, error: Option<&str>) -> Verdict {
 /// One evaluation, with its first unresolved check.
 fn attempt<T>(
     evaluate: &impl Fn(&AuthorizerChecks) -> T,
-    replies: &mut Vec<(Attributes, Decision)>,
+    resolved: &mut Vec<(Attributes, Decision)>,
 ) -> (T, Option<Attributes>) {
-    let known = AuthorizerChecks { replies: std::mem::take(replies), open: RefCell::default() };
-    let verdict = evaluate(&known);
-    *replies = known.replies;
-    (verdict, known.open.into_inner())
+    let checks = AuthorizerChecks { resolved: std::mem::take(resolved), unresolved: RefCell::default() };
+    let verdict = evaluate(&checks);
+    *resolved = checks.resolved;
+    (verdict, checks.unresolved.into_inner())
 }
 
 impl Input<'_> {
-    pub fn variables<'a>(&'a self, known: &'a AuthorizerChecks) -> Variables<'a> {
+    pub fn variables<'a>(&'a self, checks: &'a AuthorizerChecks) -> Variables<'a> {
         static SCHEMA: LazyLock<Arc<cel::types::Schema>> = LazyLock::new(request_schema);
         fn object(object: Option<&Value>) -> CelValue<'_> {
             object.map_or(CelValue::Null, |object| CelValue::from_json(object, None))
@@ -127,29 +127,29 @@ impl Input<'_> {
             ("object", object(self.object.as_deref())),
             ("oldObject", object(self.old.as_deref())),
             ("request", CelValue::from_json(&self.request, Some(&SCHEMA))),
-            ("authorizer", authorizer(known)),
-            ("authorizer.requestResource", request_resource(known, self.resource.clone())),
+            ("authorizer", authorizer(checks)),
+            ("authorizer.requestResource", request_resource(checks, self.resource.clone())),
             ("namespaceObject", object(self.namespace.as_deref())),
             ("params", object(self.params.as_deref())),
         ])
     }
 }
 
-async fn authorize_check(gate: &dyn Gate, user: &UserInfo, question: &Attributes) -> Decision {
+async fn authorize_check(gate: &dyn Gate, user: &UserInfo, attributes: &Attributes) -> Decision {
     let account =
-        question.service_account.as_ref().map(|(namespace, name)| account_user(namespace, name, ""));
+        attributes.service_account.as_ref().map(|(namespace, name)| account_user(namespace, name, ""));
     let info = RequestInfo {
-        verb: question.verb.clone(),
-        api_group: question.group.clone(),
-        api_version: if question.path.is_none() { "*".to_owned() } else { String::new() },
-        resource: question.resource.clone(),
-        subresource: question.subresource.clone(),
-        namespace: question.namespace.clone(),
-        name: question.name.clone(),
-        path: question.path.clone().unwrap_or_default(),
-        is_resource: question.path.is_none(),
-        label_selector: question.label_selector.clone(),
-        field_selector: question.field_selector.clone(),
+        verb: attributes.verb.clone(),
+        api_group: attributes.group.clone(),
+        api_version: if attributes.path.is_none() { "*".to_owned() } else { String::new() },
+        resource: attributes.resource.clone(),
+        subresource: attributes.subresource.clone(),
+        namespace: attributes.namespace.clone(),
+        name: attributes.name.clone(),
+        path: attributes.path.clone().unwrap_or_default(),
+        is_resource: attributes.path.is_none(),
+        label_selector: attributes.label_selector.clone(),
+        field_selector: attributes.field_selector.clone(),
     };
     match gate.authorize(account.as_ref().unwrap_or(user), &info).await {
         Ok(types::Decision::Allow) => Decision { allowed: true, ..Decision::default() },

@@ -90,20 +90,20 @@ impl DynamicAdmission {
     }
 }
 
-/// Replaces `object` with its mutated version, given as `form`. Returns whether it changed.
+/// Replaces `object` with its mutated version, given as `matched_resource`. Returns whether it changed.
 pub async fn replace(
     converter: &Converter,
     subject: &Subject<'_>,
-    form: &Resource,
+    matched_resource: &Resource,
     mut new: Value,
     validation: FieldValidation,
     object: &mut Value,
 ) -> Result<bool, ApiError> {
     if subject.shows_objects() {
-        let checked = decode::structured(form, new, validation, &mut Vec::new());
+        let checked = decode::structured(matched_resource, new, validation, &mut Vec::new());
         new = checked.map_err(|error| ApiError::internal(error.message()))?;
     }
-    let mut new = subject.put(converter, form, new, object).await?;
+    let mut new = subject.put(converter, matched_resource, new, object).await?;
     if subject.shows_objects() {
         if decode::size_of_defaults(subject.stored(), &new, MAX_DECODED_BYTES) > MAX_DECODED_BYTES {
             return Err(crate::memory::too_many_values(MAX_DECODED_BYTES));

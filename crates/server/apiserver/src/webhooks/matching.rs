@@ -40,9 +40,9 @@ fn texts(value: &Value, field: &str) -> Vec<String> {
     value.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Whether `words` contains `word` or the wildcard.
-fn names(words: &[String], word: &str) -> bool {
-    words.iter().any(|one| one == "*" || one == word)
+/// Whether `patterns` contains `value` or the wildcard.
+fn names(patterns: &[String], value: &str) -> bool {
+    patterns.iter().any(|pattern| pattern == "*" || pattern == value)
 }
 
 impl Rule {
@@ -68,11 +68,11 @@ impl Rule {
     /// Whether the rule matches the request as one for `resource`.
     fn matches(&self, subject: &Subject<'_>, resource: &Resource) -> bool {
         // Namespaces are in no namespace, although their requests name one.
-        let inside = !subject.namespace().is_empty() && !subject.is_about_namespaces();
+        let is_namespaced = !subject.namespace().is_empty() && !subject.is_about_namespaces();
         let scope = match self.scope {
             Scope::All => true,
-            Scope::Namespaced => inside,
-            Scope::Cluster => !inside,
+            Scope::Namespaced => is_namespaced,
+            Scope::Cluster => !is_namespaced,
         };
         let resources = || {
             self.resources.iter().any(|(plural, subresource)| {
@@ -94,11 +94,11 @@ impl Rule {
 pub struct MatchCriteria {
     /// Without rules it is about everything.
     rules: Option<Vec<Rule>>,
-    exceptions: Vec<Rule>,
+    exclude_rules: Vec<Rule>,
     /// `matchPolicy: Exact`.
     exact: bool,
-    namespaces: LabelSelector,
-    objects: LabelSelector,
+    namespace_selector: LabelSelector,
+    object_selector: LabelSelector,
     /// The error of a stored selector that cannot be parsed. It fails the requests that match otherwise.
     selector_error: Option<String>,
 }
@@ -114,11 +114,11 @@ impl MatchCriteria {
 
     pub fn of_resources(resources: &Value) -> MatchCriteria {
         let rules: Vec<Rule> = resources.array_field("resourceRules").iter().map(Rule::of).collect();
-        let exceptions = resources.array_field("excludeResourceRules").iter().map(Rule::of).collect();
-        MatchCriteria::with((!rules.is_empty()).then_some(rules), exceptions, resources)
+        let exclude_rules = resources.array_field("excludeResourceRules").iter().map(Rule::of).collect();
+        MatchCriteria::with((!rules.is_empty()).then_some(rules), exclude_rules, resources)
     }
 
-    fn with(rules: Option<Vec<Rule>>, exceptions: Vec<Rule>, object: &Value) -> MatchCriteria {
+    fn with(rules: Option<Vec<Rule>>, exclude_rules: Vec<Rule>, object: &Value) -> MatchCriteria {
         let mut selector_error = None;
         let mut selector = |field: &str| match object.get(field) {
             None | Some(Value::Null) => LabelSelector::everything(),
@@ -127,10 +127,10 @@ impl MatchCriteria {
                 LabelSelector::everything()
             }),
         };
-        let namespaces = selector("namespaceSelector");
-        let objects = selector("objectSelector");
+        let namespace_selector = selector("namespaceSelector");
+        let object_selector = selector("objectSelector");
         let exact = object["matchPolicy"] == "Exact";
-        MatchCriteria { rules, exceptions, exact, namespaces, objects, selector_error }
+        MatchCriteria { rules, exclude_rules, exact, namespace_selector, object_selector, selector_error }
     }
 
     /// The resource as which a request matches, if the rules and both selectors match.
@@ -140,13 +140,14 @@ impl MatchCriteria {
         subject: &Subject<'_>,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ApiError> {
-        let form = self.form(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
-        if form.is_none() || !self.selects_namespace(cache, subject, object).await? {
+        let matched_resource =
+            self.form(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
+        if matched_resource.is_none() || !self.selects_namespace(cache, subject, object).await? {
             return Ok(None);
         }
         match &self.selector_error {
             Some(error) => Err(ApiError::internal(error)),
-            None => Ok(form),
+            None => Ok(matched_resource),
         }
     }
 
@@ -157,7 +158,7 @@ impl MatchCriteria {
 
     /// The resource as which the rules match a request: the requested one or an equivalent one.
     fn form(&self, catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
-        if self.named(&self.exceptions, catalog, subject).is_some() {
+        if self.named(&self.exclude_rules, catalog, subject).is_some() {
             return None;
         }
         match &self.rules {
@@ -174,16 +175,19 @@ impl MatchCriteria {
         if self.exact || rules.is_empty() {
             return None;
         }
-        let others = subject.other_forms(catalog);
-        rules.iter().find_map(|rule| others.iter().find(|other| rule.matches(subject, other))).cloned()
+        let equivalents = subject.other_forms(catalog);
+        rules.iter().find_map(|rule| equivalents.iter().find(|other| rule.matches(subject, other))).cloned()
     }
 
     /// Whether the object, as it was or as it would be, is selected.
     fn selects_object(&self, subject: &Subject<'_>, object: Option<&Value>) -> bool {
         // The options of an exec or a proxy request cannot have labels, so not even `DoesNotExist` selects them.
         let can_have_labels = subject.operation() != Operation::Connect;
-        let is_selected = |object: &Value| can_have_labels && self.objects.matches(subject.labels(object));
-        self.objects.is_empty() || object.is_some_and(is_selected) || subject.old().is_some_and(is_selected)
+        let is_selected =
+            |object: &Value| can_have_labels && self.object_selector.matches(subject.labels(object));
+        self.object_selector.is_empty()
+            || object.is_some_and(is_selected)
+            || subject.old().is_some_and(is_selected)
     }
 
     async fn selects_namespace(
@@ -193,15 +197,15 @@ impl MatchCriteria {
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
         let name = subject.namespace();
-        if self.namespaces.is_empty() || (name.is_empty() && !subject.is_about_namespaces()) {
+        if self.namespace_selector.is_empty() || (name.is_empty() && !subject.is_about_namespaces()) {
             return Ok(true);
         }
         if let Some(namespace) = object.filter(|_| carries_namespace_labels(subject)) {
-            return Ok(self.namespaces.matches(meta::labels(namespace)));
+            return Ok(self.namespace_selector.matches(meta::labels(namespace)));
         }
         let namespace = cache.get("", "namespaces", "", name).await?;
         let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
-        Ok(self.namespaces.matches(meta::labels(&namespace)))
+        Ok(self.namespace_selector.matches(meta::labels(&namespace)))
     }
 }
 

@@ -146,22 +146,25 @@ impl<'a> Mutation<'a> {
         let hooks = self.hooks.clone();
         let hook = &hooks[index];
         let subject = Subject::new(self.admission, object.as_deref());
-        let Some(form) = matching_resource(self.dynamic, hook, &subject, object.as_deref()).await? else {
+        let Some(matched_resource) =
+            matching_resource(self.dynamic, hook, &subject, object.as_deref()).await?
+        else {
             return Ok(false);
         };
         let started = Instant::now();
-        let requested =
-            call_webhook(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
-        record_call(self.admission.operation, hook, true, &requested, started);
+        let outcome =
+            call_webhook(self.dynamic, hook, &subject, &matched_resource, object.as_deref(), true, warnings)
+                .await;
+        record_call(self.admission.operation, hook, true, &outcome, started);
         add_webhook_time(started);
         let invocation = Invocation { hook, round: self.round, index };
-        let changed = match requested {
+        let changed = match outcome {
             CallOutcome::Allowed(patch) => {
-                let changed = change(self.dynamic, hook, &subject, &form, &patch, object).await;
+                let changed = change(self.dynamic, hook, &subject, &matched_resource, &patch, object).await;
                 changed.inspect(|_| invocation.patched(&patch))
             }
             CallOutcome::Denied(error) => Err(error),
-            CallOutcome::Failed(why) => apply_failure_policy(hook, why).and_then(|()| {
+            CallOutcome::Failed(message) => apply_failure_policy(hook, message).and_then(|()| {
                 invocation.failed_open("mutation");
                 deadline(self.admission).map(|()| false)
             }),
@@ -183,18 +186,18 @@ async fn change(
     dynamic: &DynamicAdmission,
     hook: &Hook,
     subject: &Subject<'_>,
-    form: &Resource,
+    matched_resource: &Resource,
     patch: &[u8],
     object: &mut Option<&mut Value>,
 ) -> Result<bool, ApiError> {
     let shown = match object.as_deref() {
-        Some(object) => Some(subject.show(&dynamic.converter, form, object).await?),
+        Some(object) => Some(subject.show(&dynamic.converter, matched_resource, object).await?),
         None => None,
     };
     let Some(new) = review::patched(&hook.name, patch, shown.as_deref())? else { return Ok(false) };
     let Some(object) = object.as_deref_mut() else { return Ok(false) };
     // Unknown fields are dropped silently, as upstream does.
-    replace(&dynamic.converter, subject, form, new, FieldValidation::Ignore, object).await
+    replace(&dynamic.converter, subject, matched_resource, new, FieldValidation::Ignore, object).await
 }
 
 /// Evaluates validating policies, then calls validating webhooks. The first denial is returned.
@@ -215,13 +218,13 @@ pub async fn validate(
     }
     let subject = Subject::new(admission, object);
     // Boxed: the future is large, and most writes match no webhook.
-    let requesting = async {
+    let validation = async {
         if let Some(policies) = policies {
             policies::validate(dynamic, &policies, &subject, object, warnings).await?;
         }
         validate_by_webhooks(dynamic, &hooks.unwrap_or_default(), &subject, object, warnings).await
     };
-    Box::pin(requesting).await
+    Box::pin(validation).await
 }
 
 async fn validate_by_webhooks(
@@ -233,30 +236,31 @@ async fn validate_by_webhooks(
 ) -> Result<(), ApiError> {
     let mut matched = Vec::new();
     for hook in hooks.iter() {
-        if let Some(form) = matching_resource(dynamic, hook, subject, object).await? {
-            matched.push((hook, form));
+        if let Some(matched_resource) = matching_resource(dynamic, hook, subject, object).await? {
+            matched.push((hook, matched_resource));
         }
     }
     let started = Instant::now();
-    let requesting = matched.iter().map(|(hook, form)| async move {
+    let validation = matched.iter().map(|(hook, matched_resource)| async move {
         let mut hook_warnings = Vec::new();
-        let requested = call_webhook(dynamic, hook, subject, form, object, false, &mut hook_warnings).await;
-        record_call(subject.operation(), hook, false, &requested, started);
-        (requested, hook_warnings)
+        let outcome =
+            call_webhook(dynamic, hook, subject, matched_resource, object, false, &mut hook_warnings).await;
+        record_call(subject.operation(), hook, false, &outcome, started);
+        (outcome, hook_warnings)
     });
-    let responses = join_all(requesting).await;
+    let responses = join_all(validation).await;
     add_webhook_time(started);
     for (_, hook_warnings) in &responses {
         for warning in hook_warnings {
             warn(warnings, warning);
         }
     }
-    for (index, ((hook, _), (requested, _))) in matched.iter().zip(responses).enumerate() {
-        match requested {
+    for (index, ((hook, _), (outcome, _))) in matched.iter().zip(responses).enumerate() {
+        match outcome {
             CallOutcome::Allowed(_) => {}
             CallOutcome::Denied(error) => return Err(error),
-            CallOutcome::Failed(why) => {
-                apply_failure_policy(hook, why)?;
+            CallOutcome::Failed(message) => {
+                apply_failure_policy(hook, message)?;
                 Invocation { hook, round: 0, index }.failed_open("validating");
             }
         }
@@ -271,20 +275,21 @@ async fn matching_resource(
     subject: &Subject<'_>,
     object: Option<&Value>,
 ) -> Result<Option<Arc<Resource>>, ApiError> {
-    let Some(form) = hook.matching.matching_resource(&dynamic.cache, subject, object).await? else {
+    let Some(matched_resource) = hook.matching.matching_resource(&dynamic.cache, subject, object).await?
+    else {
         return Ok(None);
     };
     if hook.conditions.is_empty() && hook.condition_error.is_none() {
-        return Ok(Some(form));
+        return Ok(Some(matched_resource));
     }
-    let input = Input::new(&dynamic.converter, subject, &form, object).await?;
-    let evaluate = |known: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(known));
+    let input = Input::new(&dynamic.converter, subject, &matched_resource, object).await?;
+    let evaluate = |checks: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, evaluate).await?;
     match conditions::with_compile_error(verdict, hook.condition_error.as_deref()) {
-        Verdict::Matches => Ok(Some(form)),
+        Verdict::Matches => Ok(Some(matched_resource)),
         Verdict::Excluded(_) => Ok(None),
         Verdict::Failed(_) if hook.ignores_failure => Ok(None),
-        Verdict::Failed(why) => Err(subject.forbidden(object, api_machinery::field::aggregate(&why))),
+        Verdict::Failed(message) => Err(subject.forbidden(object, api_machinery::field::aggregate(&message))),
     }
 }
 
@@ -292,7 +297,7 @@ async fn call_webhook(
     dynamic: &DynamicAdmission,
     hook: &Hook,
     subject: &Subject<'_>,
-    form: &Resource,
+    matched_resource: &Resource,
     object: Option<&Value>,
     mutating: bool,
     warnings: &mut Vec<String>,
@@ -303,21 +308,21 @@ async fn call_webhook(
         return CallOutcome::Denied(ApiError::bad_request(text));
     }
     let Some(version) = hook.version else {
-        let why = "webhook does not accept known AdmissionReview versions (v1, v1beta1)";
-        return CallOutcome::Failed(format!("could not create admission objects: {why}"));
+        let message = "webhook does not accept known AdmissionReview versions (v1, v1beta1)";
+        return CallOutcome::Failed(format!("could not create admission objects: {message}"));
     };
     let endpoint = match &hook.endpoint {
         Ok(endpoint) => endpoint,
         Err(error) => return CallOutcome::Failed(format!("could not get REST client: {error}")),
     };
     let uid = dynamic.entropy.uuid();
-    let about: Map<String, Value> = subject.request(form);
-    let [new, old] = match subject.both(&dynamic.converter, form, object).await {
+    let request_fields: Map<String, Value> = subject.request(matched_resource);
+    let [new, old] = match subject.both(&dynamic.converter, matched_resource, object).await {
         Ok(shown) => shown,
         // The fault is not this webhook's, so its failure policy does not excuse it.
         Err(error) => return CallOutcome::Denied(ApiError::internal(error.message())),
     };
-    let body = match review::body(version, &uid, &about, new.as_deref(), old.as_deref()) {
+    let body = match review::body(version, &uid, &request_fields, new.as_deref(), old.as_deref()) {
         Ok(body) => body,
         Err(error) => return CallOutcome::Failed(format!("could not create admission objects: {error}")),
     };
@@ -363,8 +368,8 @@ fn record_call(
 }
 
 /// Applies the failure policy to a failed call.
-fn apply_failure_policy(hook: &Hook, why: String) -> Result<(), ApiError> {
-    let text = format!("failed calling webhook {}: {why}", go_quote(&hook.name));
+fn apply_failure_policy(hook: &Hook, message: String) -> Result<(), ApiError> {
+    let text = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
     if hook.ignores_failure {
         tracing::warn!(text, "webhook call failed; failurePolicy is Ignore");
         return Ok(());

@@ -47,7 +47,7 @@ pub struct Mutations {
 struct Invocation<'p> {
     bound: &'p BoundPolicy,
     binding: &'p str,
-    form: Arc<Resource>,
+    matched_resource: Arc<Resource>,
     params: Option<Arc<Value>>,
 }
 
@@ -74,14 +74,14 @@ impl Invocation<'_> {
         subject: &Subject<'a>,
         object: &'a Value,
     ) -> Result<Input<'a>, ApiError> {
-        let mut input = Input::new(&dynamic.converter, subject, &self.form, Some(object)).await?;
+        let mut input = Input::new(&dynamic.converter, subject, &self.matched_resource, Some(object)).await?;
         input.namespace = bound::namespace(&dynamic.cache, subject).await?;
         input.params.clone_from(&self.params);
         Ok(input)
     }
 
-    fn failure(&self, why: &str) -> Failure<'_> {
-        Failure::of(self.bound, Some(self.binding), why, Some(Reason::Invalid))
+    fn failure(&self, message: &str) -> Failure<'_> {
+        Failure::of(self.bound, Some(self.binding), message, Some(Reason::Invalid))
     }
 }
 
@@ -134,7 +134,7 @@ impl Mutations {
                 }
             }
             let errors = invoke(dynamic, &subject, invocation, object).await?;
-            failures.extend(errors.iter().map(|why| invocation.failure(why)));
+            failures.extend(errors.iter().map(|message| invocation.failure(message)));
             if invocation.bound.reinvoke {
                 reinvocable.insert(key);
             }
@@ -161,25 +161,29 @@ async fn invocations<'p>(
 ) -> (Vec<Invocation<'p>>, Vec<Failure<'p>>) {
     let mut all = Vec::new();
     let mut failures = Vec::new();
-    let failed = |bound, binding: Option<&str>, why: &ConfigurationError| {
+    let failed = |bound, binding: Option<&str>, message: &ConfigurationError| {
         let what = if binding.is_some() { "binding" } else { "policy" };
-        Failure::of(bound, binding, &format!("failed to configure {what}: {why}"), None)
+        Failure::of(bound, binding, &format!("failed to configure {what}: {message}"), None)
     };
     for bound in policies {
-        let form = match bound.matching_resource(&dynamic.cache, subject, Some(object)).await {
-            Ok(Some(form)) => form,
+        let matched_resource = match bound.matching_resource(&dynamic.cache, subject, Some(object)).await {
+            Ok(Some(matched_resource)) => matched_resource,
             Ok(None) => continue,
-            Err(why) => {
-                failures.push(failed(bound, None, &why));
+            Err(message) => {
+                failures.push(failed(bound, None, &message));
                 continue;
             }
         };
         for binding in &bound.bindings {
-            let invocation_with =
-                |params| Invocation { bound, binding: &binding.name, form: form.clone(), params };
+            let invocation_with = |params| Invocation {
+                bound,
+                binding: &binding.name,
+                matched_resource: matched_resource.clone(),
+                params,
+            };
             match bound.params(dynamic, subject, Some(object), binding).await {
                 Ok(params) => all.extend(params.into_iter().map(invocation_with)),
-                Err(why) => failures.push(failed(bound, Some(&binding.name), &why)),
+                Err(message) => failures.push(failed(bound, Some(&binding.name), &message)),
             }
         }
     }
@@ -217,7 +221,8 @@ async fn invoke(
         };
         match change {
             Ok(change) => {
-                let outcome = apply_mutation(dynamic, subject, &invocation.form, change, object).await?;
+                let outcome =
+                    apply_mutation(dynamic, subject, &invocation.matched_resource, change, object).await?;
                 if let MutationOutcome::Failed { message } = outcome {
                     failures.push(message);
                 }
@@ -240,18 +245,18 @@ enum MutationOutcome {
 async fn apply_mutation(
     dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
-    form: &Resource,
+    matched_resource: &Resource,
     change: Change,
     object: &mut Value,
 ) -> Result<MutationOutcome, ApiError> {
     let failed = |message: String| Ok(MutationOutcome::Failed { message });
-    let shown = subject.show(&dynamic.converter, form, object).await?;
+    let shown = subject.show(&dynamic.converter, matched_resource, object).await?;
     let (new, validation) = match change {
         Change::Merge(mut applied) => {
             for field in ["apiVersion", "kind"] {
                 applied[field] = shown[field].clone();
             }
-            let view = form.schema.view();
+            let view = matched_resource.schema.view();
             match apply::merged(&shown, &applied, view, meta::api_version(&shown)) {
                 Ok(merged) => (merged, FieldValidation::Ignore),
                 Err(error) => return failed(format!("error applying patch: {error}")),
@@ -271,13 +276,13 @@ async fn apply_mutation(
         }
     };
     // Unknown fields of custom resources are dropped silently.
-    let validation = if form.defined.is_some() { FieldValidation::Ignore } else { validation };
+    let validation = if matched_resource.defined.is_some() { FieldValidation::Ignore } else { validation };
     let keeps_type = ["apiVersion", "kind"].iter().all(|field| new.get(field) == shown.get(field));
     if !keeps_type {
         return failed("the policy changed the apiVersion or kind of the object".to_owned());
     }
     drop(shown);
-    replace(&dynamic.converter, subject, form, new, validation, object).await?;
+    replace(&dynamic.converter, subject, matched_resource, new, validation, object).await?;
     Ok(MutationOutcome::Done)
 }
 

@@ -85,11 +85,11 @@ pub async fn select(
         let selector =
             LabelSelector::from_object(param_ref.get("selector")).map_err(ConfigurationError::Selector)?;
         let within = resource.namespaced().then_some(namespace);
-        let is_selected = |one: &Result<Arc<Value>, ApiError>| {
-            one.as_ref().ok().is_none_or(|one| selector.matches(meta::labels(one)))
+        let is_selected = |param: &Result<Arc<Value>, ApiError>| {
+            param.as_ref().ok().is_none_or(|param| selector.matches(meta::labels(param)))
         };
-        let all = dynamic.cache.scan(&resource.group, &resource.plural, within, "").await;
-        all.and_then(|all| within_limit(all.filter(is_selected)))
+        let candidates = dynamic.cache.scan(&resource.group, &resource.plural, within, "").await;
+        candidates.and_then(|candidates| within_limit(candidates.filter(is_selected)))
     } else {
         let found = dynamic.cache.get(&resource.group, &resource.plural, namespace, name).await;
         found.map(|found| found.into_iter().collect())
@@ -141,15 +141,15 @@ fn within_limit(
     params: impl Iterator<Item = Result<Arc<Value>, ApiError>>,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
     let mut bytes = 0;
-    let counted = params.map(|one| {
-        bytes += one.as_deref().map_or(0, estimate::value);
+    let counted = params.map(|param| {
+        bytes += param.as_deref().map_or(0, estimate::value);
         if bytes > MAX_PARAMS_BYTES {
             return Err(ApiError::too_large(format_args!(
                 "the params that paramRef.selector selects take more than {} MiB when decoded",
                 MAX_PARAMS_BYTES >> 20
             )));
         }
-        one
+        param
     });
     counted.collect()
 }

@@ -25,7 +25,7 @@ struct PolicyEvaluation<'a, 'b> {
     dynamic: &'a DynamicAdmission,
     bound: &'a BoundPolicy,
     subject: &'a Subject<'b>,
-    refusal: &'a mut Option<Denial>,
+    denial: &'a mut Option<Denial>,
     warnings: &'a mut Vec<String>,
     annotations: PolicyAnnotations,
 }
@@ -38,20 +38,20 @@ pub async fn validate(
     object: Option<&Value>,
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let mut refusal = None;
+    let mut denial = None;
     for bound in policies {
         let mut evaluation = PolicyEvaluation {
             dynamic,
             bound,
             subject,
-            refusal: &mut refusal,
+            denial: &mut denial,
             warnings: &mut *warnings,
             annotations: PolicyAnnotations::default(),
         };
         evaluation.by_policy(object).await?;
         evaluation.annotations.publish(&bound.name);
     }
-    let Some(Denial { message, reason }) = refusal else { return Ok(()) };
+    let Some(Denial { message, reason }) = denial else { return Ok(()) };
     let forbidden = subject.forbidden(object, &message);
     let reason = Reason::of(&reason).unwrap_or(Reason::Invalid);
     let error = ApiError::new(reason, forbidden.message());
@@ -63,8 +63,8 @@ impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with all of its bindings.
     async fn by_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
         let PolicyEvaluation { dynamic, bound, subject, .. } = *self;
-        let form = match bound.matching_resource(&dynamic.cache, subject, object).await {
-            Ok(Some(form)) => form,
+        let matched_resource = match bound.matching_resource(&dynamic.cache, subject, object).await {
+            Ok(Some(matched_resource)) => matched_resource,
             Ok(None) => return Ok(()),
             Err(error) => {
                 self.misconfigured(None, &error);
@@ -84,7 +84,7 @@ impl PolicyEvaluation<'_, '_> {
             };
             let mut input = match prepared.take() {
                 Some(input) => input,
-                None => match Input::new(&dynamic.converter, subject, &form, object).await {
+                None => match Input::new(&dynamic.converter, subject, &matched_resource, object).await {
                     Ok(mut input) => {
                         input.namespace = bound::namespace(&dynamic.cache, subject).await?;
                         input
@@ -108,25 +108,25 @@ impl PolicyEvaluation<'_, '_> {
     async fn by_binding(&mut self, binding: &Binding, input: &Input<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
         if let Some(error) = &bound.compile_error {
-            let applies = |known: &AuthorizerChecks| bound.policy.applies(&input.variables(known));
+            let applies = |checks: &AuthorizerChecks| bound.policy.applies(&input.variables(checks));
             let verdict = conditions::evaluate(&*self.dynamic.gate, input, applies).await?;
             if !bound.ignores_failure && !matches!(verdict, Verdict::Excluded(_)) {
                 self.act(binding, &FailedValidation::failure(0, error.clone()));
             }
             return Ok(());
         }
-        let evaluate = |known: &AuthorizerChecks| bound.policy.evaluate(&input.variables(known));
+        let evaluate = |checks: &AuthorizerChecks| bound.policy.evaluate(&input.variables(checks));
         let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, evaluate).await? else {
             return Ok(());
         };
-        for complaint in &findings.complaints {
-            if !(complaint.failed && bound.ignores_failure) {
-                self.act(binding, complaint);
+        for failure in &findings.complaints {
+            if !(failure.failed && bound.ignores_failure) {
+                self.act(binding, failure);
             }
         }
-        for why in findings.unreadable {
+        for message in findings.unreadable {
             if !bound.ignores_failure {
-                self.refuse(Some(binding), why, "Invalid");
+                self.refuse(Some(binding), message, "Invalid");
             }
         }
         for (key, value) in &findings.annotations {
@@ -135,37 +135,38 @@ impl PolicyEvaluation<'_, '_> {
         Ok(())
     }
 
-    fn act(&mut self, binding: &Binding, complaint: &FailedValidation) {
+    fn act(&mut self, binding: &Binding, failure: &FailedValidation) {
         let policy = &self.bound.name;
         for action in &binding.actions {
             match action {
-                Action::Deny => self.refuse(Some(binding), complaint.message.clone(), &complaint.reason),
+                Action::Deny => self.refuse(Some(binding), failure.message.clone(), &failure.reason),
                 Action::Warn => {
                     let name = &binding.name;
-                    let message = &complaint.message;
+                    let message = &failure.message;
                     let text = format!(
                         "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {message}"
                     );
                     warn(self.warnings, &text);
                 }
-                Action::Audit => validation_failure(policy, binding, complaint),
+                Action::Audit => validation_failure(policy, binding, failure),
             }
         }
     }
 
-    fn misconfigured(&mut self, binding: Option<&Binding>, why: &ConfigurationError) {
+    fn misconfigured(&mut self, binding: Option<&Binding>, message: &ConfigurationError) {
         if self.bound.ignores_failure {
             return;
         }
         let what = if binding.is_some() { "binding" } else { "policy" };
-        self.refuse(binding, format!("failed to configure {what}: {why}"), "Invalid");
+        self.refuse(binding, format!("failed to configure {what}: {message}"), "Invalid");
     }
 
     fn refuse(&mut self, binding: Option<&Binding>, why: String, reason: &str) {
         let policy = &self.bound.name;
-        let with = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
-        self.refusal.get_or_insert_with(|| Denial {
-            message: format!("ValidatingAdmissionPolicy '{policy}'{with} denied request: {why}"),
+        let with_binding =
+            binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
+        self.denial.get_or_insert_with(|| Denial {
+            message: format!("ValidatingAdmissionPolicy '{policy}'{with_binding} denied request: {why}"),
             reason: reason.to_owned(),
         });
     }

@@ -56,7 +56,7 @@ struct Sent<'a> {
 struct Request<'a> {
     uid: &'a str,
     #[serde(flatten)]
-    about: &'a Map<String, Value>,
+    request_fields: &'a Map<String, Value>,
     object: Option<&'a Value>,
     old_object: Option<&'a Value>,
 }
@@ -64,14 +64,14 @@ struct Request<'a> {
 pub fn body(
     version: Version,
     uid: &str,
-    about: &Map<String, Value>,
+    request_fields: &Map<String, Value>,
     object: Option<&Value>,
     old_object: Option<&Value>,
 ) -> Result<Vec<u8>, serde_json::Error> {
     serde_json::to_vec(&Sent {
         kind: "AdmissionReview",
         api_version: group_version(GROUP, version.as_str()),
-        request: Request { uid, about, object, old_object },
+        request: Request { uid, request_fields, object, old_object },
     })
 }
 
@@ -136,8 +136,8 @@ pub enum InvalidResponse {
     PatchType(String),
 }
 
-fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidResponse> {
-    Err(InvalidResponse::Invalid(why.into()))
+fn invalid<T>(message: impl Into<String>) -> Result<T, InvalidResponse> {
+    Err(InvalidResponse::Invalid(message.into()))
 }
 
 pub fn read(
@@ -147,8 +147,8 @@ pub fn read(
     name: &str,
     mutating: bool,
 ) -> Result<Reply, InvalidResponse> {
-    let malformed = |why: &dyn std::fmt::Display| {
-        InvalidResponse::Malformed(format!("couldn't get version/kind; json parse error: {why}"))
+    let malformed = |message: &dyn std::fmt::Display| {
+        InvalidResponse::Malformed(format!("couldn't get version/kind; json parse error: {message}"))
     };
     let value = decode::json(bytes, None).map_err(|error| malformed(&error))?.value;
     let received: Received = serde_json::from_value(value).map_err(|error| malformed(&error))?;
@@ -192,8 +192,8 @@ pub fn read(
 /// Reads `response.patch` as Go reads bytes: from base64, which may have line breaks, or from an array of numbers, which
 /// kube-rs sends.
 fn decode_patch_field(field: Option<Value>) -> Result<Vec<u8>, InvalidResponse> {
-    let malformed = |why: &dyn std::fmt::Display| {
-        InvalidResponse::Malformed(format!("response.patch is not base64: {why}"))
+    let malformed = |message: &dyn std::fmt::Display| {
+        InvalidResponse::Malformed(format!("response.patch is not base64: {message}"))
     };
     match field {
         None => Ok(Vec::new()),
@@ -273,8 +273,8 @@ fn denial(name: &str, result: ResponseStatus) -> ApiError {
 }
 
 fn details(result: &Map<String, Value>) -> Details {
-    let text = |of: &Map<String, Value>, field: &str| {
-        of.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
+    let text = |object: &Map<String, Value>, field: &str| {
+        object.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
     let causes = result.get("causes").and_then(Value::as_array).into_iter().flatten();
     let retry = result.get("retryAfterSeconds").and_then(Value::as_u64).unwrap_or(0);
@@ -317,8 +317,8 @@ pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Optio
             fields.entry(field).or_insert_with(|| original.clone());
         }
     }
-    let kept = ["apiVersion", "kind"].iter().all(|field| new.get(field) == object.get(field));
-    if !new.is_object() || !kept {
+    let keeps_type = ["apiVersion", "kind"].iter().all(|field| new.get(field) == object.get(field));
+    if !new.is_object() || !keeps_type {
         return Err(ApiError::internal(format_args!(
             "admission webhook {} changed the apiVersion or kind of the object",
             go_quote(name)
@@ -502,9 +502,9 @@ mod tests {
 
     #[test]
     fn the_review_has_the_requests_fields() {
-        let about = json!({"operation": "CREATE"}).as_object().cloned().expect("an object");
+        let request_fields = json!({"operation": "CREATE"}).as_object().cloned().expect("an object");
         let object = json!({"a": 1});
-        let body = body(Version::V1Beta1, "u", &about, Some(&object), None).expect("JSON");
+        let body = body(Version::V1Beta1, "u", &request_fields, Some(&object), None).expect("JSON");
         let want = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1beta1", "request": {
             "uid": "u", "operation": "CREATE", "object": {"a": 1}, "oldObject": null}});
         assert_eq!(serde_json::from_slice::<Value>(&body).expect("JSON"), want);

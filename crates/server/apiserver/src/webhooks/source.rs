@@ -41,15 +41,16 @@ impl<T, const N: usize> Compiled<T, N> {
     /// The current result; `None` if it is empty.
     pub fn current(&self) -> Result<Option<Arc<[T]>>, ApiError> {
         // Read before the lists, so that a concurrent change causes another compilation.
-        let at = self.caches.each_ref().map(|cache| cache.as_ref().map_or(0, |cache| cache.changed_at()));
-        let (known, mut result) = self.result.read().unwrap_or_else(PoisonError::into_inner).clone();
-        if known != at {
+        let revisions =
+            self.caches.each_ref().map(|cache| cache.as_ref().map_or(0, |cache| cache.changed_at()));
+        let (compiled_at, mut result) = self.result.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if compiled_at != revisions {
             let mut objects: [Vec<Arc<Value>>; N] = std::array::from_fn(|_| Vec::new());
             for (list, cache) in objects.iter_mut().zip(&self.caches) {
                 *list = cache.as_deref().map_or(Ok(Vec::new()), configurations)?;
             }
             result = (self.compile)(objects).into();
-            *self.result.write().unwrap_or_else(PoisonError::into_inner) = (at, result.clone());
+            *self.result.write().unwrap_or_else(PoisonError::into_inner) = (revisions, result.clone());
         }
         Ok((!result.is_empty()).then_some(result))
     }

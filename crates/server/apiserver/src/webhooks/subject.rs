@@ -23,14 +23,14 @@ pub struct Subject<'a> {
     lens: Option<Lens>,
     name: String,
     namespace: String,
-    others: OnceLock<Vec<Arc<Resource>>>,
+    equivalents: OnceLock<Vec<Arc<Resource>>>,
 }
 
 impl<'a> Subject<'a> {
     pub fn new(admission: &'a AdmissionAttributes<'a>, object: Option<&Value>) -> Subject<'a> {
         let info = &admission.call.info;
         let stored = &admission.call.stored;
-        let changed = admission.operation == Operation::Update;
+        let is_update = admission.operation == Operation::Update;
         let name = match info.name.as_str() {
             "" => object.or(admission.old).map(meta::name).unwrap_or_default(),
             name => name,
@@ -38,10 +38,10 @@ impl<'a> Subject<'a> {
         let about_namespaces = stored.group.is_empty() && stored.plural == "namespaces";
         let namespace = if about_namespaces { name } else { &info.namespace };
         Subject {
-            lens: if changed { Lens::of(stored, &info.subresource).ok() } else { None },
+            lens: if is_update { Lens::of(stored, &info.subresource).ok() } else { None },
             name: name.to_owned(),
             namespace: namespace.to_owned(),
-            others: OnceLock::new(),
+            equivalents: OnceLock::new(),
             admission,
         }
     }
@@ -63,8 +63,8 @@ impl<'a> Subject<'a> {
         let requested = self.resource();
         let stored = self.stored();
         let subresource = self.subresource();
-        self.others.get_or_init(|| {
-            let same: Vec<&Arc<Resource>> = match self.admission.call.custom {
+        self.equivalents.get_or_init(|| {
+            let versions: Vec<&Arc<Resource>> = match self.admission.call.custom {
                 Some(_) => catalog.every_version(&stored.group, &stored.plural).collect(),
                 None => {
                     let view = api_catalog::catalog().view_of(stored);
@@ -74,8 +74,9 @@ impl<'a> Subject<'a> {
             };
             let is_other =
                 |other: &Resource| (&other.group, &other.version) != (&requested.group, &requested.version);
-            let fits = |other: &Resource| subresource.is_empty() || other.has_subresource(subresource);
-            same.into_iter().filter(|other| is_other(other) && fits(other)).cloned().collect()
+            let has_subresource =
+                |other: &Resource| subresource.is_empty() || other.has_subresource(subresource);
+            versions.into_iter().filter(|other| is_other(other) && has_subresource(other)).cloned().collect()
         })
     }
 
@@ -98,12 +99,12 @@ impl<'a> Subject<'a> {
     }
 
     /// The 403 of a request: `pods "x" is forbidden: ...`.
-    pub fn forbidden(&self, object: Option<&Value>, why: impl std::fmt::Display) -> ApiError {
+    pub fn forbidden(&self, object: Option<&Value>, message: impl std::fmt::Display) -> ApiError {
         let generated = object.map(meta::generate_name).unwrap_or_default();
         let names = [self.name(), generated, "Unknown"];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
         let (group, plural) = self.admission.call.names();
-        ApiError::forbidden(group, plural, name, why)
+        ApiError::forbidden(group, plural, name, message)
     }
 
     pub fn is_about_namespaces(&self) -> bool {
@@ -132,21 +133,21 @@ impl<'a> Subject<'a> {
         self.admission.dry_run
     }
 
-    /// An object as `form` shows it.
+    /// An object as `matched_resource` shows it.
     pub async fn show<'b>(
         &self,
         converter: &Converter,
-        form: &Resource,
+        matched_resource: &Resource,
         object: &'b Value,
     ) -> Result<Cow<'b, Value>, ApiError> {
-        match (&self.lens, &form.view_of) {
+        match (&self.lens, &matched_resource.view_of) {
             (Some(lens), _) if !lens.is_whole() => Ok(lens.view(object)),
             (_, Some(view)) if self.shows_objects() => {
                 let mut object = object.clone();
                 (view.from_stored)(&mut object);
                 Ok(Cow::Owned(object))
             }
-            _ if self.shows_objects() => converter.form(self.admission.call, form, object).await,
+            _ if self.shows_objects() => converter.form(self.admission.call, matched_resource, object).await,
             _ => Ok(Cow::Borrowed(object)),
         }
     }
@@ -154,16 +155,16 @@ impl<'a> Subject<'a> {
     pub async fn both<'b>(
         &self,
         converter: &Converter,
-        form: &Resource,
+        matched_resource: &Resource,
         object: Option<&'b Value>,
     ) -> Result<[Option<Cow<'b, Value>>; 2], ApiError>
     where
         'a: 'b,
     {
         let mut shown = [None, None];
-        for (place, object) in shown.iter_mut().zip([object, self.old()]) {
+        for (slot, object) in shown.iter_mut().zip([object, self.old()]) {
             if let Some(object) = object {
-                *place = Some(self.show(converter, form, object).await?);
+                *slot = Some(self.show(converter, matched_resource, object).await?);
             }
         }
         Ok(shown)
@@ -173,11 +174,11 @@ impl<'a> Subject<'a> {
     pub async fn put(
         &self,
         converter: &Converter,
-        form: &Resource,
+        matched_resource: &Resource,
         mut shown: Value,
         object: &Value,
     ) -> Result<Value, ApiError> {
-        match (&self.lens, &form.view_of) {
+        match (&self.lens, &matched_resource.view_of) {
             (Some(lens), _) if !lens.is_whole() => return lens.put(shown, object),
             (_, Some(view)) if self.shows_objects() => (view.to_stored)(&mut shown),
             _ if self.shows_objects() => {
@@ -202,27 +203,28 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Group, version and kind of the request's object as `form` shows it.
-    fn kind(&self, form: &Resource) -> Value {
-        let other = form.subresources.others.iter().find(|other| other.name == self.subresource());
+    /// Group, version and kind of the request's object as `matched_resource` shows it.
+    fn kind(&self, matched_resource: &Resource) -> Value {
+        let other =
+            matched_resource.subresources.equivalents.iter().find(|other| other.name == self.subresource());
         let (group, version, kind) = match (self.subresource(), other) {
             ("scale", _) => ("autoscaling", "v1", "Scale"),
             (_, Some(other)) => (&*other.group, &*other.version, &*other.kind),
-            _ => (&*form.group, &*form.version, &*form.kind),
+            _ => (&*matched_resource.group, &*matched_resource.version, &*matched_resource.kind),
         };
         json!({"group": group, "version": version, "kind": kind})
     }
 
     /// The `AdmissionRequest` as far as it does not depend on the webhook: all but the objects and its uid.
-    pub fn request(&self, form: &Resource) -> Map<String, Value> {
+    pub fn request(&self, matched_resource: &Resource) -> Map<String, Value> {
         let resource =
             |of: &Resource| json!({"group": of.group, "version": of.version, "resource": of.plural});
         let mut request = Map::new();
         let mut set = |field: &str, value: Value| {
             request.insert(field.to_owned(), value);
         };
-        set("kind", self.kind(form));
-        set("resource", resource(form));
+        set("kind", self.kind(matched_resource));
+        set("resource", resource(matched_resource));
         set("requestKind", self.kind(self.resource()));
         set("requestResource", resource(self.resource()));
         for (field, text) in [

@@ -65,12 +65,12 @@ fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
 fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
     let mut found: BTreeMap<(&str, &str, &str), &Resource> = BTreeMap::new();
     for rule in spec.array_at("/matchConstraints/resourceRules") {
-        let words = |field: &str| -> BTreeSet<&str> {
+        let strings_of = |field: &str| -> BTreeSet<&str> {
             rule[field].array_or_empty().iter().filter_map(Value::as_str).collect_btree()
         };
-        let versions = words("apiVersions");
-        let plurals = words("resources");
-        let groups = words("apiGroups").into_iter().filter_map(|group| catalog.group(group));
+        let versions = strings_of("apiVersions");
+        let plurals = strings_of("resources");
+        let groups = strings_of("apiGroups").into_iter().filter_map(|group| catalog.group(group));
         for resource in groups.flat_map(|group| group.resources()) {
             if versions.contains(&*resource.version) && plurals.contains(&*resource.plural) {
                 found.insert((&resource.group, &resource.version, &resource.kind), resource);

@@ -65,7 +65,7 @@ impl Gate for OpenGate {
         Ok(Vec::new())
     }
 
-    async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+    async fn validate(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         if let Some(spec) = request.old.and_then(|old| old.get("spec")) {
             let lists = [&spec["containers"], &spec["template"]["spec"]["containers"]];
             OLD_HAS_CONTAINERS.set(Some(lists.iter().any(|list| list[0].is_object())));
@@ -84,7 +84,7 @@ impl Gate for OpenGate {
         Ok(())
     }
 
-    async fn token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {
+    async fn issue_token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {
         request["status"] = json!({"token": format!("token of {}", account["metadata"]["name"])});
         Ok(())
     }

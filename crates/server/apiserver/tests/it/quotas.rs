@@ -142,7 +142,7 @@ async fn a_pod_that_moves_into_a_scope_is_charged() {
     must(server, "POST", "resourcequotas", json!({"metadata": {"name": "q"}, "spec": spec})).await;
     let status = json!({"metadata": {"name": "q"}, "status": {"hard": {"pods": "1"}, "used": {"pods": "0"}}});
     must(server, "PUT", "resourcequotas/q/status", status).await;
-    server.lookup().fresh().await.expect("the cache follows");
+    server.lookup().wait_until_fresh().await.expect("the cache follows");
     for (name, deadlines, expected) in [("a", [100, 50], 200), ("b", [100, 50], 403)] {
         must(server, "POST", "pods", pod(name)).await;
         for deadline in deadlines {

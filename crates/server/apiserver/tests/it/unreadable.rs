@@ -17,7 +17,7 @@ const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 async fn corrupt(fixture: &Fixture, key: &str) {
     let txn = Txn::new().put(format!("/registry/{key}"), store::unreadable::marker("test"));
     fixture.store.commit(txn).await.expect("written");
-    fixture.server.lookup().fresh().await.expect("the cache follows");
+    fixture.server.lookup().wait_until_fresh().await.expect("the cache follows");
 }
 
 async fn restart(fixture: Fixture) -> Fixture {
@@ -94,7 +94,7 @@ async fn unreadable_admission_configuration_fails_closed() {
             fixture
                 .must("DELETE", &format!("/apis/admissionregistration.k8s.io/v1/{plural}/bad"), None)
                 .await;
-            fixture.server.lookup().fresh().await.expect("the cache follows");
+            fixture.server.lookup().wait_until_fresh().await.expect("the cache follows");
             fixture.must("POST", SECRETS, Some(&named(&plural))).await;
         }
     }

@@ -80,14 +80,15 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
     let by_field = setters(pod, |holder| is_other(holder, field, &PROFILES));
     let by_annotation =
         (!reported.is_empty()).then(|| plural(reported.len(), "annotation", "annotations").to_owned());
-    let who: Vec<String> = by_field.into_iter().chain(by_annotation).collect();
-    if who.is_empty() {
+    let offenders: Vec<String> = by_field.into_iter().chain(by_annotation).collect();
+    if offenders.is_empty() {
         return None;
     }
-    let bad: Vec<&str> =
+    let forbidden: Vec<&str> =
         values(pod, field, &PROFILES).into_iter().chain(reported.iter().map(String::as_str)).collect();
-    let reason = plural(bad.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
-    let detail = format!("{} must not set AppArmor profile type to {}", who.join(" and "), quoted(bad));
+    let reason = plural(forbidden.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
+    let detail =
+        format!("{} must not set AppArmor profile type to {}", offenders.join(" and "), quoted(forbidden));
     Some(Violation::new(reason, detail))
 }
 
@@ -108,8 +109,8 @@ fn host_paths(pod: &Value, _: u32) -> Option<Violation> {
     let volumes = pod.array_at("/spec/volumes").iter();
     let of_host = volumes.filter(|volume| volume.get("hostPath").is_some_and(|source| !source.is_null()));
     let names: Vec<&str> = of_host.map(|volume| volume.str_field("name")).collect();
-    let word = plural(names.len(), "volume", "volumes");
-    (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{word} {}", quoted(names))))
+    let noun = plural(names.len(), "volume", "volumes");
+    (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{noun} {}", quoted(names))))
 }
 
 fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
@@ -117,15 +118,15 @@ fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
         let ports = container.array_field("ports").iter().filter_map(|port| port.get("hostPort")?.as_i64());
         ports.filter(|port| *port != 0).collect()
     };
-    let bad = which(pod, |container| !ports(container).is_empty());
-    if bad.is_empty() {
+    let forbidden = which(pod, |container| !ports(container).is_empty());
+    if forbidden.is_empty() {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect_btree();
-    let uses = plural(bad.len(), "uses", "use");
-    let word = plural(all.len(), "hostPort", "hostPorts");
+    let uses = plural(forbidden.len(), "uses", "use");
+    let noun = plural(all.len(), "hostPort", "hostPorts");
     let list = all.into_iter().collect::<Vec<_>>().join(", ");
-    Some(Violation::new("hostPort", format!("{} {uses} {word} {list}", named(&bad))))
+    Some(Violation::new("hostPort", format!("{} {uses} {noun} {list}", named(&forbidden))))
 }
 
 fn probes(pod: &Value, _: u32) -> Option<Violation> {
@@ -137,23 +138,26 @@ fn probes(pod: &Value, _: u32) -> Option<Violation> {
             handlers.flat_map(|handler| [handler.str_at("/httpGet/host"), handler.str_at("/tcpSocket/host")]);
         hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
     };
-    let bad: BTreeSet<&str> =
+    let forbidden: BTreeSet<&str> =
         which(pod, |container| !hosts(container).is_empty()).into_iter().collect_btree();
-    if bad.is_empty() {
+    if forbidden.is_empty() {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect_btree();
-    let uses = plural(bad.len(), "uses", "use");
+    let uses = plural(forbidden.len(), "uses", "use");
     let reason = "probe or lifecycle host";
-    let word = plural(all.len(), reason, "probe or lifecycle hosts");
-    let who = named(&bad.into_iter().collect::<Vec<_>>());
-    Some(Violation::new(reason, format!("{who} {uses} {word} {}", quoted(all.iter().map(String::as_str)))))
+    let noun = plural(all.len(), reason, "probe or lifecycle hosts");
+    let offenders = named(&forbidden.into_iter().collect::<Vec<_>>());
+    Some(Violation::new(
+        reason,
+        format!("{offenders} {uses} {noun} {}", quoted(all.iter().map(String::as_str))),
+    ))
 }
 
 fn privileged(pod: &Value, _: u32) -> Option<Violation> {
-    let bad = which(pod, |container| security(container, "/privileged") == Some(&Value::Bool(true)));
-    let detail = || format!("{} must not set securityContext.privileged=true", named(&bad));
-    (!bad.is_empty()).then(|| Violation::new("privileged", detail()))
+    let forbidden = which(pod, |container| security(container, "/privileged") == Some(&Value::Bool(true)));
+    let detail = || format!("{} must not set securityContext.privileged=true", named(&forbidden));
+    (!forbidden.is_empty()).then(|| Violation::new("privileged", detail()))
 }
 
 fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
@@ -164,12 +168,12 @@ fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
 pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
     let field = "/procMount";
     let allowed = ["Default"];
-    let bad = which(pod, |container| is_other(container, field, &allowed));
+    let forbidden = which(pod, |container| is_other(container, field, &allowed));
     let detail = || {
         let values = quoted(values(pod, field, &allowed));
-        format!("{} must not set securityContext.procMount to {values}", named(&bad))
+        format!("{} must not set securityContext.procMount to {values}", named(&forbidden))
     };
-    (!bad.is_empty()).then(|| Violation::new("procMount", detail()))
+    (!forbidden.is_empty()).then(|| Violation::new("procMount", detail()))
 }
 
 fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
@@ -179,19 +183,19 @@ fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     let kind = "/seLinuxOptions/type";
     let user = "/seLinuxOptions/user";
     let role = "/seLinuxOptions/role";
-    let who =
+    let offenders =
         setters(pod, |holder| is_other(holder, kind, types) || sets(holder, user) || sets(holder, role))?;
-    let bad = values(pod, kind, types);
-    let mut what = Vec::new();
-    if !bad.is_empty() {
-        what.push(format!("{} {}", plural(bad.len(), "type", "types"), quoted(bad)));
+    let forbidden = values(pod, kind, types);
+    let mut problems = Vec::new();
+    if !forbidden.is_empty() {
+        problems.push(format!("{} {}", plural(forbidden.len(), "type", "types"), quoted(forbidden)));
     }
     for (field, violation) in [(user, "user may not be set"), (role, "role may not be set")] {
         if !values(pod, field, &[""]).is_empty() {
-            what.push(violation.to_owned());
+            problems.push(violation.to_owned());
         }
     }
-    let detail = format!("{who} set forbidden securityContext.seLinuxOptions: {}", what.join("; "));
+    let detail = format!("{offenders} set forbidden securityContext.seLinuxOptions: {}", problems.join("; "));
     Some(Violation::new("seLinuxOptions", detail))
 }
 
@@ -204,39 +208,40 @@ fn seccomp_annotations(pod: &Value) -> Option<Violation> {
         .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, container.str_field("name")));
     let keys = std::iter::once(violation::SECCOMP_POD.to_owned()).chain(of_containers);
     let reported = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
-    let bad: BTreeSet<String> = reported
+    let forbidden: BTreeSet<String> = reported
         .filter(|(value, _)| {
             !(value == "runtime/default" || value == "docker/default" || value.starts_with("localhost/"))
         })
         .map(|(value, key)| format!("{key}={value:?}"))
         .collect_btree();
-    let word = plural(bad.len(), "annotation", "annotations");
-    let list = bad.iter().cloned().collect::<Vec<_>>().join(", ");
-    (!bad.is_empty()).then(|| Violation::new("seccompProfile", format!("forbidden {word} {list}")))
+    let noun = plural(forbidden.len(), "annotation", "annotations");
+    let list = forbidden.iter().cloned().collect::<Vec<_>>().join(", ");
+    (!forbidden.is_empty()).then(|| Violation::new("seccompProfile", format!("forbidden {noun} {list}")))
 }
 
 /// Profiles that switch filtering off, or none that is known.
 pub(super) fn seccomp_fields(pod: &Value) -> Option<Violation> {
     let field = "/seccompProfile/type";
-    let who = setters(pod, |holder| is_other(holder, field, &PROFILES))?;
-    let bad = quoted(values(pod, field, &PROFILES));
+    let offenders = setters(pod, |holder| is_other(holder, field, &PROFILES))?;
+    let forbidden = quoted(values(pod, field, &PROFILES));
     Some(Violation::new(
         "seccompProfile",
-        format!("{who} must not set securityContext.seccompProfile.type to {bad}"),
+        format!("{offenders} must not set securityContext.seccompProfile.type to {forbidden}"),
     ))
 }
 
 fn sysctls(pod: &Value, minor: u32) -> Option<Violation> {
     let set = pod.array_at("/spec/securityContext/sysctls").iter();
     let safe = |name: &str| SYSCTLS.iter().any(|(since, known)| *known == name && *since <= minor);
-    let bad: Vec<&str> = set.map(|sysctl| sysctl.str_field("name")).filter(|name| !safe(name)).collect();
-    (!bad.is_empty()).then(|| Violation::new("forbidden sysctls", bad.join(", ")))
+    let forbidden: Vec<&str> =
+        set.map(|sysctl| sysctl.str_field("name")).filter(|name| !safe(name)).collect();
+    (!forbidden.is_empty()).then(|| Violation::new("forbidden sysctls", forbidden.join(", ")))
 }
 
 fn host_process(pod: &Value, _: u32) -> Option<Violation> {
-    let who =
+    let offenders =
         setters(pod, |holder| security(holder, "/windowsOptions/hostProcess") == Some(&Value::Bool(true)))?;
-    let detail = format!("{who} must not set securityContext.windowsOptions.hostProcess=true");
+    let detail = format!("{offenders} must not set securityContext.windowsOptions.hostProcess=true");
     Some(Violation::new("hostProcess", detail))
 }
 
@@ -247,9 +252,9 @@ pub(super) fn added(pod: &Value, allowed: &[&str]) -> Option<String> {
         let others = added.filter_map(Value::as_str).filter(|name| !allowed.contains(name));
         others.map(str::to_owned).collect()
     };
-    let bad = which(pod, |container| !others(container).is_empty());
+    let forbidden = which(pod, |container| !others(container).is_empty());
     let all: BTreeSet<String> = containers(pod).flat_map(others).collect_btree();
     let list = quoted(all.iter().map(String::as_str));
-    (!bad.is_empty())
-        .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&bad)))
+    (!forbidden.is_empty())
+        .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&forbidden)))
 }

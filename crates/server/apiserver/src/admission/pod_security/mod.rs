@@ -59,16 +59,16 @@ pub async fn check(
     }
     if resource.group.is_empty() && resource.plural == "pods" {
         let subresource = request.info.subresource.as_str();
-        let same =
+        let is_insignificant =
             request.operation == Operation::Update && request.old.is_some_and(|old| !matters(object, old));
-        if IGNORED.contains(&subresource) || same || settings.exempts(request, object) {
+        if IGNORED.contains(&subresource) || is_insignificant || settings.exempts(request, object) {
             return Ok(Vec::new());
         }
         return pod(&policy(lookup, settings, request).await?, request, object);
     }
-    let place =
+    let workload =
         TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural);
-    let template = place.and_then(|(_, _, pointer)| meta::at(object, pointer));
+    let template = workload.and_then(|(_, _, pointer)| meta::at(object, pointer));
     match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
         Some(template) if !settings.exempts(request, template) => {
             Ok(warn_and_audit(&policy(lookup, settings, request).await?, template))
@@ -120,17 +120,17 @@ fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<V
 
 /// Evaluates the `warn` and `audit` levels.
 fn warn_and_audit(policy: &Policy, pod: &Value) -> Vec<String> {
-    let would = |standard: &Standard| {
+    let describe_violations = |standard: &Standard| {
         let violations = violations(standard, pod);
         let details = violation::details(&violations);
         (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{standard}\": {details}"))
     };
     if telemetry::wants_annotations()
-        && let Some(violations) = would(&policy.audit)
+        && let Some(violations) = describe_violations(&policy.audit)
     {
         telemetry::annotate("pod-security.kubernetes.io/audit-violations", &violations);
     }
-    would(&policy.warn).into_iter().collect()
+    describe_violations(&policy.warn).into_iter().collect()
 }
 
 fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
@@ -160,20 +160,20 @@ fn matters(new: &Value, old: &Value) -> bool {
         before.is_none_or(|before| before.str_field("image") != container.str_field("image"))
             || annotation(&format!("{}{name}", violation::SECCOMP_CONTAINER))
     };
-    let lists = ["containers", "initContainers"].iter().any(|list| {
+    let containers_changed = ["containers", "initContainers"].iter().any(|list| {
         let new: Vec<&Value> = spec(new).array_field(list).iter().collect();
         let old: Vec<&Value> = spec(old).array_field(list).iter().collect();
         new.len() != old.len()
             || new.iter().zip(old).any(|(container, before)| changed(container, Some(before)))
     });
-    let late = new.array_at("/spec/ephemeralContainers").iter().any(|container| {
+    let ephemeral_changed = new.array_at("/spec/ephemeralContainers").iter().any(|container| {
         let name = container.str_field("name");
         changed(
             container,
             old.array_at("/spec/ephemeralContainers").iter().find(|before| before.str_field("name") == name),
         )
     });
-    lists || late
+    containers_changed || ephemeral_changed
 }
 
 /// Validates new labels, and warns about existing pods that violate a stricter level.
@@ -219,14 +219,17 @@ fn existing(
     settings: &PodSecuritySettings,
     mut pods: Scan<'_>,
 ) -> Result<Vec<String>, ApiError> {
-    let mut broken: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut pods_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let is_checked =
         |pod: &Result<Arc<Value>, ApiError>| !pod.as_ref().is_ok_and(|pod| settings.exempts_runtime(pod));
     for pod in pods.by_ref().filter(is_checked).take(MAX_CHECKED_PODS) {
         let pod = pod?;
         let violations = violations(standard, &pod);
         if !violations.is_empty() {
-            broken.entry(violation::reasons(&violations)).or_default().push(meta::name(&pod).to_owned());
+            pods_by_reasons
+                .entry(violation::reasons(&violations))
+                .or_default()
+                .push(meta::name(&pod).to_owned());
         }
     }
     let mut warnings = Vec::new();
@@ -236,12 +239,12 @@ fn existing(
             "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {all} existing pods"
         ));
     }
-    if !broken.is_empty() {
+    if !pods_by_reasons.is_empty() {
         warnings.push(format!(
             "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
         ));
     }
-    let mut lines: Vec<String> = broken
+    let mut lines: Vec<String> = pods_by_reasons
         .into_iter()
         .map(|(reasons, names)| {
             let first = names.iter().min().map_or("", String::as_str);

@@ -48,9 +48,9 @@ fn is_windows(pod: &Value, minor: u32) -> bool {
 }
 
 fn escalation(pod: &Value, minor: u32) -> Option<Violation> {
-    let bad = which(pod, |container| security(container, "/allowPrivilegeEscalation") != FALSE);
-    let detail = || format!("{} must set securityContext.allowPrivilegeEscalation=false", named(&bad));
-    let broken = !bad.is_empty() && !is_windows(pod, minor);
+    let forbidden = which(pod, |container| security(container, "/allowPrivilegeEscalation") != FALSE);
+    let detail = || format!("{} must set securityContext.allowPrivilegeEscalation=false", named(&forbidden));
+    let broken = !forbidden.is_empty() && !is_windows(pod, minor);
     broken.then(|| Violation::new("allowPrivilegeEscalation != false", detail()))
 }
 
@@ -58,13 +58,13 @@ fn capabilities(pod: &Value, minor: u32) -> Option<Violation> {
     if is_windows(pod, minor) {
         return None;
     }
-    let keeps = which(pod, |container| {
+    let not_dropping = which(pod, |container| {
         let dropped = security(container, "/capabilities/drop").and_then(Value::as_array);
         !dropped.into_iter().flatten().any(|name| name == "ALL")
     });
-    let keeps = (!keeps.is_empty())
-        .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", named(&keeps)));
-    let details: Vec<String> = keeps.into_iter().chain(added(pod, &["NET_BIND_SERVICE"])).collect();
+    let not_dropping = (!not_dropping.is_empty())
+        .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", named(&not_dropping)));
+    let details: Vec<String> = not_dropping.into_iter().chain(added(pod, &["NET_BIND_SERVICE"])).collect();
     (!details.is_empty()).then(|| Violation::new("unrestricted capabilities", details.join("; ")))
 }
 
@@ -75,17 +75,18 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
         set.next().map_or("unknown", |(field, _)| field.as_str()).to_owned()
     };
     let allowed = |volume: &&Value| VOLUMES.contains(&kind(volume).as_str());
-    let bad: Vec<&Value> = pod.array_at("/spec/volumes").iter().filter(|volume| !allowed(volume)).collect();
-    if bad.is_empty() {
+    let forbidden: Vec<&Value> =
+        pod.array_at("/spec/volumes").iter().filter(|volume| !allowed(volume)).collect();
+    if forbidden.is_empty() {
         return None;
     }
-    let kinds: BTreeSet<String> = bad.iter().map(|volume| kind(volume)).collect_btree();
-    let word = plural(bad.len(), "volume", "volumes");
-    let uses = plural(bad.len(), "uses", "use");
+    let kinds: BTreeSet<String> = forbidden.iter().map(|volume| kind(volume)).collect_btree();
+    let noun = plural(forbidden.len(), "volume", "volumes");
+    let uses = plural(forbidden.len(), "uses", "use");
     let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
-    let names = quoted(bad.iter().map(|volume| volume.str_field("name")));
+    let names = quoted(forbidden.iter().map(|volume| volume.str_field("name")));
     let kinds = quoted(kinds.iter().map(String::as_str));
-    Some(Violation::new("restricted volume types", format!("{word} {names} {uses} {types} {kinds}")))
+    Some(Violation::new("restricted volume types", format!("{noun} {names} {uses} {types} {kinds}")))
 }
 
 fn non_root(pod: &Value, minor: u32) -> Option<Violation> {
@@ -94,37 +95,37 @@ fn non_root(pod: &Value, minor: u32) -> Option<Violation> {
     }
     let field = "/runAsNonRoot";
     let reason = "runAsNonRoot != true";
-    if let Some(who) = setters(pod, |holder| security(holder, field) == FALSE) {
+    if let Some(offenders) = setters(pod, |holder| security(holder, field) == FALSE) {
         return Some(Violation::new(
             reason,
-            format!("{who} must not set securityContext.runAsNonRoot=false"),
+            format!("{offenders} must not set securityContext.runAsNonRoot=false"),
         ));
     }
-    let whole = security(spec(pod), field) == TRUE;
-    let silent = which(pod, |container| security(container, field).is_none() && !whole);
-    let detail = || format!("pod or {} must set securityContext.runAsNonRoot=true", named(&silent));
-    (!silent.is_empty()).then(|| Violation::new(reason, detail()))
+    let is_set_for_pod = security(spec(pod), field) == TRUE;
+    let unset = which(pod, |container| security(container, field).is_none() && !is_set_for_pod);
+    let detail = || format!("pod or {} must set securityContext.runAsNonRoot=true", named(&unset));
+    (!unset.is_empty()).then(|| Violation::new(reason, detail()))
 }
 
 fn user(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= 35 && has_own_users(pod) {
         return None;
     }
-    let who = setters(pod, |holder| security(holder, "/runAsUser").and_then(Value::as_i64) == Some(0))?;
-    Some(Violation::new("runAsUser=0", format!("{who} must not set runAsUser=0")))
+    let offenders = setters(pod, |holder| security(holder, "/runAsUser").and_then(Value::as_i64) == Some(0))?;
+    Some(Violation::new("runAsUser=0", format!("{offenders} must not set runAsUser=0")))
 }
 
 fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
     if is_windows(pod, minor) {
         return None;
     }
-    if let Some(bad) = seccomp_fields(pod) {
-        return Some(bad);
+    if let Some(forbidden) = seccomp_fields(pod) {
+        return Some(forbidden);
     }
     let field = "/seccompProfile";
-    let whole = security(spec(pod), field).is_some();
-    let silent = which(pod, |container| security(container, field).is_none() && !whole);
+    let is_set_for_pod = security(spec(pod), field).is_some();
+    let unset = which(pod, |container| security(container, field).is_none() && !is_set_for_pod);
     let wanted = "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
-    (!silent.is_empty())
-        .then(|| Violation::new("seccompProfile", format!("pod or {} {wanted}", named(&silent))))
+    (!unset.is_empty())
+        .then(|| Violation::new("seccompProfile", format!("pod or {} {wanted}", named(&unset))))
 }

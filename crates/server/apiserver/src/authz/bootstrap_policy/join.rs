@@ -57,13 +57,13 @@ pub fn objects() -> Vec<Value> {
         "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata("kubeadm:get-nodes"),
         "rules": [rule("nodes", &[])],
     });
-    let follows = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["list", "watch"]});
+    let watch_rule = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["list", "watch"]});
     let network = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata("skiff:node-network"),
         "rules": [
-            follows("", &["endpoints", "nodes", "services"]),
-            follows("discovery.k8s.io", &["endpointslices"]),
-            follows("networking.k8s.io", &["servicecidrs"]),
+            watch_rule("", &["endpoints", "nodes", "services"]),
+            watch_rule("discovery.k8s.io", &["endpointslices"]),
+            watch_rule("networking.k8s.io", &["servicecidrs"]),
             json!({
                 "apiGroups": ["", "events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch", "update"],
             }),

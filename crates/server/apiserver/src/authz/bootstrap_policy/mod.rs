@@ -60,18 +60,19 @@ fn union<'a>(rules: impl Iterator<Item = &'a Rule>) -> Vec<Rule> {
 
 /// Fills aggregated roles with the rules of their parts, innermost first.
 fn aggregate(entries: &mut [Entry]) {
-    for sum in ["view", "edit", "admin"] {
-        let parts = entries.iter().filter(|entry| entry.aggregates_to.as_deref() == Some(sum));
+    for aggregated_role in ["view", "edit", "admin"] {
+        let parts = entries.iter().filter(|entry| entry.aggregates_to.as_deref() == Some(aggregated_role));
         let rules = union(parts.flat_map(|entry| &entry.rules));
-        if let Some(entry) = entries.iter_mut().find(|entry| entry.aggregation_label.as_deref() == Some(sum))
+        if let Some(entry) =
+            entries.iter_mut().find(|entry| entry.aggregation_label.as_deref() == Some(aggregated_role))
         {
             entry.rules = rules;
         }
     }
 }
 
-fn label(sum: &str) -> String {
-    format!("rbac.authorization.k8s.io/aggregate-to-{sum}")
+fn label(aggregated_role: &str) -> String {
+    format!("rbac.authorization.k8s.io/aggregate-to-{aggregated_role}")
 }
 
 fn metadata(entry: &Entry, name: &str) -> Value {
@@ -92,11 +93,12 @@ fn role(entry: &Entry) -> Value {
     let mut role = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": kind, "metadata": metadata(entry, &entry.name), "rules": rules,
     });
-    if let Some(sum) = &entry.aggregation_label {
-        role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {label(sum): "true"}}]});
+    if let Some(aggregated_role) = &entry.aggregation_label {
+        role["aggregationRule"] =
+            json!({"clusterRoleSelectors": [{"matchLabels": {label(aggregated_role): "true"}}]});
     }
-    if let Some(sum) = &entry.aggregates_to {
-        role["metadata"]["labels"][label(sum)] = "true".into();
+    if let Some(aggregated_role) = &entry.aggregates_to {
+        role["metadata"]["labels"][label(aggregated_role)] = "true".into();
     }
     role
 }
@@ -132,30 +134,30 @@ fn priority_classes() -> [Value; 2] {
 
 /// Reconciles an existing role or binding: adds what is missing and keeps users' additions. `autoupdate: "false"` opts
 /// out.
-pub fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
-    if !meta::api_version(wanted).starts_with(GROUP)
+pub fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
+    if !meta::api_version(desired).starts_with(GROUP)
         || meta::annotation(existing, AUTOUPDATE) == Some("false")
     {
         return None;
     }
     let mut updated = existing.clone();
-    for (key, value) in meta::labels(wanted).into_iter().flatten() {
+    for (key, value) in meta::labels(desired).into_iter().flatten() {
         meta::set_label(&mut updated, key, value.str_or_empty());
     }
-    for (key, value) in meta::annotations(wanted).into_iter().flatten() {
+    for (key, value) in meta::annotations(desired).into_iter().flatten() {
         if meta::annotation(existing, key).is_none() {
             meta::set_annotation(&mut updated, key, value.str_or_empty());
         }
     }
-    if wanted.get("roleRef").is_some() {
+    if desired.get("roleRef").is_some() {
         // A binding that refers to another role belongs to the user.
-        if ["kind", "name"].iter().any(|field| wanted["roleRef"][*field] != existing["roleRef"][*field]) {
+        if ["kind", "name"].iter().any(|field| desired["roleRef"][*field] != existing["roleRef"][*field]) {
             return None;
         }
-        add_missing(&mut updated, wanted, "subjects", |have, want| have == want);
+        add_missing(&mut updated, desired, "subjects", |have, want| have == want);
     } else {
         let held = Rule::of_role(existing);
-        add_missing(&mut updated, wanted, "rules", |_, want| {
+        add_missing(&mut updated, desired, "rules", |_, want| {
             crate::authz::rules::missing(held.iter(), &[Rule::from_value(want)]).is_empty()
         });
     }
@@ -163,11 +165,11 @@ pub fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
 }
 
 /// Appends the desired items that no existing one covers.
-fn add_missing(updated: &mut Value, wanted: &Value, field: &str, same: impl Fn(&Value, &Value) -> bool) {
+fn add_missing(updated: &mut Value, desired: &Value, field: &str, same: impl Fn(&Value, &Value) -> bool) {
     let list = |object: &Value| object.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
     let mut items = list(updated);
     let before = items.clone();
-    items.extend(list(wanted).into_iter().filter(|want| !before.iter().any(|have| same(have, want))));
+    items.extend(list(desired).into_iter().filter(|want| !before.iter().any(|have| same(have, want))));
     if items != before {
         updated[field] = items.into();
     }

@@ -116,8 +116,8 @@ fn entry(line: &str, words: &[&str]) -> Entry {
     }
     for pair in words[2..].chunks(2) {
         match pair {
-            ["of", sum] => entry.aggregation_label = Some((*sum).to_owned()),
-            ["into", sum] => entry.aggregates_to = Some((*sum).to_owned()),
+            ["of", aggregated_role] => entry.aggregation_label = Some((*aggregated_role).to_owned()),
+            ["into", aggregated_role] => entry.aggregates_to = Some((*aggregated_role).to_owned()),
             ["as", name] => entry.binding = Some((*name).to_owned()),
             _ => panic!("not understood: {line}"),
         }

@@ -20,41 +20,40 @@ const APPROVAL: &str = "api-approved.kubernetes.io";
 pub struct CrdSummary {
     pub group: String,
     /// The requested names.
-    pub wanted: Value,
-    pub accepted: Value,
+    pub requested_names: Value,
+    pub accepted_names: Value,
     pub conditions: Value,
     /// The `api-approved.kubernetes.io` annotation.
     pub approval: Option<String>,
     /// Whether its custom resources are due for deletion.
-    pub cleanup: bool,
+    pub needs_cleanup: bool,
     /// Whether the conversion webhook has a usable CA bundle, or needs none.
     pub valid_ca_bundle: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct CrdStatus {
-    pub accepted: Value,
+    pub accepted_names: Value,
     pub conditions: Value,
 }
 
 impl CrdSummary {
-    pub fn of(definition: &Value) -> CrdSummary {
+    pub fn of(crd: &Value) -> CrdSummary {
         let text = |value: &Value| value.str_or_empty().to_owned();
-        let spec = &definition["spec"];
-        let status = &definition["status"];
+        let spec = &crd["spec"];
+        let status = &crd["status"];
         let group = text(&spec["group"]);
-        let annotation = definition["metadata"]["annotations"][APPROVAL].as_str().map(str::to_owned);
+        let annotation = crd["metadata"]["annotations"][APPROVAL].as_str().map(str::to_owned);
         let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|owner| {
             group.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         });
         CrdSummary {
             approval: is_protected.then(|| annotation.unwrap_or_default()),
-            wanted: spec["names"].clone(),
-            accepted: status["acceptedNames"].clone(),
+            requested_names: spec["names"].clone(),
+            accepted_names: status["acceptedNames"].clone(),
             conditions: status["conditions"].clone(),
-            cleanup: meta::is_deleting(definition)
-                && meta::finalizers(definition).contains(&CLEANUP_FINALIZER),
-            valid_ca_bundle: api_catalog::has_valid_ca_bundle(definition),
+            needs_cleanup: meta::is_deleting(crd) && meta::finalizers(crd).contains(&CLEANUP_FINALIZER),
+            valid_ca_bundle: api_catalog::has_valid_ca_bundle(crd),
             group,
         }
     }
@@ -66,7 +65,9 @@ impl CrdSummary {
 
     fn holds(&self, kind: &str) -> bool {
         let conditions = self.conditions.array_or_empty().iter();
-        conditions.filter(|one| one["type"] == kind).any(|one| one["status"] == "True")
+        conditions
+            .filter(|condition| condition["type"] == kind)
+            .any(|condition| condition["status"] == "True")
     }
 }
 
@@ -76,7 +77,7 @@ pub fn desired_status<'a>(
     others: impl Iterator<Item = &'a CrdSummary>,
     now: &str,
 ) -> Option<CrdStatus> {
-    let (accepted, conflict) = names(summary, others);
+    let (accepted_names, conflict) = names(summary, others);
     let mut conditions = Conditions { all: summary.conditions.array_or_empty().to_vec(), now };
     match &conflict {
         None => conditions.set("NamesAccepted", true, "NoConflicts", "no conflicts found"),
@@ -107,12 +108,13 @@ pub fn desired_status<'a>(
         let Approval { is_approved, reason, message } = approved(approval);
         conditions.set("KubernetesAPIApprovalPolicyConformant", is_approved, reason, &message);
     }
-    if summary.cleanup {
+    if summary.needs_cleanup {
         let message = "CustomResource deletion is in progress";
         conditions.set("Terminating", true, "InstanceDeletionInProgress", message);
     }
-    let verdict = CrdStatus { accepted, conditions: conditions.all.into() };
-    (verdict.accepted != summary.accepted || verdict.conditions != summary.conditions).then_some(verdict)
+    let status = CrdStatus { accepted_names, conditions: conditions.all.into() };
+    (status.accepted_names != summary.accepted_names || status.conditions != summary.conditions)
+        .then_some(status)
 }
 
 /// The accepted names of a CRD, and the conflict if there is one.
@@ -123,14 +125,16 @@ fn names<'a>(
     let resources_of = |names: &'a Value| texts(names, &["plural", "singular", "shortNames"]);
     let kinds_of = |names: &'a Value| texts(names, &["kind", "listKind"]);
     let requested: BTreeSet<&str> =
-        texts(&summary.wanted, &["plural", "singular", "shortNames", "kind", "listKind"]).collect_btree();
+        texts(&summary.requested_names, &["plural", "singular", "shortNames", "kind", "listKind"])
+            .collect_btree();
     let mut resources = BTreeSet::new();
     let mut kinds = BTreeSet::new();
-    for taken in others.map(|other| &other.accepted) {
+    for taken in others.map(|other| &other.accepted_names) {
         resources.extend(resources_of(taken).filter(|name| requested.contains(name)));
         kinds.extend(kinds_of(taken).filter(|name| requested.contains(name)));
     }
-    let mut accepted = if summary.accepted.is_object() { summary.accepted.clone() } else { json!({}) };
+    let mut accepted_names =
+        if summary.accepted_names.is_object() { summary.accepted_names.clone() } else { json!({}) };
     let mut conflict = None;
     let in_use = |name: &str| format!("{} is already in use", go_quote(name));
     for (field, taken, reason) in [
@@ -140,34 +144,34 @@ fn names<'a>(
         ("kind", &kinds, "KindConflict"),
         ("listKind", &kinds, "ListKindConflict"),
     ] {
-        let wanted = &summary.wanted[field];
-        let many = wanted.array_or_empty().iter().filter_map(Value::as_str);
+        let requested_names = &summary.requested_names[field];
+        let many = requested_names.array_or_empty().iter().filter_map(Value::as_str);
         // Names that were accepted before stay accepted.
-        let kept = |name: &str| match &summary.accepted[field] {
+        let was_accepted = |name: &str| match &summary.accepted_names[field] {
             Value::Array(names) => names.iter().any(|known| known == name),
             known => known == name,
         };
-        let lost: Vec<&str> = wanted
+        let conflicting: Vec<&str> = requested_names
             .as_str()
             .into_iter()
             .chain(many)
-            .filter(|name| !kept(name) && taken.contains(name))
+            .filter(|name| !was_accepted(name) && taken.contains(name))
             .collect();
-        if lost.is_empty() {
-            set(&mut accepted, field, wanted);
+        if conflicting.is_empty() {
+            set(&mut accepted_names, field, requested_names);
             continue;
         }
-        let message = match wanted {
+        let message = match requested_names {
             Value::Array(_) => {
-                let all: Vec<String> = lost.iter().map(|name| in_use(name)).collect();
+                let all: Vec<String> = conflicting.iter().map(|name| in_use(name)).collect();
                 if all.len() == 1 { all[0].clone() } else { format!("[{}]", all.join(", ")) }
             }
-            _ => in_use(lost[0]),
+            _ => in_use(conflicting[0]),
         };
         conflict = Some((reason, message));
     }
-    set(&mut accepted, "categories", &summary.wanted["categories"]);
-    (accepted, conflict)
+    set(&mut accepted_names, "categories", &summary.requested_names["categories"]);
+    (accepted_names, conflict)
 }
 
 /// The texts of these fields, each of which is one or a list of them.
@@ -178,13 +182,13 @@ fn texts<'a>(names: &'a Value, fields: &'static [&'static str]) -> impl Iterator
     })
 }
 
-fn set(names: &mut Value, field: &str, wanted: &Value) {
-    if wanted.is_null() {
+fn set(names: &mut Value, field: &str, requested_names: &Value) {
+    if requested_names.is_null() {
         if let Some(names) = names.as_object_mut() {
             names.remove(field);
         }
     } else {
-        names[field] = wanted.clone();
+        names[field] = requested_names.clone();
     }
 }
 
@@ -197,10 +201,10 @@ struct Approval {
 
 fn approved(annotation: &str) -> Approval {
     let unapproved = |reason, message| Approval { is_approved: false, reason, message };
-    let wanted = format!("protected groups must have approval annotation \"{APPROVAL}\"");
+    let requested_names = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     let review = "see https://github.com/kubernetes/enhancements/pull/1111";
     if annotation.is_empty() {
-        unapproved("MissingAnnotation", format!("{wanted}, {review}"))
+        unapproved("MissingAnnotation", format!("{requested_names}, {review}"))
     } else if annotation.starts_with("unapproved") {
         unapproved("UnapprovedAnnotation", format!("not approved: {}", go_quote(annotation)))
     } else if annotation.contains("://") {
@@ -211,7 +215,7 @@ fn approved(annotation: &str) -> Approval {
         }
     } else {
         let detail = "with either a URL or a reason starting with \"unapproved\"";
-        unapproved("InvalidAnnotation", format!("{wanted} {detail}, {review}"))
+        unapproved("InvalidAnnotation", format!("{requested_names} {detail}, {review}"))
     }
 }
 
@@ -221,11 +225,11 @@ struct Conditions<'a> {
 }
 
 impl Conditions<'_> {
-    fn set(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
-        let status = if holds { "True" } else { "False" };
+    fn set(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
+        let status = if is_true { "True" } else { "False" };
         let new = json!({"type": kind, "status": status, "reason": reason, "message": message});
         let same = |old: &Value| ["status", "reason", "message"].iter().all(|field| old[field] == new[field]);
-        let known = self.all.iter_mut().find(|one| one["type"] == kind);
+        let known = self.all.iter_mut().find(|condition| condition["type"] == kind);
         let mut new = new.clone();
         match known {
             Some(old) if same(old) => {}
@@ -254,7 +258,7 @@ mod tests {
     }
 
     fn has(names: Value) -> CrdSummary {
-        CrdSummary { accepted: names.clone(), ..wants(names) }
+        CrdSummary { accepted_names: names.clone(), ..wants(names) }
     }
 
     fn condition_text(verdict: &CrdStatus, kind: &str) -> String {
@@ -271,11 +275,12 @@ mod tests {
             json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"});
         let new = wants(names.clone());
         let verdict = desired_status(&new, std::iter::empty(), NOW).expect("something to say");
-        assert_eq!(verdict.accepted, names);
+        assert_eq!(verdict.accepted_names, names);
         assert_eq!(condition_text(&verdict, "NamesAccepted"), "True NoConflicts: no conflicts found");
         let established = "True InitialNamesAccepted: the initial names have been accepted";
         assert_eq!(condition_text(&verdict, "Established"), established);
-        let settled = CrdSummary { accepted: verdict.accepted, conditions: verdict.conditions, ..new };
+        let settled =
+            CrdSummary { accepted_names: verdict.accepted_names, conditions: verdict.conditions, ..new };
         assert_eq!(desired_status(&settled, std::iter::empty(), "2027-01-01T00:00:00Z"), None);
     }
 
@@ -327,16 +332,16 @@ mod tests {
     fn an_established_crd_keeps_its_accepted_names() {
         let other = has(json!({"plural": "gadgets", "kind": "Gadget"}));
         let first = wants(json!({"plural": "widgets", "kind": "Widget"}));
-        let CrdStatus { accepted, conditions } =
+        let CrdStatus { accepted_names, conditions } =
             desired_status(&first, std::iter::empty(), NOW).expect("something");
         let renamed = CrdSummary {
-            wanted: json!({"plural": "widgets", "kind": "Gadget"}),
-            accepted,
+            requested_names: json!({"plural": "widgets", "kind": "Gadget"}),
+            accepted_names,
             conditions,
             ..first
         };
         let verdict = desired_status(&renamed, std::iter::once(&other), NOW).expect("something");
-        assert_eq!(verdict.accepted["kind"], "Widget");
+        assert_eq!(verdict.accepted_names["kind"], "Widget");
         assert!(condition_text(&verdict, "NamesAccepted").starts_with("False KindConflict"));
         assert!(condition_text(&verdict, "Established").starts_with("True"));
     }

@@ -15,7 +15,7 @@ struct ObservedCrd {
     summary: CrdSummary,
     /// Whether its status is up to date. That holds until it changes, or until another CRD does while it has a name
     /// conflict.
-    settled: bool,
+    is_reconciled: bool,
 }
 
 /// The CRDs by name.
@@ -24,7 +24,7 @@ pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
 
 impl CrdIndex {
     pub fn read(&mut self, all: &[Arc<Cached>]) {
-        let names: BTreeSet<&str> = all.iter().map(|one| one.name()).collect_btree();
+        let names: BTreeSet<&str> = all.iter().map(|cached| cached.name()).collect_btree();
         let mut groups = BTreeSet::new();
         self.0.retain(|name, known| {
             let stays = names.contains(name.as_str());
@@ -33,31 +33,31 @@ impl CrdIndex {
             }
             stays
         });
-        for one in all {
-            let is_known = self.0.get(one.name()).is_some_and(|known| known.revision == one.revision);
-            if !is_known && let Some(definition) = one.content() {
-                let summary = CrdSummary::of(&definition);
+        for cached in all {
+            let is_known = self.0.get(cached.name()).is_some_and(|known| known.revision == cached.revision);
+            if !is_known && let Some(crd) = cached.content() {
+                let summary = CrdSummary::of(&crd);
                 groups.insert(summary.group.clone());
-                let known = ObservedCrd { revision: one.revision, summary, settled: false };
-                self.0.insert(one.name().to_owned(), known);
+                let known = ObservedCrd { revision: cached.revision, summary, is_reconciled: false };
+                self.0.insert(cached.name().to_owned(), known);
             }
         }
         if groups.is_empty() {
             return;
         }
-        for known in self.0.values_mut().filter(|known| known.settled) {
-            known.settled = !(known.summary.lacks_names() && groups.contains(&known.summary.group));
+        for known in self.0.values_mut().filter(|known| known.is_reconciled) {
+            known.is_reconciled = !(known.summary.lacks_names() && groups.contains(&known.summary.group));
         }
     }
 
     /// Whether a CRD's custom resources are due for deletion.
     pub fn needs_cleanup(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|known| known.summary.cleanup)
+        self.0.get(name).is_some_and(|known| known.summary.needs_cleanup)
     }
 
     /// The CRDs whose status needs recomputing.
     pub fn open(&self) -> Vec<String> {
-        self.0.iter().filter(|(_, known)| !known.settled).map(|(name, _)| name.clone()).collect()
+        self.0.iter().filter(|(_, known)| !known.is_reconciled).map(|(name, _)| name.clone()).collect()
     }
 
     /// The status that a CRD should have; `None` if it is unchanged.
@@ -68,12 +68,12 @@ impl CrdIndex {
     }
 
     /// Records a written status, which affects the CRDs evaluated next. After a conflict a newer revision will arrive.
-    pub fn settle(&mut self, name: &str, verdict: Option<CrdStatus>) {
+    pub fn settle(&mut self, name: &str, status: Option<CrdStatus>) {
         let Some(known) = self.0.get_mut(name) else { return };
-        known.settled = true;
-        if let Some(verdict) = verdict {
-            known.summary.accepted = verdict.accepted;
-            known.summary.conditions = verdict.conditions;
+        known.is_reconciled = true;
+        if let Some(status) = status {
+            known.summary.accepted_names = status.accepted_names;
+            known.summary.conditions = status.conditions;
         }
     }
 }

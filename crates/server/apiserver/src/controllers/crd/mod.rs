@@ -53,7 +53,7 @@ pub async fn run(context: ControllerContext, registry: Arc<Registry>, request_ti
         request_timeout,
         cache,
         crds: CrdIndex::default(),
-        clearing: BTreeSet::new(),
+        finalizing: BTreeSet::new(),
     }
     .run()
     .await;
@@ -66,7 +66,7 @@ struct Controller {
     cache: Arc<ResourceCache>,
     crds: CrdIndex,
     /// The UIDs of the CRDs that are being finalized.
-    clearing: BTreeSet<String>,
+    finalizing: BTreeSet<String>,
 }
 
 impl Controller {
@@ -94,21 +94,22 @@ impl Controller {
     /// Writes every outdated status. Returns whether anything was written.
     async fn step(&mut self, all: &[Arc<Cached>]) -> Result<bool, SyncError> {
         let now = rfc3339(self.context.clock.now());
-        let by_name: BTreeMap<&str, &Arc<Cached>> = all.iter().map(|one| (one.name(), one)).collect_btree();
-        for one in all {
-            if self.crds.needs_cleanup(one.name()) {
-                self.clear(one);
+        let by_name: BTreeMap<&str, &Arc<Cached>> =
+            all.iter().map(|cached| (cached.name(), cached)).collect_btree();
+        for cached in all {
+            if self.crds.needs_cleanup(cached.name()) {
+                self.clear(cached);
             }
         }
         let mut written = false;
         let mut failed = None;
         for name in self.crds.open() {
-            let verdict = self.crds.desired_status(&name, &now);
-            let definition = by_name.get(name.as_str()).and_then(|one| one.value());
-            if let Some((verdict, definition)) = verdict.as_ref().zip(definition) {
+            let status = self.crds.desired_status(&name, &now);
+            let definition = by_name.get(name.as_str()).and_then(|cached| cached.value());
+            if let Some((status, definition)) = status.as_ref().zip(definition) {
                 let mut definition = Arc::unwrap_or_clone(definition);
-                definition["status"]["acceptedNames"] = verdict.accepted.clone();
-                definition["status"]["conditions"] = verdict.conditions.clone();
+                definition["status"]["acceptedNames"] = status.accepted_names.clone();
+                definition["status"]["conditions"] = status.conditions.clone();
                 // A CRD whose status is refused does not hold up the others.
                 if let Err(error) = self.put(&format!("{PATH}/{name}/status"), &definition).await {
                     failed = Some(error);
@@ -116,7 +117,7 @@ impl Controller {
                 }
                 written = true;
             }
-            self.crds.settle(&name, verdict);
+            self.crds.settle(&name, status);
         }
         failed.map_or(Ok(written), |error| Err(error.into()))
     }
@@ -132,18 +133,18 @@ impl Controller {
     /// Starts the finalizer of a CRD, once.
     fn clear(&mut self, definition: &Cached) {
         let Some(value) = definition.content() else { return };
-        if !self.clearing.insert(meta::uid(&value).to_owned()) {
+        if !self.finalizing.insert(meta::uid(&value).to_owned()) {
             return;
         }
-        let clearing = CrdFinalizer {
+        let finalizing = CrdFinalizer {
             context: self.context.clone(),
             registry: self.registry.clone(),
             request_timeout: self.request_timeout,
-            definitions: self.cache.clone(),
+            crd_cache: self.cache.clone(),
             name: definition.name().to_owned(),
             uid: meta::uid(&value).to_owned(),
         };
-        self.context.lifecycle.spawn_until_shutdown(clearing.run());
+        self.context.lifecycle.spawn_until_shutdown(finalizing.run());
     }
 }
 
@@ -152,7 +153,7 @@ struct CrdFinalizer {
     context: ControllerContext,
     registry: Arc<Registry>,
     request_timeout: Duration,
-    definitions: Arc<ResourceCache>,
+    crd_cache: Arc<ResourceCache>,
     name: String,
     uid: String,
 }
@@ -169,19 +170,19 @@ impl CrdFinalizer {
     async fn clear(&self) -> Result<(), SyncError> {
         self.empty().await?;
         loop {
-            let Some(definition) = self.definitions.get(&self.name).and_then(|found| found.value()) else {
+            let Some(definition) = self.crd_cache.get(&self.name).and_then(|found| found.value()) else {
                 return Ok(());
             };
             let mut definition = Value::clone(&definition);
-            let left: Vec<String> = meta::finalizers(&definition)
+            let remaining: Vec<String> = meta::finalizers(&definition)
                 .into_iter()
-                .filter(|one| *one != CLEANUP_FINALIZER)
+                .filter(|cached| *cached != CLEANUP_FINALIZER)
                 .map(str::to_owned)
                 .collect();
-            if meta::uid(&definition) != self.uid || left.len() == meta::finalizers(&definition).len() {
+            if meta::uid(&definition) != self.uid || remaining.len() == meta::finalizers(&definition).len() {
                 return Ok(());
             }
-            meta::set_finalizers(&mut definition, left);
+            meta::set_finalizers(&mut definition, remaining);
             let path = format!("{PATH}/{}", self.name);
             match self.context.client.request::<Value>(loopback::send("PUT", &path, &definition)).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => self.context.cache.catch_up().await?,
@@ -198,13 +199,14 @@ impl CrdFinalizer {
         let Some(cache) = self.context.cache.resource(&custom.cached) else { return Ok(()) };
         let call = self.call(&custom);
         loop {
-            let (left, mut changes) = cache.list_and_subscribe(&Selection::all(""));
-            if left.is_empty() {
+            let (remaining, mut changes) = cache.list_and_subscribe(&Selection::all(""));
+            if remaining.is_empty() {
                 return Ok(());
             }
-            for object in &left {
-                let one = call.about(object.namespace(), object.name());
-                match delete_object(&self.registry, &one, &DeleteOptions::default(), &mut Vec::new()).await {
+            for object in &remaining {
+                let cached = call.about(object.namespace(), object.name());
+                match delete_object(&self.registry, &cached, &DeleteOptions::default(), &mut Vec::new()).await
+                {
                     Ok(_) => {}
                     Err(error) if error.code() == 404 => {}
                     Err(error) => return Err(error.into()),

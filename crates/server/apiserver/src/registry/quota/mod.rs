@@ -180,9 +180,9 @@ impl PendingCharge<'_> {
             new["status"] = json!({});
         }
         new["status"]["used"] = amounts::write(used);
-        let owner = FieldManager::of(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
-        let owners = owner.track(Some(old), &new);
+        let field_manager = FieldManager::of(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
+        let managed_fields = field_manager.track(Some(old), &new);
         meta::metadata_mut(&mut new).remove("managedFields");
-        storage::encode_with(&new, &owners)
+        storage::encode_with(&new, &managed_fields)
     }
 }

@@ -303,7 +303,7 @@ async fn availability_is_reported_step_by_step() {
     machine.cluster.must(&admin(), "PUT", &path, Some(&changed)).await;
     reason(&machine, NAME, "Passed").await;
     machine.cluster.must(&admin(), "DELETE", &path, None).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
     assert_eq!(machine.cluster.send(&admin(), "GET", TOYS, None).await.0, 404);
     assert!(toys.requested().is_empty());
     machine.stop().await;
@@ -336,7 +336,7 @@ async fn aggregated_requests_carry_their_user() {
     assert!(refused.starts_with(words), "{refused}");
     assert!(toys.requested().is_empty(), "who may not is not passed on");
     grant(&machine).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 
     let url = format!("{TOYS}?watch=true");
     let watch = Request::get(&url).body(kube::client::Body::empty()).expect("a request");

@@ -127,7 +127,7 @@ async fn a_limited_resource_is_admitted_only_under_a_quota_for_it() {
         let quotas = format!("{NAMESPACE}/resourcequotas");
         cluster.must(&admin(), "POST", &quotas, Some(&quota)).await;
         cluster.must(&admin(), "PUT", &format!("{quotas}/{name}/status"), Some(&quota)).await;
-        cluster.server.lookup().fresh().await.expect("the cache follows");
+        cluster.server.lookup().wait_until_fresh().await.expect("the cache follows");
     }
     cluster.must(&admin(), "POST", &secrets, Some(&secret)).await;
 }

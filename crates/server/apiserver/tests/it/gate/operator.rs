@@ -124,7 +124,7 @@ async fn install(machine: &Machine, receiver: &Receiver) {
     ] {
         machine.cluster.must(&admin(), "POST", path, Some(object)).await;
     }
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 /// A TLS client for a user, built as the crate builds it.

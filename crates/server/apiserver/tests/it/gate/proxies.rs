@@ -280,7 +280,7 @@ pub(super) async fn pod(machine: &Machine, name: &str, address: &str) {
     let mut pod = machine.cluster.pod(name, "a", json!({"containers": containers})).await;
     pod["status"] = json!({"phase": "Running", "podIP": address, "podIPs": [{"ip": address}]});
     machine.cluster.must(&admin(), "PUT", &format!("{PODS}/{name}/status"), Some(&pod)).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 /// A machine whose pod `web` is served through its tunnel.
@@ -308,7 +308,7 @@ pub(super) async fn endpoints(machine: &Machine, port: u16, endpoints: Value) {
     });
     machine.cluster.send(&admin(), "DELETE", &format!("{path}/web-1"), None).await;
     machine.cluster.must(&admin(), "POST", path, Some(&slice)).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 /// The token of the service account `default`, which has these verbs on `pods/proxy`.
@@ -333,7 +333,7 @@ async fn move_node(machine: &Machine, address: &str) {
     let mut node = machine.cluster.must(&admin(), "GET", path, None).await;
     node["status"]["addresses"][0]["address"] = address.into();
     machine.cluster.must(&admin(), "PUT", &format!("{path}/status"), Some(&node)).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 /// The Service `web`, whose port 80 is called `http`.

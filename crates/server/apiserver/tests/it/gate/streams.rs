@@ -101,7 +101,7 @@ async fn read_permission_opens_no_stream() {
         machine.cluster.must(&admin(), "POST", &format!("{namespaced}/roles"), Some(&role)).await;
         machine.cluster.must(&admin(), "POST", &format!("{namespaced}/rolebindings"), Some(&binding)).await;
     }
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
     let open = async |name: &str, path: &str| {
         let identity = machine.identity(name, "people", SignedDuration::from_hours(1));
         let response = send_request(&machine, &identity, &format!("GET {POD}/{path}"), &SPDY, "").await;
@@ -133,7 +133,7 @@ async fn policies_see_the_exec_command() {
     machine.cluster.must(&admin(), "POST", &policies, Some(&policy)).await;
     let bindings = format!("{group}/validatingadmissionpolicybindings");
     machine.cluster.must(&admin(), "POST", &bindings, Some(&binding)).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
     let root = root(&machine);
     let run = async |command: &str| {
         let path = format!("POST {POD}/exec?container=plain&command={command}&stdout=1");

@@ -21,7 +21,7 @@ async fn configure(machine: &Machine, receiver: &Receiver, kind: &str, path: &st
     let object = json!({"metadata": {"name": path}, "webhooks": [webhook]});
     let path = format!("{GROUP}/{kind}webhookconfigurations");
     machine.cluster.must(&admin(), "POST", &path, Some(&object)).await;
-    machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
+    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 #[tokio::test]

@@ -180,7 +180,7 @@ impl Subject<'_> {
             fixture.send("PUT", &format!("{path}/finalize"), Some(&finalized)).await;
         }
         assert_eq!(fixture.send("GET", &path, None).await.0, 404, "{path} remains: {response}");
-        fixture.server.lookup().fresh().await.expect("the cache follows");
+        fixture.server.lookup().wait_until_fresh().await.expect("the cache follows");
     }
 
     async fn exercise(&self) {

@@ -20,7 +20,7 @@ async fn overwrite(fixture: &Fixture, path: &str, pointer: &str, value: Value) {
     let txn =
         Txn::new().put(format!("/registry/{path}"), api_machinery::encode::stored(&object).expect("JSON"));
     fixture.store.commit(txn).await.expect("written");
-    fixture.server.lookup().fresh().await.expect("the cache follows");
+    fixture.server.lookup().wait_until_fresh().await.expect("the cache follows");
 }
 
 #[tokio::test]

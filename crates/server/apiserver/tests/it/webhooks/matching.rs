@@ -249,7 +249,7 @@ async fn a_namespace_is_selected_by_its_own_labels() {
     assert!(receiver.paths().is_empty());
     fixture.must("PUT", "/api/v1/namespaces/b", Some(&namespace("b", "red"))).await;
     assert_eq!(receiver.paths().len(), 1);
-    fixture.server.lookup().fresh().await.expect("a view that is not older");
+    fixture.server.lookup().wait_until_fresh().await.expect("a view that is not older");
     fixture.must("DELETE", "/api/v1/namespaces/b", None).await;
     assert_eq!(receiver.requested()[0].1["operation"], "DELETE");
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::call::AdmissionAttributes;
-use crate::metrics::AdmissionStep;
+use crate::metrics::{AdmissionPhase, AdmissionStep};
 use crate::types::Gate;
 use crate::webhooks::{self, DynamicAdmission, Mutation};
 
@@ -30,7 +30,8 @@ impl AdmissionChain {
     ) -> Result<bool, ApiError> {
         let started = Instant::now();
         let result = self.run_mutating(admission, object, warnings).await;
-        AdmissionStep { operation: admission.operation, is_mutating: true }.record(result.is_err(), started);
+        AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Mutating }
+            .record(result.is_err(), started);
         result
     }
 
@@ -67,7 +68,8 @@ impl AdmissionChain {
             webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
         };
         let result = validating.await;
-        AdmissionStep { operation: admission.operation, is_mutating: false }.record(result.is_err(), started);
+        AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Validating }
+            .record(result.is_err(), started);
         result
     }
 }

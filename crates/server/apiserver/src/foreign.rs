@@ -22,6 +22,23 @@ use crate::storage_keys::{self, places, prefix_of};
 /// The prefix of values that a stock API server encrypted at rest.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
+/// Why a stored value cannot be translated.
+#[derive(Debug, thiserror::Error)]
+enum TranslationError {
+    #[error("it is encrypted at rest; set --encryption-provider-config")]
+    Encrypted,
+    #[error(transparent)]
+    Undecodable(#[from] ApiError),
+    #[error(transparent)]
+    NotUtf8(#[from] std::str::Utf8Error),
+    #[error("it is not a JSON object with metadata")]
+    NoMetadata,
+    #[error("it is not a JSON object with a name (column {column})")]
+    NoName { column: usize },
+    #[error("its name or namespace does not match its key")]
+    KeyMismatch,
+}
+
 /// Translates values written by a stock API server into our stored format.
 #[derive(Debug)]
 pub struct Foreign {
@@ -50,18 +67,21 @@ impl Foreign {
     /// # Errors
     /// The value is encrypted, or is not the object that its key names.
     pub fn read(&self, key: &str, value: Bytes) -> Result<Bytes, String> {
+        self.translate(key, value).map_err(|error| error.to_string())
+    }
+
+    fn translate(&self, key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
         if value.starts_with(encode::PREFIX.as_bytes()) {
             return identified(key, value);
         }
         if value.starts_with(ENCRYPTED) {
-            let why = "it is encrypted at rest; set --encryption-provider-config";
-            return Err(why.to_owned());
+            return Err(TranslationError::Encrypted);
         }
         // Only the group of a custom resource puts a dot into an unknown prefix.
         let is_custom = || places(key).next().is_some_and(|(prefix, _)| prefix.contains('.'));
         let translated = match places(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
-            Some(resource) => self.object(resource, &value).map_err(|error| error.message().to_owned())?,
-            None if is_custom() => custom(&value).ok_or("it is not a JSON object with metadata")?,
+            Some(resource) => self.object(resource, &value)?,
+            None if is_custom() => custom(&value).ok_or(TranslationError::NoMetadata)?,
             None => return Ok(value),
         };
         identified(key, translated)
@@ -97,7 +117,7 @@ impl Foreign {
 }
 
 /// Checks that a value is JSON and is the object that its key names: stored bytes are copied into responses unparsed.
-fn identified(key: &str, value: Bytes) -> Result<Bytes, String> {
+fn identified(key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
     #[derive(Deserialize)]
     struct Object {
         metadata: Metadata,
@@ -108,15 +128,15 @@ fn identified(key: &str, value: Bytes) -> Result<Bytes, String> {
         #[serde(default)]
         namespace: String,
     }
-    let text = std::str::from_utf8(&value).map_err(|error| error.to_string())?;
+    let text = std::str::from_utf8(&value)?;
     // serde's own message may quote the value.
-    let Object { metadata } = serde_json::from_str(text)
-        .map_err(|error| format!("it is not a JSON object with a name (column {})", error.column()))?;
+    let Object { metadata } =
+        serde_json::from_str(text).map_err(|error| TranslationError::NoName { column: error.column() })?;
     let prefix = key.strip_suffix(&storage_keys::key(&metadata.namespace, &metadata.name));
     if prefix.is_some_and(|prefix| prefix.ends_with('/')) {
         return Ok(value);
     }
-    Err("its name or namespace does not match its key".to_owned())
+    Err(TranslationError::KeyMismatch)
 }
 
 /// The version in which upstream stores CRDs, although it no longer serves it.

@@ -88,16 +88,25 @@ pub fn create_series() {
     CERTIFICATE_EXPIRATION.with([]);
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AdmissionPhase {
+    Mutating,
+    Validating,
+}
+
 /// One of the two steps of admission, for one operation.
 #[derive(Clone, Copy)]
 pub struct AdmissionStep {
     pub operation: Operation,
-    pub is_mutating: bool,
+    pub phase: AdmissionPhase,
 }
 
 impl AdmissionStep {
     fn labels(self, rejected: bool) -> [&'static str; 3] {
-        let kind = if self.is_mutating { "admit" } else { "validate" };
+        let kind = match self.phase {
+            AdmissionPhase::Mutating => "admit",
+            AdmissionPhase::Validating => "validate",
+        };
         [self.operation.as_str(), if rejected { "true" } else { "false" }, kind]
     }
 
@@ -113,7 +122,10 @@ impl AdmissionStep {
     pub fn record_webhook(self, name: &str, rejected: bool, started: Instant) {
         let [operation, rejected, _] = self.labels(rejected);
         // Unlike in the other two metrics, upstream's word is "validating".
-        let kind = if self.is_mutating { "admit" } else { "validating" };
+        let kind = match self.phase {
+            AdmissionPhase::Mutating => "admit",
+            AdmissionPhase::Validating => "validating",
+        };
         WEBHOOK_DURATION.with([name, operation, rejected, kind]).observe_duration(started.elapsed());
     }
 }

@@ -41,6 +41,7 @@ use serde_json::Value;
 use self::settings::AdmissionSettings;
 use self::timer::PluginTimer;
 use crate::authz::Authorizer;
+use crate::metrics::AdmissionPhase;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Upstream's names of the plugins that run unless they are disabled, here or in another stage.
@@ -91,7 +92,7 @@ impl Admission {
     pub async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let lookup = &*self.lookup;
         let settings = &*self.settings;
-        let mut timer = PluginTimer::new(request, true);
+        let mut timer = PluginTimer::new(request, AdmissionPhase::Mutating);
         if settings.runs("NamespaceLifecycle") {
             timer.checked("NamespaceLifecycle", namespace_lifecycle::admit(lookup, request).await)?;
         }
@@ -156,7 +157,7 @@ impl Admission {
     pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let lookup = &*self.lookup;
         let settings = &*self.settings;
-        let mut timer = PluginTimer::new(request, false);
+        let mut timer = PluginTimer::new(request, AdmissionPhase::Validating);
         if settings.runs("LimitRanger") {
             timer.checked("LimitRanger", limit_ranger::check(lookup, request).await)?;
         }

@@ -446,20 +446,19 @@ async fn certificate(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().map(references::spec) else { return Ok(()) };
-    let spec_text = |field: &str| spec.str_at(field);
     let namespace = request.info.namespace.as_str();
     if request.operation != Operation::Create {
         return refuse(request, format_args!("unexpected operation {}", request.operation.as_str()));
     }
-    if spec_text("/nodeName") != node {
-        let named = spec_text("/nodeName");
+    if spec.str_field("nodeName") != node {
+        let named = spec.str_field("nodeName");
         let why = format!(
             "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node {node:?}"
         );
         return refuse(request, why);
     }
-    let name = spec_text("/podName");
-    let account = spec_text("/serviceAccountName");
+    let name = spec.str_field("podName");
+    let account = spec.str_field("serviceAccountName");
     let pod = lookup.get("", "pods", namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
     let pod_key = format!("{namespace}/{name}");
@@ -485,34 +484,41 @@ async fn certificate(
     ] {
         let found = lookup.get("", plural, in_namespace, name).await?;
         let found = found.ok_or_else(|| ApiError::not_found("", plural, name))?;
-        if meta::uid(&found) != spec_text(field) {
+        if meta::uid(&found) != spec.str_at(field) {
             let why = format!(
                 "the uid of {plural} {name:?} is {:?} and not {:?}",
                 meta::uid(&found),
-                spec_text(field)
+                spec.str_at(field)
             );
             return refuse(request, why);
         }
     }
-    let signer = spec_text("/signerName");
+    validate_signer(authorizer, request, &pod, &pod_key, spec.str_field("signerName")).await
+}
 
-    // As in the names of trust bundles, which have no slashes either.
+/// A signer must be one that the pod mounts, or that the node is granted for the pod's service account.
+async fn validate_signer(
+    authorizer: &Authorizer,
+    request: &AdmissionRequest<'_>,
+    pod: &Value,
+    pod_key: &str,
+    signer: &str,
+) -> Result<(), ApiError> {
+    let is_mounted = pod
+        .array_at("/spec/volumes")
+        .iter()
+        .flat_map(|volume| volume.array_at("/projected/sources"))
+        .any(|source| source.str_at("/podCertificate/signerName") == signer);
+    let account = pod.str_at("/spec/serviceAccountName");
     let verb = "request-serviceaccounts-podcertificate-signer";
+    // As in the names of trust bundles, which have no slashes either.
     let resource = signer.replace('/', ":");
-    if mounts_pod_certificate(&pod, signer)
-        || is_granted(authorizer, request, verb, &resource, account).await?
-    {
+    if is_mounted || is_granted(authorizer, request, verb, &resource, account).await? {
         return Ok(());
     }
     let why =
         format!("pod {pod_key:?} does not mount a podCertificate projected volume for signer {signer:?}");
     refuse(request, why)
-}
-
-fn mounts_pod_certificate(pod: &Value, signer: &str) -> bool {
-    let mut sources =
-        pod.array_at("/spec/volumes").iter().flat_map(|volume| volume.array_at("/projected/sources"));
-    sources.any(|source| source.str_at("/podCertificate/signerName") == signer)
 }
 
 fn named(node: &str, request: &AdmissionRequest<'_>, why: &str) -> Result<(), ApiError> {

@@ -3,7 +3,7 @@
 use api_machinery::status::ApiError;
 use tokio::time::Instant;
 
-use crate::metrics::AdmissionStep;
+use crate::metrics::{AdmissionPhase, AdmissionStep};
 use crate::types::{AdmissionRequest, Operation};
 
 /// Attributes the time since the previous plugin to the next one. A plugin that ignores the request is not recorded, which keeps
@@ -16,8 +16,8 @@ pub struct PluginTimer<'a> {
 }
 
 impl<'a> PluginTimer<'a> {
-    pub fn new(request: &AdmissionRequest<'a>, is_mutating: bool) -> Self {
-        let step = AdmissionStep { operation: request.operation, is_mutating };
+    pub fn new(request: &AdmissionRequest<'a>, phase: AdmissionPhase) -> Self {
+        let step = AdmissionStep { operation: request.operation, phase };
         Self {
             step,
             plural: &request.resource.plural,

@@ -180,12 +180,17 @@ impl Bitmaps {
     }
 }
 
-/// Allocates or releases all of these values. Returns false, and changes nothing, if one of them is already allocated.
-pub(super) async fn update(
-    backend: &StorageBackend,
-    slots: &[Slot],
-    allocate: bool,
-) -> Result<bool, ApiError> {
+/// Allocates all of these values. Returns false, and changes nothing, if one of them is already allocated.
+pub(super) async fn allocate(backend: &StorageBackend, slots: &[Slot]) -> Result<bool, ApiError> {
+    set_bits(backend, slots, true).await
+}
+
+pub(super) async fn release(backend: &StorageBackend, slots: &[Slot]) -> Result<(), ApiError> {
+    set_bits(backend, slots, false).await?;
+    Ok(())
+}
+
+async fn set_bits(backend: &StorageBackend, slots: &[Slot], allocate: bool) -> Result<bool, ApiError> {
     for _ in 0..MAX_ATTEMPTS {
         let mut bitmaps = Bitmaps::read(backend).await?;
         if allocate && slots.iter().any(|slot| bitmaps.get(*slot) == Some(true)) {

@@ -63,6 +63,15 @@ pub(super) async fn remove_if_leaked(allocator: &ServiceAllocator, claim: &Item)
     Ok(allocator.backend.commit(txn).await? != Committed::Conflict)
 }
 
+/// Why a requested node port cannot be allocated.
+#[derive(Debug, thiserror::Error)]
+enum PortError {
+    #[error("provided port is not in the valid range. The range of valid ports is {first}-{last}")]
+    NotInRange { first: u16, last: u16 },
+    #[error("provided port is already allocated")]
+    Allocated,
+}
+
 /// The node ports of one write. Those of other Services are looked up one by one, and listed only if that takes many reads.
 struct PortAllocation<'a> {
     allocator: &'a ServiceAllocator,
@@ -131,22 +140,19 @@ impl PortAllocation<'_> {
     }
 
     /// Allocates a requested port, or returns why it is unavailable. As upstream, a dry run does not check the range.
-    async fn claim(&mut self, port: i64) -> Result<Option<String>, ApiError> {
+    async fn claim(&mut self, port: i64) -> Result<Option<PortError>, ApiError> {
         let range = self.allocator.node_ports.clone();
         let in_range = u16::try_from(port).ok().filter(|port| range.contains(port));
         let is_taken = match in_range {
             Some(port) => self.contains(port).await?,
             None if self.dry_run => false,
-            None => {
-                return Ok(Some(format!(
-                    "provided port is not in the valid range. The range of valid ports is {}-{}",
-                    range.start(),
-                    range.end()
-                )));
-            }
+            None => return Ok(Some(PortError::NotInRange { first: *range.start(), last: *range.end() })),
         };
-        Ok((is_taken || !self.allocated.insert(port))
-            .then(|| "provided port is already allocated".to_owned()))
+        if is_taken || self.allocated.contains(&port) {
+            return Ok(Some(PortError::Allocated));
+        }
+        self.allocated.insert(port);
+        Ok(None)
     }
 
     /// Allocates the node ports of `spec.ports`; the missing ones only if `fills_missing`.
@@ -183,6 +189,7 @@ impl PortAllocation<'_> {
                 let full = || ApiError::internal("failed to allocate a nodePort: range is full");
                 port = self.take_free().await?.ok_or_else(full)?;
             } else if !is_allocated && let Some(why) = self.claim(port).await? {
+                let why = why.to_string();
                 let spec = Path::new("spec");
                 return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), port, why));
             }

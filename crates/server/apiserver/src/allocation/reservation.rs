@@ -46,7 +46,7 @@ impl Reservation {
         let backend = &*allocator.backend;
         let _turn = allocator.reserving.lock().await;
         if !self.new_bits.is_empty() {
-            self.has_bits = bitmaps::update(backend, &self.new_bits, true).await?;
+            self.has_bits = bitmaps::allocate(backend, &self.new_bits).await?;
             if !self.has_bits {
                 return Ok(None);
             }
@@ -99,7 +99,7 @@ impl Reservation {
         }
         if !bits.is_empty() {
             let _turn = allocator.reserving.lock().await;
-            bitmaps::update(&allocator.backend, bits, false).await?;
+            bitmaps::release(&allocator.backend, bits).await?;
         }
         Ok(())
     }

@@ -111,7 +111,9 @@ pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<O
     for (name, value) in headers {
         let prefix = rules.extra_prefixes.iter().map(|prefix| prefix.to_ascii_lowercase());
         let mut keys = prefix.filter_map(|prefix| name.as_str().strip_prefix(prefix.as_str()));
-        if let (Some(key), Ok(value)) = (keys.next(), value.to_str()) {
+        if let Some(key) = keys.next()
+            && let Ok(value) = value.to_str()
+        {
             let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
             user.extra.entry(key).or_default().push(value.to_owned());
         }

@@ -120,12 +120,20 @@ pub struct ListOptions {
 }
 
 impl ListOptions {
-    pub fn parse(query: &Query, watch: bool) -> Result<ListOptions, ApiError> {
+    pub fn for_list(query: &Query) -> Result<ListOptions, ApiError> {
+        ListOptions::parse(query, false)
+    }
+
+    pub fn for_watch(query: &Query) -> Result<ListOptions, ApiError> {
+        ListOptions::parse(query, true)
+    }
+
+    fn parse(query: &Query, is_watch: bool) -> Result<ListOptions, ApiError> {
         let version = query.get("resourceVersion").unwrap_or_default();
         let token = query.get("continue").unwrap_or_default();
         let options = ListOptions {
             resource_version: resource_version(version)?,
-            version_match: version_match(query, version, token, watch)?,
+            version_match: version_match(query, version, token, is_watch)?,
             limit: page_size(query)?,
             continue_token: (!token.is_empty()).then(|| token.to_owned()),
             timeout_seconds: query.integer("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok()),
@@ -158,24 +166,24 @@ pub fn resource_version(text: &str) -> Result<Option<u64>, ApiError> {
     })
 }
 
-fn version_match(query: &Query, version: &str, token: &str, watch: bool) -> Result<Match, ApiError> {
+fn version_match(query: &Query, version: &str, token: &str, is_watch: bool) -> Result<Match, ApiError> {
     let mut errors = Errors::new();
     let field = Path::new("resourceVersionMatch");
     let text = query.get("resourceVersionMatch").unwrap_or_default();
     let initial = query.optional_flag("sendInitialEvents");
-    if !watch && initial.is_some() {
+    if !is_watch && initial.is_some() {
         errors.forbidden(&Path::new("sendInitialEvents"), "sendInitialEvents is forbidden for list");
     }
-    if watch && initial.is_some() && text != "NotOlderThan" {
+    if is_watch && initial.is_some() && text != "NotOlderThan" {
         errors.forbidden(&field, "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
     }
-    if watch && initial.is_none() && !text.is_empty() {
+    if is_watch && initial.is_none() && !text.is_empty() {
         errors.forbidden(
             &field,
             "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
         );
     }
-    if !watch && !text.is_empty() {
+    if !is_watch && !text.is_empty() {
         if version.is_empty() {
             errors.forbidden(&field, "resourceVersionMatch is forbidden unless resourceVersion is provided");
         }
@@ -220,13 +228,20 @@ impl WriteOptions {
         WriteOptions::read(query, kind, None, Errors::new())
     }
 
-    pub fn parse_patch(query: &Query, apply: bool) -> Result<WriteOptions, ApiError> {
+    /// The `PatchOptions` of a server-side apply.
+    pub fn parse_apply(query: &Query) -> Result<WriteOptions, ApiError> {
         let mut errors = Errors::new();
-        let force = query.optional_flag("force");
-        if apply && query.get("fieldManager").unwrap_or_default().is_empty() {
+        if query.get("fieldManager").unwrap_or_default().is_empty() {
             errors.required(&Path::new("fieldManager"), "is required for apply patch");
         }
-        if !apply && force.is_some() {
+        WriteOptions::read(query, "PatchOptions", query.optional_flag("force"), errors)
+    }
+
+    /// The `PatchOptions` of any other patch.
+    pub fn parse_patch(query: &Query) -> Result<WriteOptions, ApiError> {
+        let mut errors = Errors::new();
+        let force = query.optional_flag("force");
+        if force.is_some() {
             errors.forbidden(&Path::new("force"), "may not be specified for non-apply patch");
         }
         WriteOptions::read(query, "PatchOptions", force, errors)

@@ -77,7 +77,7 @@ pub(crate) async fn read(
     let selection = call.selection()?;
     let is_list = call.info.verb == "list";
     if is_list {
-        ListOptions::parse(&call.query, false)?;
+        ListOptions::for_list(&call.query)?;
     }
     let tenant = Tenant::of(&call.user);
     let mut objects = Vec::new();

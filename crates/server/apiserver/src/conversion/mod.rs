@@ -328,8 +328,7 @@ fn read(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
     if review.ends_with("/v1") && response_uid != uid {
         bail!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid));
     }
-    let text = |field: &str| response["result"][field].str_or_empty();
-    match (text("status"), text("message")) {
+    match (response.str_at("/result/status"), response.str_at("/result/message")) {
         ("Success", _) => {}
         (status, "") => bail!("response.result.status was '{status}', not 'Success'"),
         (_, message) => bail!("{message}"),

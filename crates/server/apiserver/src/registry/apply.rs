@@ -29,7 +29,7 @@ pub async fn apply(
     body: &Body,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let options = WriteOptions::parse_patch(&call.query, true)?;
+    let options = WriteOptions::parse_apply(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let applied = read(call, &lens, body, options.field_validation, warnings)?;
     let field_manager = FieldManager::of(registry, call, &lens, &options.manager);

@@ -281,29 +281,33 @@ async fn is_taken(
     Err(error.with_details(taken.details().cloned().unwrap_or_default()))
 }
 
+/// Adds the warnings about a new object. Returns whether an update of its section would cause warnings too.
+fn add_kind_warnings(resource: &Resource, object: &Value, warnings: &mut Vec<String>) -> bool {
+    let earlier_warnings = warnings.len();
+    warnings.extend((resource.rules.warnings.object)(object, None));
+    warnings.extend(field_support::api::warnings(&resource.group, &resource.kind, object));
+    let may_warn = warnings.len() > earlier_warnings && resource.rules.section.is_some();
+    may_warn && sections::has_warnings(resource, object)
+}
+
 /// Validation and commit for an admitted object with its final name; `None` when the name is taken. `has_revision`
 /// says that the request set a `resourceVersion`: as upstream, that is refused last, and not in a dry run.
 async fn create_named(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
-    mut attempt: Value,
+    mut object: Value,
     empty: &EmptyFields,
     managed_fields: &Tracked,
     has_revision: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
-    allocation::settle(&registry.allocator, call, None, &mut attempt)?;
-    validate::created(registry, admission, &attempt, empty).await?;
-    type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
-    storable::complete(call, &mut attempt, None)?;
-    let object = &attempt;
-    let warnings_before_rules = warnings.len();
-    warnings.extend((call.stored.rules.warnings.object)(object, None));
-    warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
-    let may_warn = warnings.len() > warnings_before_rules && call.stored.rules.section.is_some();
-    let has_warnings = may_warn && sections::has_warnings(&call.stored, object);
-    let name = meta::name(object).to_owned();
+    allocation::settle(&registry.allocator, call, None, &mut object)?;
+    validate::created(registry, admission, &object, empty).await?;
+    type_check::update_status(&registry.cache.catalog(), &call.stored, &mut object, None);
+    storable::complete(call, &mut object, None)?;
+    let has_warnings = add_kind_warnings(&call.stored, &object, warnings);
+    let name = meta::name(&object).to_owned();
     // Kept so that allocations can be redone after a conflict.
     let before_allocation = allocation::holds(&call.stored).then(|| object.clone());
     let key = storage_keys::key(&call.namespace, &name);
@@ -311,19 +315,19 @@ async fn create_named(
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
-        let allocations = allocation::plan(&registry.allocator, admission, &mut attempt).await?;
-        registry.admission.check(admission, Some(&mut attempt), warnings).await?;
+        let allocations = allocation::plan(&registry.allocator, admission, &mut object).await?;
+        registry.admission.check(admission, Some(&mut object), warnings).await?;
         // Quota comes last, as upstream, so that it counts only what all other admission has accepted.
-        let charge = quota::charge(registry, call, admission, &attempt).await?;
+        let charge = quota::charge(registry, call, admission, &object).await?;
         if has_revision && !admission.dry_run {
             return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
         }
         let bytes =
-            storage::encode_with(&*registry.converter.storable(call, &attempt).await?, managed_fields)?;
+            storage::encode_with(&*registry.converter.storable(call, &object).await?, managed_fields)?;
         storable::check_limits(&bytes, &[])?;
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
-        drop(attempt);
+        drop(object);
         // A name that the cache does not have is left to the commit.
         let is_cached =
             || registry.cache.resource(&call.stored).is_none_or(|cache| cache.get(&key).is_some());
@@ -344,7 +348,7 @@ async fn create_named(
             return Ok(None);
         }
         // An allocation was taken, or the object with this name is gone again.
-        attempt = match &before_allocation {
+        object = match &before_allocation {
             Some(before_allocation) => before_allocation.clone(),
             None => Arc::unwrap_or_clone(registry.converter.value(call, &Cached::new(&key, bytes, 0)).await?),
         };

@@ -96,7 +96,7 @@ fn cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>,
 }
 
 pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
-    let options = ListOptions::parse(&call.query, false)?;
+    let options = ListOptions::for_list(&call.query)?;
     let selection = call.selection()?;
     let mut list = List { registry, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
@@ -251,7 +251,7 @@ impl List<'_> {
 }
 
 pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
-    let options = ListOptions::parse(&call.query, true)?;
+    let options = ListOptions::for_watch(&call.query)?;
     let selection = call.selection()?;
     let caches = &registry.cache;
     let send_initial_events = options.send_initial_events;

@@ -54,7 +54,7 @@ pub async fn patch(
     if body.media == apply::MEDIA {
         return Box::pin(apply::apply(registry, call, body, warnings)).await;
     }
-    let options = WriteOptions::parse_patch(&call.query, false)?;
+    let options = WriteOptions::parse_patch(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let (patch, findings) = Patch::read(call, body)?;
     let parsed = ParsedPatch { patch, findings, validation: options.field_validation };

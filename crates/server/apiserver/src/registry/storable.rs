@@ -22,7 +22,9 @@ pub fn complete(call: &ResourceCall, new: &mut Value, old: Option<&Value>) -> Re
         return Ok(());
     }
     let schema = call.stored.schema.view();
-    if let (Some(status), Some(schema)) = (new.get_mut("status"), schema.field("status")) {
+    if let Some(status) = new.get_mut("status")
+        && let Some(schema) = schema.field("status")
+    {
         timestamp::fill_required(status, schema);
     }
     let defects = |object: &Value| {

@@ -441,6 +441,23 @@ impl Change<'_> {
         allocation::settle(&registry.allocator, self.call, Some(old), new)
     }
 
+    /// Validates the mutated object, completes it for storage, and adds the kind's warnings.
+    async fn validate(
+        &self,
+        registry: &Registry,
+        admission: &AdmissionAttributes<'_>,
+        new: &mut Value,
+        empty: &EmptyFields,
+        old: &Value,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        warnings.extend(validate::updated(registry, admission, self.lens, new, empty, old).await?);
+        type_check::update_status(&registry.cache.catalog(), &self.call.stored, new, Some(old));
+        storable::complete(self.call, new, Some(old))?;
+        warnings.extend(self.warnings(new, old));
+        Ok(())
+    }
+
     /// The stored form of the validated object, if it is within the limits.
     async fn encode(
         &self,
@@ -480,10 +497,7 @@ impl Change<'_> {
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);
         }
-        warnings.extend(validate::updated(registry, &admission, self.lens, &new, &empty, old).await?);
-        type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
-        storable::complete(call, &mut new, Some(old))?;
-        warnings.extend(self.warnings(&new, old));
+        self.validate(registry, &admission, &mut new, &empty, old, warnings).await?;
         let allocations = allocation::plan(&registry.allocator, &admission, &mut new).await?;
         let mut charge = Charge::nothing();
         if self.admit {
@@ -523,14 +537,8 @@ impl Change<'_> {
             return Ok(Attempt::Conflict);
         };
         if is_recorded {
-            changes::record(
-                registry,
-                call,
-                &store_key,
-                revision,
-                Some(stored),
-                (!is_removed).then_some(&bytes),
-            );
+            let after = (!is_removed).then_some(&bytes);
+            changes::record(registry, call, &store_key, revision, Some(stored), after);
         }
         let object = Cached::new(&key, bytes, revision);
         Ok(Attempt::Done(if is_removed { Changed::Removed(object) } else { Changed::Stored(object) }))

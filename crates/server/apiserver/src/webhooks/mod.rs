@@ -38,7 +38,7 @@ use self::mutations::Mutations;
 use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
-use crate::metrics::{AdmissionStep, add_webhook_time};
+use crate::metrics::{AdmissionPhase, AdmissionStep, add_webhook_time};
 use crate::telemetry;
 use crate::types::Operation;
 
@@ -152,10 +152,11 @@ impl<'a> Mutation<'a> {
             return Ok(false);
         };
         let started = Instant::now();
+        let phase = AdmissionPhase::Mutating;
         let outcome =
-            call_webhook(self.dynamic, hook, &subject, &matched_resource, object.as_deref(), true, warnings)
+            call_webhook(self.dynamic, hook, &subject, &matched_resource, object.as_deref(), phase, warnings)
                 .await;
-        record_call(self.admission.operation, hook, true, &outcome, started);
+        record_call(self.admission.operation, hook, phase, &outcome, started);
         add_webhook_time(started);
         let invocation = Invocation { hook, round: self.round, index };
         let changed = match outcome {
@@ -243,9 +244,10 @@ async fn validate_by_webhooks(
     let started = Instant::now();
     let validation = matched.iter().map(|(hook, matched_resource)| async move {
         let mut hook_warnings = Vec::new();
+        let phase = AdmissionPhase::Validating;
         let outcome =
-            call_webhook(dynamic, hook, subject, matched_resource, object, false, &mut hook_warnings).await;
-        record_call(subject.operation(), hook, false, &outcome, started);
+            call_webhook(dynamic, hook, subject, matched_resource, object, phase, &mut hook_warnings).await;
+        record_call(subject.operation(), hook, phase, &outcome, started);
         (outcome, hook_warnings)
     });
     let responses = join_all(validation).await;
@@ -299,7 +301,7 @@ async fn call_webhook(
     subject: &Subject<'_>,
     matched_resource: &Resource,
     object: Option<&Value>,
-    mutating: bool,
+    phase: AdmissionPhase,
     warnings: &mut Vec<String>,
 ) -> CallOutcome {
     if subject.is_dry_run() && !hook.supports_dry_run {
@@ -326,6 +328,7 @@ async fn call_webhook(
         Ok(body) => body,
         Err(error) => return CallOutcome::Failed(format!("could not create admission objects: {error}")),
     };
+    let mutating = phase == AdmissionPhase::Mutating;
     let span = telemetry::span(if mutating { "Call mutating webhook" } else { "Call validating webhook" });
     if let Some(span) = &span {
         span.set_text("configuration", &hook.configuration);
@@ -355,7 +358,7 @@ async fn call_webhook(
 fn record_call(
     operation: Operation,
     hook: &Hook,
-    is_mutating: bool,
+    phase: AdmissionPhase,
     outcome: &CallOutcome,
     started: Instant,
 ) {
@@ -364,7 +367,7 @@ fn record_call(
         CallOutcome::Denied(_) => true,
         CallOutcome::Failed(_) => !hook.ignores_failure,
     };
-    AdmissionStep { operation, is_mutating }.record_webhook(&hook.name, rejected, started);
+    AdmissionStep { operation, phase }.record_webhook(&hook.name, rejected, started);
 }
 
 /// Applies the failure policy to a failed call.

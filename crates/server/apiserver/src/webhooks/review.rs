@@ -313,7 +313,9 @@ pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Optio
     let mut new = patch.try_apply(object).map_err(ApiError::internal)?;
     // A webhook that derives its patch from a typed object may drop these.
     for field in ["apiVersion", "kind"] {
-        if let (Some(fields), Some(original)) = (new.as_object_mut(), object.get(field)) {
+        if let Some(fields) = new.as_object_mut()
+            && let Some(original) = object.get(field)
+        {
             fields.entry(field).or_insert_with(|| original.clone());
         }
     }

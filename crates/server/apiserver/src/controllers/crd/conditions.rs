@@ -39,10 +39,9 @@ pub struct CrdStatus {
 
 impl CrdSummary {
     pub fn of(crd: &Value) -> CrdSummary {
-        let text = |value: &Value| value.str_or_empty().to_owned();
         let spec = &crd["spec"];
         let status = &crd["status"];
-        let group = text(&spec["group"]);
+        let group = spec.str_field("group").to_owned();
         let annotation = crd["metadata"]["annotations"][APPROVAL].as_str().map(str::to_owned);
         let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|owner| {
             group.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))

@@ -37,7 +37,7 @@ fn tolerates(toleration: &Value, key: &str) -> bool {
         let found = toleration.str_field(field);
         found.is_empty() || found == value
     };
-    is("key", key) && is("effect", "NoExecute")
+    is_empty_or("key", key) && is_empty_or("effect", "NoExecute")
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 
 use super::{forbidden, is};
-use crate::references::spec;
 use crate::types::AdmissionRequest;
 
 pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {

@@ -368,15 +368,15 @@ mod tests {
     #[test]
     fn removing_all_objects_leaves_nothing() {
         let mut table = table();
-        table.set("rolebindings", ("b", "to-reader"), None);
+        table.set("rolebindings", "b", "to-reader", None);
         assert_eq!(
             table.of(&UserInfo::new("ann", &[]), "b").map(|grant| &*grant.binding).collect::<Vec<_>>(),
             ["to-writer"]
         );
-        table.set("roles", ("a", "writer"), None);
-        table.set("clusterroles", ("", "reader"), None);
-        for key in [("", "to-reader"), ("a", "to-writer"), ("b", "to-writer")] {
-            table.set("rolebindings", key, None);
+        table.set("roles", "a", "writer", None);
+        table.set("clusterroles", "", "reader", None);
+        for (namespace, name) in [("", "to-reader"), ("a", "to-writer"), ("b", "to-writer")] {
+            table.set("rolebindings", namespace, name, None);
         }
         assert_eq!((table.roles.len(), table.grants.len(), table.bindings.len()), (0, 0, 0));
     }

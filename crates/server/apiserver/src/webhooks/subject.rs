@@ -206,7 +206,7 @@ impl<'a> Subject<'a> {
     /// Group, version and kind of the request's object as `matched_resource` shows it.
     fn kind(&self, matched_resource: &Resource) -> Value {
         let other =
-            matched_resource.subresources.equivalents.iter().find(|other| other.name == self.subresource());
+            matched_resource.subresources.others.iter().find(|other| other.name == self.subresource());
         let (group, version, kind) = match (self.subresource(), other) {
             ("scale", _) => ("autoscaling", "v1", "Scale"),
             (_, Some(other)) => (&*other.group, &*other.version, &*other.kind),

@@ -57,13 +57,13 @@ pub(crate) enum Ownership {
 /// adopted.
 pub(crate) fn ownership(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) -> Ownership {
     let selected = labels::matches(selector, object.labels.as_ref());
-    let owner_ends = owner.deletion_timestamp.is_some();
+    let owner_is_terminating = owner.deletion_timestamp.is_some();
     match controller_of(object) {
         Some(controller) if Some(&controller.uid) != owner.uid.as_ref() => Ownership::Foreign,
         Some(_) if selected => Ownership::Owned,
-        Some(_) if owner_ends => Ownership::Foreign,
+        Some(_) if owner_is_terminating => Ownership::Foreign,
         Some(_) => Ownership::Released,
-        None if selected && !owner_ends && object.deletion_timestamp.is_none() => Ownership::Orphan,
+        None if selected && !owner_is_terminating && object.deletion_timestamp.is_none() => Ownership::Orphan,
         None => Ownership::Foreign,
     }
 }
@@ -105,20 +105,20 @@ pub(crate) enum CannotAdopt {
     Api(#[from] kube::Error),
 }
 
-/// Adopts and releases, calling `wrote` for each write, and returns the owner's dependents. Before adopting, it checks
+/// Adopts and releases, calling `record_write` for each write, and returns the owner's dependents. Before adopting, it checks
 /// with a live read that the owner still exists.
 pub(crate) async fn settle<O, K>(
     owners: &Api<O>,
     owner: &O,
     objects: &Api<K>,
     claims: Claims<K>,
-    wrote: impl Fn(&K),
+    record_write: impl Fn(&K),
 ) -> Result<Vec<Arc<K>>, CannotAdopt>
 where
     O: Object + kube::Resource<DynamicType = ()>,
     K: Object,
 {
-    settle_with(owners, owner, objects, claims, None, wrote).await
+    settle_with(owners, owner, objects, claims, None, record_write).await
 }
 
 /// As [`settle`], also adding a finalizer on adoption and removing it on release.
@@ -128,7 +128,7 @@ pub(crate) async fn settle_with<O, K>(
     objects: &Api<K>,
     claims: Claims<K>,
     finalizer: Option<&str>,
-    wrote: impl Fn(&K),
+    record_write: impl Fn(&K),
 ) -> Result<Vec<Arc<K>>, CannotAdopt>
 where
     O: Object + kube::Resource<DynamicType = ()>,
@@ -149,7 +149,7 @@ where
         }
         match patch(objects, object.meta(), body).await {
             Ok(adopted) => {
-                wrote(&adopted);
+                record_write(&adopted);
                 owned.push(Arc::new(adopted));
             }
             Err(error) if is_not_found(&error) => {}
@@ -165,7 +165,7 @@ where
             body["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
         }
         match patch(objects, object.meta(), body).await {
-            Ok(released) => wrote(&released),
+            Ok(released) => record_write(&released),
             // Deleted (404) or replaced (409, 422): the watch will show it.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409 | 422) => {}
             Err(error) => failure = Some(error),
@@ -225,10 +225,10 @@ mod tests {
             ("db", Some("me"), false, true, Ownership::Foreign),
             ("db", None, false, false, Ownership::Foreign),
         ];
-        for (app, controller, object_ends, owner_ends, expected) in table {
-            let owner = meta("", None, owner_ends);
+        for (app, controller, object_ends, owner_is_terminating, expected) in table {
+            let owner = meta("", None, owner_is_terminating);
             let found = ownership(&owner, &selector, &meta(app, controller, object_ends));
-            assert_eq!(found, expected, "{app} {controller:?} {object_ends} {owner_ends}");
+            assert_eq!(found, expected, "{app} {controller:?} {object_ends} {owner_is_terminating}");
         }
     }
 }

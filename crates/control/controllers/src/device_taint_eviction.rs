@@ -24,7 +24,7 @@ use pod_rules::{device_taints, resource_claims, status};
 use serde_json::json;
 use small_code::{CollectBTree, SpawnBoxed};
 
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, finalizers};
 
 const WORKERS: usize = 4;
@@ -79,16 +79,17 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
     });
     slices.on_change(move |change: Change<'_, ResourceSlice>| {
         let spec = &change.latest().spec;
-        by_pool
-            .get(&pool_key(&spec.driver, &spec.pool.name))
-            .iter()
-            .for_each(|claim| queue.add(ObjectKey::of(&**claim)));
+        for claim in &by_pool.get(&pool_key(&spec.driver, &spec.pool.name)) {
+            queue.add(ObjectKey::of(&**claim));
+        }
     });
     let queue = claim_queue.clone();
     let all = claims.clone();
     rules.on_change(move |change: Change<'_, DeviceTaintRule>| {
         if change.new.is_some_and(|new| change.old.is_none_or(|old| old.spec != new.spec)) {
-            all.list().iter().for_each(|claim| queue.add(ObjectKey::of(&**claim)));
+            for claim in &all.list() {
+                queue.add(ObjectKey::of(&**claim));
+            }
         }
     });
     let controller = Arc::new(Controller {
@@ -100,9 +101,9 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
         events: Recorder::new(context, "device-taint-eviction", None),
     });
     let caches: [&dyn Cache; 4] = [&controller.pods, &controller.claims, &slices, &controller.rules];
-    let workers = ("device-taint-eviction", claim_queue, WORKERS);
+    let workers = Workers { name: "device-taint-eviction", queue: claim_queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_claim));
-    let workers = ("device-taint-rule", rule_queue, 1);
+    let workers = Workers { name: "device-taint-rule", queue: rule_queue, count: 1 };
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_rule));
 }
 

@@ -17,7 +17,7 @@ use kube::api::PostParams;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
 
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 4;
@@ -68,7 +68,8 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "ephemeral_volume", None),
     });
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.persistent_volume_claims];
-    wiring::run(context, ("ephemeral-volume", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "ephemeral-volume", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// The generic ephemeral volumes of a pod, with their PVC templates.

@@ -164,9 +164,11 @@ impl Expectations {
         }
         if writes.created {
             let live = api.list(&ListParams::default().labels(selector)).await?;
-            let mine =
+            let owned =
                 live.items.iter().filter(|object| controller_ref::is_controlled_by(object.meta(), owner));
-            mine.for_each(|object| self.wrote(key, object));
+            for object in owned {
+                self.wrote(key, object);
+            }
         }
         self.unknown().remove(key);
         Ok(())
@@ -191,15 +193,20 @@ impl Expectations {
     /// it must use objects that were read after `revision`.
     pub(crate) fn met(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
         let mut deleted = self.deleted();
-        let gone = deleted.get_mut(key).is_none_or(|uids| {
+        let deletions_observed = deleted.get_mut(key).is_none_or(|uids| {
             uids.retain(|uid| alive(uid));
             uids.is_empty()
         });
-        if gone {
+        if deletions_observed {
             deleted.remove(key);
         }
         drop(deleted);
-        self.written.ready(key, revision) && gone
+        self.written.ready(key, revision) && deletions_observed
+    }
+
+    /// As [`Expectations::met`], for a reconciler that deletes nothing through these expectations.
+    pub(crate) fn are_writes_observed(&self, key: &ObjectKey, revision: u64) -> bool {
+        self.met(key, revision, |_| false)
     }
 
     /// Forgets a deleted key.

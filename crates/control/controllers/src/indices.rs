@@ -168,11 +168,14 @@ impl Selector<'_> {
 pub(crate) type SelectorOf<K> = fn(&K) -> Option<Selector<'_>>;
 
 /// Objects by the labels that they select.
-pub(crate) struct BySelector<K>(Index<K>, SelectorOf<K>);
+pub(crate) struct BySelector<K> {
+    index: Index<K>,
+    selector_of: SelectorOf<K>,
+}
 
 impl<K> Clone for BySelector<K> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1)
+        Self { index: self.index.clone(), selector_of: self.selector_of }
     }
 }
 
@@ -183,16 +186,16 @@ impl<K: Object> BySelector<K> {
             let namespace = object.meta().namespace.as_deref().unwrap_or_default();
             selector_of(object).map(|selector| selector.index_values(namespace)).unwrap_or_default()
         });
-        Self(index, selector_of)
+        Self { index, selector_of }
     }
 
     /// Calls `found` with the key of each object that selects this one.
     pub(crate) fn each_selecting(&self, selected: &ObjectMeta, found: impl Fn(ObjectKey)) {
         let namespace = selected.namespace.as_deref().unwrap_or_default();
         let own = selected.labels.as_ref();
-        let values = labels::lookup_values(namespace, own, &|value| self.0.count(value) > 0);
-        for object in values.iter().flat_map(|value| self.0.get(value)) {
-            if (self.1)(&object).is_some_and(|selector| selector.matches(own)) {
+        let values = labels::lookup_values(namespace, own, &|value| self.index.count(value) > 0);
+        for object in values.iter().flat_map(|value| self.index.get(value)) {
+            if (self.selector_of)(&object).is_some_and(|selector| selector.matches(own)) {
                 found(ObjectKey::of(&*object));
             }
         }

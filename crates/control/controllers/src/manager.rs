@@ -53,9 +53,10 @@ impl Config {
     fn of(&self, context: &Context, name: &str) -> Option<Context> {
         let mut own = context.clone();
         // For joining nodes these two do more than upstream's roles allow: create `cluster-info`, and approve further signers.
-        let joins = ["bootstrap-signer-controller", "certificatesigningrequest-approving-controller"];
+        let join_controllers =
+            ["bootstrap-signer-controller", "certificatesigningrequest-approving-controller"];
         if let Some(accounts) =
-            self.accounts.as_ref().filter(|_| self.server.is_none() || !joins.contains(&name))
+            self.accounts.as_ref().filter(|_| self.server.is_none() || !join_controllers.contains(&name))
         {
             own.client = accounts.client(selection::account(name));
         }
@@ -66,7 +67,7 @@ impl Config {
 /// Starts the controllers on one shared cache per kind, and runs until `context.shutdown`.
 pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
-    let on = |name: &str| config.of(&context, name);
+    let context_if_enabled = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
     let simple: [(&str, Start); 22] = [
         ("replicaset-controller", replica_set::start),
@@ -93,7 +94,7 @@ pub async fn run(context: Context, config: Config) {
         ("volumeattributesclass-protection-controller", volume_protection::classes::start),
     ];
     for (name, start) in simple {
-        if let Some(context) = on(name) {
+        if let Some(context) = context_if_enabled(name) {
             start(&context, &informers);
         }
     }
@@ -103,7 +104,7 @@ pub async fn run(context: Context, config: Config) {
     if config.local_path {
         local_path::start(&context, &informers);
     }
-    if let Some(context) = on("root-ca-certificate-publisher-controller") {
+    if let Some(context) = context_if_enabled("root-ca-certificate-publisher-controller") {
         root_ca::start(&context, &informers, &config.root_ca);
     }
     // As upstream, this one uses the shared client: no controller's service account may request these tokens.
@@ -111,7 +112,7 @@ pub async fn run(context: Context, config: Config) {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
     start_certificates(&context, &informers, &config);
-    if let Some(context) = on("bootstrap-signer-controller") {
+    if let Some(context) = context_if_enabled("bootstrap-signer-controller") {
         let server = config.server.as_deref();
         let kubeconfig =
             server.map(|server| bootstrap_tokens::cluster_info::kubeconfig(server, &config.root_ca));
@@ -122,8 +123,8 @@ pub async fn run(context: Context, config: Config) {
 
 /// Starts the controllers of nodes.
 fn start_for_nodes(context: &Context, informers: &Informers, config: &Config) {
-    if let (Some(allocations), Some(context)) =
-        (&config.node_ranges, config.of(context, "node-ipam-controller"))
+    if let Some(allocations) = &config.node_ranges
+        && let Some(context) = config.of(context, "node-ipam-controller")
     {
         node_ipam::start(&context, informers, allocations.clone());
     }
@@ -165,14 +166,14 @@ fn start_certificates(context: &Context, informers: &Informers, config: &Config)
         let names = [certificates::API_CLIENT, certificates::KUBELET_CLIENT, certificates::KUBELET_SERVING];
         authorities.extend(names.map(|name| (name, authority.clone())));
     }
-    let signs = config
+    let signer_context = config
         .of(context, "certificatesigningrequest-signing-controller")
         .filter(|_| !authorities.is_empty());
     if let Some(context) = config.of(context, "certificatesigningrequest-approving-controller") {
-        let own_signer = signs.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
+        let own_signer = signer_context.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
         certificates::approver::start(&context, informers, config.api_servers.clone(), own_signer);
     }
-    if let Some(context) = signs {
+    if let Some(context) = signer_context {
         certificates::signer::start(&context, informers, authorities);
     }
 }

@@ -81,14 +81,14 @@ impl PodControl {
         bodies: &[&Vec<u8>],
     ) -> Result<(), Failure> {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut left = bodies;
-        let mut batch = 1;
-        while !left.is_empty() {
-            let (now, later) = left.split_at(batch.min(left.len()));
+        let mut remaining = bodies;
+        let mut batch_size = 1;
+        while !remaining.is_empty() {
+            let (batch, later) = remaining.split_at(batch_size.min(remaining.len()));
             let mut failed = None;
             let mut namespace_terminating = false;
             let mut creates = Vec::new();
-            for body in now {
+            for body in batch {
                 creates.push(self.writes.create_encoded(key, &api, body.to_vec()));
             }
             for created in join_all(creates).await {
@@ -112,8 +112,8 @@ impl PodControl {
             if namespace_terminating {
                 return Ok(());
             }
-            left = later;
-            batch *= 2;
+            remaining = later;
+            batch_size *= 2;
         }
         Ok(())
     }

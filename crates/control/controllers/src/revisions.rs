@@ -47,9 +47,9 @@ pub(crate) fn name(revision: &ControllerRevision) -> &str {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Newest {
     /// Nothing: this one does.
-    Is(Arc<ControllerRevision>),
+    UpToDate(Arc<ControllerRevision>),
     /// An older one does, and gets this number: the template was rolled back.
-    Renumber(Arc<ControllerRevision>, i64),
+    Renumber { revision: Arc<ControllerRevision>, number: i64 },
     /// None does: this one is to be created.
     Create(Box<ControllerRevision>),
 }
@@ -75,8 +75,8 @@ pub(crate) fn newest(
     };
     let next = revisions.last().map_or(1, |last| last.revision.unwrap_or(0).saturating_add(1));
     match revisions.iter().rposition(equal) {
-        Some(at) if at + 1 == revisions.len() => Newest::Is(revisions[at].clone()),
-        Some(at) => Newest::Renumber(revisions[at].clone(), next),
+        Some(at) if at + 1 == revisions.len() => Newest::UpToDate(revisions[at].clone()),
+        Some(at) => Newest::Renumber { revision: revisions[at].clone(), number: next },
         None => {
             let hash = deployment::template_hash(template, (collisions > 0).then_some(collisions));
             let mut labels =
@@ -137,7 +137,7 @@ impl RevisionStore {
     }
 
     pub(crate) fn met(&self, key: &ObjectKey) -> bool {
-        self.writes.met(key, self.revisions.revision(), |_| false)
+        self.writes.are_writes_observed(key, self.revisions.revision())
     }
 
     /// Forgets a deleted owner.
@@ -167,8 +167,8 @@ impl RevisionStore {
         sort(&mut all);
         let reference = controller_ref::owner_reference(owner);
         let newest = match newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
-            Newest::Is(newest) => newest,
-            Newest::Renumber(revision, number) => {
+            Newest::UpToDate(newest) => newest,
+            Newest::Renumber { revision, number } => {
                 let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
                 let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
                 self.writes.wrote(key, &written);
@@ -268,8 +268,8 @@ mod tests {
         assert_eq!((one.revision, two.revision), (Some(1), Some(2)));
         assert_ne!(one.metadata.name, two.metadata.name);
         let known = [one.clone(), two.clone()];
-        assert_eq!(find("x:2", &known), Newest::Is(two));
-        assert_eq!(find("x:1", &known), Newest::Renumber(one.clone(), 3));
+        assert_eq!(find("x:2", &known), Newest::UpToDate(two));
+        assert_eq!(find("x:1", &known), Newest::Renumber { revision: one.clone(), number: 3 });
         assert_eq!(template(&one), Some(template_of("x:1")));
     }
 

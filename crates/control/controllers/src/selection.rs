@@ -104,29 +104,29 @@ impl Default for Selection {
 
 impl Selection {
     /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
-    pub fn new(words: &[String]) -> Result<Self, UnknownController> {
-        let canonical = |word: &String| {
-            let (sign, name) = word.strip_prefix('-').map_or(("", word.as_str()), |name| ("-", name));
-            if word == "*" {
-                return Ok(word.clone());
+    pub fn new(entries: &[String]) -> Result<Self, UnknownController> {
+        let canonical = |entry: &String| {
+            let (sign, name) = entry.strip_prefix('-').map_or(("", entry.as_str()), |name| ("-", name));
+            if entry == "*" {
+                return Ok(entry.clone());
             }
             let found = KNOWN.iter().find(|(long, short)| [*long, *short].contains(&name));
             found.map(|(long, _)| format!("{sign}{long}")).ok_or_else(|| UnknownController(name.to_owned()))
         };
-        let is_absent = |word: &String| {
-            word.strip_prefix('-').is_some_and(|name| ABSENT.split(' ').any(|absent| absent == name))
+        let is_absent = |entry: &String| {
+            entry.strip_prefix('-').is_some_and(|name| ABSENT.split(' ').any(|absent| absent == name))
         };
-        words.iter().filter(|word| !is_absent(word)).map(canonical).collect::<Result<_, _>>().map(Self)
+        entries.iter().filter(|entry| !is_absent(entry)).map(canonical).collect::<Result<_, _>>().map(Self)
     }
 
     pub(crate) fn evicts_pods(&self) -> bool {
-        let word = self.0.iter().find(|word| word.trim_start_matches('-') == TAINT_EVICTION);
-        word.is_none_or(|word| !word.starts_with('-'))
+        let entry = self.0.iter().find(|entry| entry.trim_start_matches('-') == TAINT_EVICTION);
+        entry.is_none_or(|entry| !entry.starts_with('-'))
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        let word = self.0.iter().find(|word| word.strip_prefix('-').unwrap_or(word) == name);
-        word.map_or_else(|| self.0.iter().any(|word| word == "*"), |word| !word.starts_with('-'))
+        let entry = self.0.iter().find(|entry| entry.strip_prefix('-').unwrap_or(entry) == name);
+        entry.map_or_else(|| self.0.iter().any(|entry| entry == "*"), |entry| !entry.starts_with('-'))
     }
 }
 
@@ -134,14 +134,14 @@ impl Selection {
 mod tests {
     use super::*;
 
-    fn selection(words: &str) -> Result<Selection, String> {
-        let words: Vec<String> = words.split(',').map(str::to_owned).collect();
-        Selection::new(&words).map_err(|error| error.to_string())
+    fn selection(entries: &str) -> Result<Selection, String> {
+        let entries: Vec<String> = entries.split(',').map(str::to_owned).collect();
+        Selection::new(&entries).map_err(|error| error.to_string())
     }
 
     #[test]
     fn stars_names_and_exceptions() {
-        for (words, deployment, namespace) in [
+        for (entries, deployment, namespace) in [
             ("*", true, true),
             ("*,-deployment-controller", false, true),
             ("-deployment,*", false, true),
@@ -149,9 +149,9 @@ mod tests {
             ("deployment,-deployment", true, false),
             ("-namespace", false, false),
         ] {
-            let selection = selection(words).expect("known");
-            assert_eq!(selection.has("deployment-controller"), deployment, "{words}");
-            assert_eq!(selection.has("namespace-controller"), namespace, "{words}");
+            let selection = selection(entries).expect("known");
+            assert_eq!(selection.has("deployment-controller"), deployment, "{entries}");
+            assert_eq!(selection.has("namespace-controller"), namespace, "{entries}");
         }
         let error = selection("*,-weather").expect_err("there is none");
         assert_eq!(error, "\"weather\" is not in the list of known controllers");

@@ -37,10 +37,10 @@ pub(crate) fn candidates(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<A
 
 /// The Service's pods that have an address and are not terminal.
 pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<PartialPod>> {
-    let behind = |pod: &&Arc<PartialPod>| {
+    let is_endpoint = |pod: &&Arc<PartialPod>| {
         !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod)
     };
-    pods.iter().filter(behind).cloned().collect()
+    pods.iter().filter(is_endpoint).cloned().collect()
 }
 
 /// Whether the Service's endpoints must be written at once: an address that is `published` as ready no longer is, or no
@@ -105,15 +105,22 @@ pub(crate) fn protocol(protocol: Option<&String>) -> &str {
     protocol.map_or("TCP", String::as_str)
 }
 
-/// A port's name, protocol, number on the pod, and application protocol.
-pub(crate) type ResolvedPort = (String, String, i32, Option<String>);
+/// A port with its number on the pod. Ports are sorted by these fields, in this order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ResolvedPort {
+    pub name: String,
+    pub protocol: String,
+    pub number: i32,
+    pub app_protocol: Option<String>,
+}
 
 /// The Service's ports that the pod has, sorted.
 pub(crate) fn resolved_ports(service: &Service, pod: &PartialPod) -> Vec<ResolvedPort> {
     let resolve = |port: &ServicePort| -> Option<ResolvedPort> {
         let number = target_port(pod, port)?;
         let name = port.name.clone().unwrap_or_default();
-        Some((name, protocol(port.protocol.as_ref()).to_owned(), number, port.app_protocol.clone()))
+        let protocol = protocol(port.protocol.as_ref()).to_owned();
+        Some(ResolvedPort { name, protocol, number, app_protocol: port.app_protocol.clone() })
     };
     let mut resolved: Vec<ResolvedPort> = ports(service).iter().filter_map(resolve).collect();
     resolved.stable_sort();
@@ -141,8 +148,8 @@ pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
 /// The pod's hostname, if its subdomain is this Service.
 pub(crate) fn hostname(service: &Service, pod: &PartialPod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let below = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
-    spec.hostname.clone().filter(|hostname| below && !hostname.is_empty())
+    let is_in_subdomain = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
+    spec.hostname.clone().filter(|hostname| is_in_subdomain && !hostname.is_empty())
 }
 
 /// An endpoint's `targetRef`.

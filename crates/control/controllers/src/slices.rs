@@ -24,14 +24,23 @@ pub(crate) struct Plan {
     pub delete: Vec<Arc<EndpointSlice>>,
 }
 
-/// The ports of a slice in comparable form: name, protocol, number, application protocol.
-pub(crate) type Ports = Vec<(String, String, Option<i32>, Option<String>)>;
+/// A port of a slice with its defaults applied. Ports are sorted by these fields, in this order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SlicePort {
+    pub name: String,
+    pub protocol: String,
+    pub number: Option<i32>,
+    pub app_protocol: Option<String>,
+}
+
+/// The ports of a slice, sorted so that they can be compared.
+pub(crate) type Ports = Vec<SlicePort>;
 
 /// The Service of a slice that `manager` manages.
 fn service_of<'a>(slice: &'a EndpointSlice, manager: &str) -> Option<&'a str> {
     let labels = slice.metadata.labels.as_ref()?;
-    let kept = labels.get(MANAGER_LABEL).is_some_and(|known| known == manager);
-    labels.get(SERVICE_LABEL).filter(|_| kept).map(String::as_str)
+    let is_managed = labels.get(MANAGER_LABEL).is_some_and(|known| known == manager);
+    labels.get(SERVICE_LABEL).filter(|_| is_managed).map(String::as_str)
 }
 
 /// Queues the Service of each changed slice that `manager` manages or managed.
@@ -52,7 +61,12 @@ pub(crate) fn comparable(ports: Option<&Vec<EndpointPort>>) -> Ports {
         .flatten()
         .map(|port| {
             let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
+            SlicePort {
+                name: port.name.clone().unwrap_or_default(),
+                protocol,
+                number: port.port,
+                app_protocol: port.app_protocol.clone(),
+            }
         })
         .collect();
     ports.stable_sort();
@@ -60,13 +74,12 @@ pub(crate) fn comparable(ports: Option<&Vec<EndpointPort>>) -> Ports {
 }
 
 pub(crate) fn written(ports: &Ports) -> Option<Vec<EndpointPort>> {
-    let port =
-        |(name, protocol, port, app_protocol): &(String, String, Option<i32>, Option<String>)| EndpointPort {
-            name: Some(name.clone()),
-            protocol: Some(protocol.clone()),
-            port: *port,
-            app_protocol: app_protocol.clone(),
-        };
+    let port = |port: &SlicePort| EndpointPort {
+        name: Some(port.name.clone()),
+        protocol: Some(port.protocol.clone()),
+        port: port.number,
+        app_protocol: port.app_protocol.clone(),
+    };
     (!ports.is_empty()).then(|| ports.iter().map(port).collect())
 }
 
@@ -115,13 +128,13 @@ impl ManagedSlices {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         let selector = format!("{SERVICE_LABEL}={},{MANAGER_LABEL}={}", service.name, self.manager);
         self.writes.resolve(service, &api, &selector, owner).await?;
-        let seen = self.slices.revision();
+        let cache_revision = self.slices.revision();
         let slices = self.by_service.get(&service.to_string());
-        let alive = |uid: &str| {
-            let is = |slice: &Arc<EndpointSlice>| slice.metadata.uid.as_deref() == Some(uid);
-            slices.iter().any(|slice| is(slice) && slice.metadata.deletion_timestamp.is_none())
+        let is_alive = |uid: &str| {
+            let has_uid = |slice: &Arc<EndpointSlice>| slice.metadata.uid.as_deref() == Some(uid);
+            slices.iter().any(|slice| has_uid(slice) && slice.metadata.deletion_timestamp.is_none())
         };
-        Ok(self.writes.met(service, seen, alive).then_some(slices))
+        Ok(self.writes.met(service, cache_revision, is_alive).then_some(slices))
     }
 
     pub(crate) async fn apply(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {

@@ -41,7 +41,7 @@ pub(crate) fn repack(subsets: &[EndpointSubset]) -> Vec<EndpointSubset> {
     for (port, readiness) in by_port {
         // Two ports of one name would make the subset invalid.
         let has_name = |ports: &[ResolvedPort]| {
-            ports.iter().any(|known| Some(&known.0) == port.as_ref().map(|port| &port.0))
+            ports.iter().any(|known| port.as_ref().is_some_and(|port| port.name == known.name))
         };
         match groups.iter_mut().find(|(known, ports)| *known == readiness && !has_name(ports)) {
             Some((_, ports)) => ports.extend(port),
@@ -70,15 +70,20 @@ pub(crate) fn addresses_of(subset: &EndpointSubset) -> impl Iterator<Item = (&En
 
 fn comparable(port: &EndpointPort) -> ResolvedPort {
     let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-    (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
+    ResolvedPort {
+        name: port.name.clone().unwrap_or_default(),
+        protocol,
+        number: port.port,
+        app_protocol: port.app_protocol.clone(),
+    }
 }
 
-pub(crate) fn endpoint_port((name, protocol, port, app_protocol): ResolvedPort) -> EndpointPort {
+pub(crate) fn endpoint_port(port: ResolvedPort) -> EndpointPort {
     EndpointPort {
-        name: Some(name).filter(|name| !name.is_empty()),
-        protocol: Some(protocol),
-        port,
-        app_protocol,
+        name: Some(port.name).filter(|name| !name.is_empty()),
+        protocol: Some(port.protocol),
+        port: port.number,
+        app_protocol: port.app_protocol,
     }
 }
 

@@ -20,11 +20,11 @@ use crate::resources::Resources;
 /// A cache that must sync before the first reconcile.
 pub(crate) trait Cache {
     /// Waits until it has synced.
-    fn complete(&self) -> BoxFuture<'static, ()>;
+    fn wait_for_sync(&self) -> BoxFuture<'static, ()>;
 }
 
 impl<K: Object> Cache for Informer<K> {
-    fn complete(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_sync(&self) -> BoxFuture<'static, ()> {
         let informer = self.clone();
         async move { informer.synced().await }.boxed()
     }
@@ -32,7 +32,7 @@ impl<K: Object> Cache for Informer<K> {
 
 /// Only discovery is awaited: a kind that cannot be listed must not hold up the controllers of other kinds.
 impl Cache for Resources {
-    fn complete(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_sync(&self) -> BoxFuture<'static, ()> {
         let resources = self.clone();
         async move { resources.discovered().await }.boxed()
     }
@@ -74,10 +74,19 @@ fn queue_name(controller: &str) -> String {
     upstream.map_or_else(|| controller.replace('-', "_"), |(_, name)| (*name).to_owned())
 }
 
+/// A workqueue and the workers that drain it.
+pub(crate) struct Workers<T> {
+    /// The controller's name in logs. The queue's name in metrics is derived from it.
+    pub name: &'static str,
+    pub queue: WorkQueue<T>,
+    /// The number of concurrent reconciles.
+    pub count: usize,
+}
+
 /// Runs a controller's workers from when the caches have synced until shutdown.
 pub(crate) fn run<C, T, F, E>(
     context: &Context,
-    (name, queue, workers): (&'static str, WorkQueue<T>, usize),
+    workers: Workers<T>,
     caches: &[&dyn Cache],
     controller: C,
     reconcile: impl Fn(C, T) -> F + Send + Sync + 'static,
@@ -87,14 +96,15 @@ pub(crate) fn run<C, T, F, E>(
     F: Future<Output = Result<Next, E>> + Send + 'static,
     E: Display,
 {
+    let Workers { name, queue, count } = workers;
     queue.report_as(Component::ControllerManager, &queue_name(name));
-    let complete = join_all(caches.iter().map(|cache| cache.complete()));
+    let caches_synced = join_all(caches.iter().map(|cache| cache.wait_for_sync()));
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     let work: BoxFuture<'static, ()> = Box::pin(async move {
-        if shutdown.run_until_cancelled(complete).await.is_some() {
+        if shutdown.run_until_cancelled(caches_synced).await.is_some() {
             let work = move |key| reconcile(controller.clone(), key);
-            controller::run(&tasks, shutdown, name, queue, workers, work);
+            controller::run(&tasks, shutdown, name, queue, count, work);
         }
     });
     context.tasks.spawn_boxed(work);
@@ -139,6 +149,7 @@ pub(crate) fn enqueue_owners_if<O, D>(
     let keys = queue.clone();
     let adopters = BySelector::of(owners, selector_of);
     dependents.on_change(move |change: Change<'_, D>| {
+        // The old state counts only if it may have had another owner.
         let old = match (change.old, change.new) {
             (Some(old), Some(new)) if controller_ref::same_claim(old.meta(), new.meta()) => {
                 if !matters(old, new) {

@@ -38,7 +38,7 @@ use self::plan::{NodeHealth, needed_claims};
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 4;
 /// Upstream's limit for the backoff of volume operations.
@@ -106,9 +106,11 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         &informers.csi_drivers,
         &informers.volume_attachments,
     ];
-    let nodes = ("attach-detach-nodes", controller.node_queue.clone(), WORKERS);
-    wiring::run(context, nodes, &caches, controller.clone(), wiring::call!(reconcile_node));
-    wiring::run(context, ("attach-detach", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers =
+        Workers { name: "attach-detach-nodes", queue: controller.node_queue.clone(), count: WORKERS };
+    wiring::run(context, workers, &caches, controller.clone(), wiring::call!(reconcile_node));
+    let workers = Workers { name: "attach-detach", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
@@ -118,15 +120,16 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Co
         keys.add(ObjectKey::of(&**change.latest()));
         // A deleted PV may have been reconciled for others with its handle.
         if let Some((driver, handle)) = source(change.latest()).filter(|_| change.new.is_none()) {
-            by_handle
-                .get(&attachments::volume(driver, handle))
-                .iter()
-                .for_each(|alias| keys.add(ObjectKey::of(&**alias)));
+            for alias in &by_handle.get(&attachments::volume(driver, handle)) {
+                keys.add(ObjectKey::of(&**alias));
+            }
         }
     });
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
-        bound_to(change.latest()).into_iter().for_each(|volume| keys.add(volume));
+        if let Some(volume) = bound_to(change.latest()) {
+            keys.add(volume);
+        }
     });
     let keys = queue.clone();
     let claims = informers.persistent_volume_claims.clone();
@@ -139,14 +142,18 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Co
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let needs = |pod: &Arc<PartialPod>| (status::node_name(pod).to_owned(), needed_claims(pod));
         if change.old.map(needs) != change.new.map(needs) {
-            [change.old, change.new].into_iter().flatten().for_each(|pod| enqueue(pod));
+            for pod in [change.old, change.new].into_iter().flatten() {
+                enqueue(pod);
+            }
         }
     });
     let pods_by_node = informers.pods_by_node.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         if change.old.is_none() {
             let pods = pods_by_node.get(change.latest().metadata.name.as_deref().unwrap_or_default());
-            pods.iter().for_each(|pod| enqueue_volumes_of(pod));
+            for pod in pods.iter() {
+                enqueue_volumes_of(pod);
+            }
         }
     });
     let keys = queue.clone();
@@ -191,7 +198,9 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
             } else if !attachments.is_empty() {
                 deleted_nodes.remember(&key.name, change.latest());
             }
-            attachments.iter().for_each(|attachment| keys.add(attached(attachment)));
+            for attachment in attachments.iter() {
+                keys.add(attached(attachment));
+            }
             node_keys.add(key);
         }
     });
@@ -244,9 +253,11 @@ impl Controller {
         let alias_names = aliases.iter().filter_map(|alias| alias.metadata.name.as_deref());
         let mut existing: Vec<_> =
             alias_names.flat_map(|name| self.attachments_by_volume.get(name)).collect();
-        existing.retain(|one| one.spec.attacher == driver);
+        existing.retain(|attachment| attachment.spec.attacher == driver);
         // An unreadable node may have the volume mounted, and an unreadable CSIDriver may want no attachments.
-        if existing.iter().any(|one| self.nodes.is_unreadable(&ObjectKey::new("", &one.spec.node_name)))
+        if existing
+            .iter()
+            .any(|attachment| self.nodes.is_unreadable(&ObjectKey::new("", &attachment.spec.node_name)))
             || self.drivers.is_unreadable(&ObjectKey::new("", driver))
         {
             return Ok(Next::After(UNREADABLE_RECHECK));
@@ -261,13 +272,13 @@ impl Controller {
             self.report_multi_attach(
                 key,
                 &pods,
-                &existing.iter().map(|one| one.spec.node_name.as_str()).collect_btree(),
+                &existing.iter().map(|attachment| attachment.spec.node_name.as_str()).collect_btree(),
             );
         }
-        for attachment in existing
-            .iter()
-            .filter(|one| wanted.delete.iter().any(|name| Some(name) == one.metadata.name.as_ref()))
-        {
+        let is_unwanted = |attachment: &&Arc<VolumeAttachment>| {
+            attachment.metadata.name.as_ref().is_some_and(|name| wanted.delete.contains(name))
+        };
+        for attachment in existing.iter().filter(is_unwanted) {
             next = next.or_sooner(self.detach(attachment, &unique_name).await?);
         }
         for node in wanted.create {
@@ -293,7 +304,7 @@ impl Controller {
         // Nothing is attached to a node that does not exist: a volume for one node would be withheld from all others.
         nodes.retain(|node| {
             self.nodes.get(&ObjectKey::new("", node)).is_some()
-                || existing.iter().any(|one| one.spec.node_name == *node)
+                || existing.iter().any(|attachment| attachment.spec.node_name == *node)
         });
         for attachment in existing {
             self.track_need(attachment, &nodes);
@@ -304,7 +315,7 @@ impl Controller {
     async fn attach(&self, volume: &ObjectKey, attachment: VolumeAttachment) -> kube::Result<Next> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &attachment).await {
-            Ok(made) => self.writes.note(volume.clone(), made.metadata.resource_version.as_deref()),
+            Ok(created) => self.writes.note(volume.clone(), created.metadata.resource_version.as_deref()),
             // If it names a deleted PV with the same handle, its deletion does not queue this one.
             Err(error) if is_already_exists(&error) => return Ok(Next::After(ORPHAN_RECHECK)),
             Err(error) => return Err(error),

@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, Preconditions};
 use super::{NAMESPACE, expiration};
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 #[derive(Clone)]
 struct Cleaner {
@@ -30,21 +30,22 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let cleaner = Cleaner { context: context.clone(), tokens: informers.bootstrap_tokens.clone() };
     let caches: [&dyn Cache; 1] = [&informers.bootstrap_tokens];
-    wiring::run(context, ("token-cleaner", queue, 1), &caches, cleaner, wiring::call!(reconcile));
+    let workers = Workers { name: "token-cleaner", queue, count: 1 };
+    wiring::run(context, workers, &caches, cleaner, wiring::call!(reconcile));
 }
 
 impl Cleaner {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
-        let Some(found) = self.tokens.get(&ObjectKey::new(NAMESPACE, name)) else { return Ok(Next::Done) };
-        let Some(end) = expiration(&found) else { return Ok(Next::Done) };
-        let left = end.duration_since(self.context.clock.now());
+        let Some(token) = self.tokens.get(&ObjectKey::new(NAMESPACE, name)) else { return Ok(Next::Done) };
+        let Some(expiry) = expiration(&token) else { return Ok(Next::Done) };
+        let left = expiry.duration_since(self.context.clock.now());
         if left > SignedDuration::ZERO {
             return Ok(Next::After(left.unsigned_abs()));
         }
         let preconditions = Preconditions {
-            uid: found.metadata.uid.clone(),
+            uid: token.metadata.uid.clone(),
             // Its expiry may have been extended.
-            resource_version: found.metadata.resource_version.clone(),
+            resource_version: token.metadata.resource_version.clone(),
         };
         let api: Api<Secret> = Api::namespaced(self.context.client.clone(), NAMESPACE);
         match api.delete(name, &DeleteParams::default().preconditions(preconditions)).await {

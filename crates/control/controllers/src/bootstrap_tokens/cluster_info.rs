@@ -24,7 +24,7 @@ use super::{entry, expiration};
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
 use crate::informers::CLUSTER_INFO;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 const NAMESPACE: &str = "kube-public";
 const KUBECONFIG: &str = "kubeconfig";
@@ -72,9 +72,14 @@ pub fn start(context: &Context, informers: &Informers, kubeconfig: Option<String
         kubeconfig: kubeconfig.map(Into::into),
     };
     let caches: [&dyn Cache; 2] = [&informers.cluster_info, &informers.bootstrap_tokens];
-    wiring::run(context, ("bootstrap-signer", queue, 1), &caches, publisher, |publisher, _| async move {
-        publisher.reconcile().await
-    });
+    let workers = Workers { name: "bootstrap-signer", queue, count: 1 };
+    wiring::run(
+        context,
+        workers,
+        &caches,
+        publisher,
+        |publisher, _| async move { publisher.reconcile().await },
+    );
 }
 
 /// The detached signature of a text by a token: header and signature, nothing between.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Endpoints;
 use small_code::CollectBTree;
 use tokio::time::Instant;
@@ -58,7 +59,11 @@ impl ApiServerNames {
             for (url, result) in urls.into_iter().zip(results) {
                 match result {
                     Ok(names) => self.known.names.extend(names),
-                    Err(error) => tracing::warn!(url, error, "failed to read an API server's certificate"),
+                    Err(error) => tracing::warn!(
+                        url,
+                        error = error.to_string(),
+                        "failed to read an API server's certificate"
+                    ),
                 }
                 self.probed.insert(url, Instant::now());
             }
@@ -78,14 +83,16 @@ fn sockets(endpoints: &Endpoints) -> Vec<SocketAddr> {
 }
 
 /// The subject alternative names of a server's verified certificate.
-async fn certified_names(url: &str, ca: &[u8]) -> Result<Vec<String>, String> {
-    let connected = api_client::connect::dedicated(url, ca, &Arc::default()).await;
-    let (stream, _) = connected.map_err(|error| error.to_string())?;
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let leaf = chain.first().ok_or("no certificate")?;
-    let (_, parsed) = x509_parser::parse_x509_certificate(leaf).map_err(|error| error.to_string())?;
-    let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
+async fn certified_names(url: &str, ca: &[u8]) -> anyhow::Result<Vec<String>> {
+    let (stream, _) = api_client::connect::dedicated(url, ca, &Arc::default()).await?;
+    let (_, connection) = stream.get_ref();
+    let chain = connection.peer_certificates().unwrap_or_default();
+    let leaf = chain.first().context("no certificate")?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(leaf)?;
+    let extension = parsed.subject_alternative_name()?;
     let mut found = ParsedCsr::default();
-    extension.iter().flat_map(|extension| &extension.value.general_names).for_each(|name| found.add(name));
+    for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
+        found.add(name);
+    }
     Ok(found.dns_names.into_iter().chain(found.addresses.iter().map(IpAddr::to_string)).collect())
 }

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 2;
 /// How often a requester is reviewed again who lacked the permission: its role binding may be created after the CSR.
@@ -70,7 +70,9 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         if change.old.map(relevant) != change.new.map(relevant) {
             // A change of one node can release a name or address that another waits for.
             let waiting = requests.list().into_iter().filter(|request| is_undecided(request));
-            waiting.for_each(|request| keys.add(ObjectKey::of(&*request).name));
+            for request in waiting {
+                keys.add(ObjectKey::of(&*request).name);
+            }
         }
     });
     let approver = Approver {
@@ -93,13 +95,8 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         &informers.service_cidrs,
         &informers.endpoints,
     ];
-    wiring::run(
-        context,
-        ("certificate-approver", queue, WORKERS),
-        &caches,
-        approver,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "certificate-approver", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, approver, wiring::call!(reconcile));
 }
 
 pub(super) fn is_undecided(request: &CertificateSigningRequest) -> bool {
@@ -116,11 +113,18 @@ pub(super) enum Verdict {
     /// Approve it.
     Approve(&'static str),
     /// Approve it if the requester may create one of these CSR subresources, checked in order.
-    Authorize(Vec<(&'static str, &'static str)>),
+    Authorize(Vec<AccessReview>),
     /// Leave it for manual approval.
     Leave,
     /// Leave it for manual approval, because the certificate could impersonate something else.
     Conflict(String),
+}
+
+/// A permission that gets a CSR approved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AccessReview {
+    pub subresource: &'static str,
+    pub approval_message: &'static str,
 }
 
 const SELF_CLIENT: &str = "Auto approving self kubelet client certificate after SubjectAccessReview.";
@@ -144,29 +148,29 @@ pub(super) fn decide(
     }
     let name = csr.node().unwrap_or_default();
     let user = request.spec.username.as_deref().unwrap_or_default();
-    let itself = user == csr.common_name;
+    let is_self_request = user == csr.common_name;
     if signer == KUBELET_CLIENT {
         let local =
             request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
         let mut reviews = Vec::new();
-        if itself {
-            reviews.push(("selfnodeclient", SELF_CLIENT));
+        if is_self_request {
+            reviews.push(AccessReview { subresource: "selfnodeclient", approval_message: SELF_CLIENT });
         } else if in_use.is_server_node(name) && !local {
             return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
         } else if node.is_some_and(|node| !is_unreachable(node)) {
             return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));
         }
-        reviews.push(("nodeclient", CLIENT));
+        reviews.push(AccessReview { subresource: "nodeclient", approval_message: CLIENT });
         return Verdict::Authorize(reviews);
     }
-    let member = request.spec.groups.iter().flatten().any(|group| group == NODES);
+    let in_nodes_group = request.spec.groups.iter().flatten().any(|group| group == NODES);
     if signer == API_CLIENT {
-        let node = user.strip_prefix(request::NODE_USER).filter(|node| !node.is_empty() && member);
+        let node = user.strip_prefix(request::NODE_USER).filter(|node| !node.is_empty() && in_nodes_group);
         let own = node.is_some_and(|node| csr.common_name == format!("{NODE_NETWORK}:{node}"));
         let plain = csr.organizations == [NODE_NETWORK] && csr.alternatives.is_none();
         return if own && plain { Verdict::Approve(NETWORK) } else { Verdict::Leave };
     }
-    let Some(node) = node.filter(|_| itself && member) else { return Verdict::Leave };
+    let Some(node) = node.filter(|_| is_self_request && in_nodes_group) else { return Verdict::Leave };
     if let Some(conflict) = in_use.conflict(name, csr) {
         return Verdict::Conflict(conflict);
     }
@@ -201,31 +205,31 @@ impl Approver {
     }
 
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
-        let found = self.requests.get(&ObjectKey::new("", name));
-        let Some(found) = found.filter(|request| is_undecided(request)) else { return Ok(Next::Done) };
-        let csr = match request::parse(&found.spec.request.0) {
+        let request = self.requests.get(&ObjectKey::new("", name));
+        let Some(request) = request.filter(|request| is_undecided(request)) else { return Ok(Next::Done) };
+        let csr = match request::parse(&request.spec.request.0) {
             Ok(csr) => csr,
             Err(error) => {
-                tracing::warn!(request = name, error, "failed to parse CSR");
+                tracing::warn!(request = name, error = error.to_string(), "failed to parse CSR");
                 return Ok(Next::Done);
             }
         };
         let node = csr.node().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
         // Read after the requester's Node, so that of two nodes racing for an address the later sees the earlier.
-        let in_use = self.names_in_use(&found.spec.signer_name, &csr).await;
-        let message = match decide(&found, &csr, node.as_deref(), &in_use) {
+        let in_use = self.names_in_use(&request.spec.signer_name, &csr).await;
+        let message = match decide(&request, &csr, node.as_deref(), &in_use) {
             Verdict::Conflict(why) => {
                 tracing::warn!(request = name, why, "CSR needs manual approval");
-                self.events.event(&reference(&*found), EventType::Warning, "ManualApprovalRequired", why);
+                self.events.event(&reference(&*request), EventType::Warning, "ManualApprovalRequired", why);
                 return Ok(Next::Done);
             }
             Verdict::Leave => return Ok(Next::Done),
             Verdict::Approve(message) => message,
             Verdict::Authorize(reviews) => {
                 let mut message = None;
-                for (subresource, words) in reviews {
-                    if self.may_create(&found, subresource).await? {
-                        message = Some(words);
+                for AccessReview { subresource, approval_message } in reviews {
+                    if self.may_create(&request, subresource).await? {
+                        message = Some(approval_message);
                         break;
                     }
                 }
@@ -233,7 +237,7 @@ impl Approver {
                 message
             }
         };
-        let changed = with_condition(&found, "Approved", AUTO_APPROVED, message.to_owned());
+        let changed = with_condition(&request, "Approved", AUTO_APPROVED, message.to_owned());
         let api: Api<CertificateSigningRequest> = Api::all(self.client.clone());
         match api.replace_subresource("approval", name, &PostParams::default(), &changed).await {
             Ok(_) => Ok(Next::Done),

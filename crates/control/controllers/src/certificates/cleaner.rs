@@ -17,7 +17,7 @@ use kube::api::{DeleteParams, Preconditions};
 use super::{condition, is_issued};
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 /// The lifetime of a CSR after its decision.
 const DECIDED_TTL: SignedDuration = SignedDuration::from_hours(1);
@@ -98,7 +98,8 @@ impl<K: Object<DynamicType = ()>> Cleaner<K> {
             }
         });
         let caches: [&dyn Cache; 1] = [&requests];
-        wiring::run(&context, (name, queue, 1), &caches, self, wiring::call!(reconcile));
+        let workers = Workers { name, queue, count: 1 };
+        wiring::run(&context, workers, &caches, self, wiring::call!(reconcile));
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {

@@ -7,6 +7,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use small_code::CollectBTree;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
+use x509_parser::error::X509Error;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
@@ -63,20 +64,32 @@ pub struct ParsedCsr {
     pub alternatives: Option<(Vec<u8>, bool)>,
 }
 
-/// Reads the request; why it cannot be used otherwise.
-pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, String> {
-    let block = pem::parse(pem_bytes).map_err(|error| error.to_string())?;
+/// Why a PKCS #10 request cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error(transparent)]
+    Pem(#[from] pem::PemError),
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    BlockType,
+    #[error(transparent)]
+    Der(#[from] x509_parser::nom::Err<X509Error>),
+    #[error("the request is not signed by its own key: {0}")]
+    Signature(X509Error),
+    #[error(transparent)]
+    Subject(X509Error),
+}
+
+/// Parses a request and verifies its signature.
+pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
+    let block = pem::parse(pem_bytes)?;
     if block.tag() != "CERTIFICATE REQUEST" {
-        return Err("PEM block type must be CERTIFICATE REQUEST".to_owned());
+        return Err(ParseError::BlockType);
     }
-    let (_, request) =
-        X509CertificationRequest::from_der(block.contents()).map_err(|error| error.to_string())?;
-    request
-        .verify_signature()
-        .map_err(|error| format!("the request is not signed by its own key: {error}"))?;
+    let (_, request) = X509CertificationRequest::from_der(block.contents())?;
+    request.verify_signature().map_err(ParseError::Signature)?;
     let info = &request.certification_request_info;
     let text = |name: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        name.as_str().map(str::to_owned).map_err(|error| error.to_string())
+        name.as_str().map(str::to_owned).map_err(ParseError::Subject)
     };
     let mut csr = ParsedCsr {
         subject: info.subject.as_raw().to_vec(),
@@ -93,7 +106,9 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, String> {
         for extension in &extensions.extensions {
             if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() {
                 csr.alternatives = Some((extension.value.to_vec(), extension.critical));
-                names.general_names.iter().for_each(|name| csr.add(name));
+                for name in names.general_names.iter() {
+                    csr.add(name);
+                }
             }
         }
     }
@@ -104,6 +119,7 @@ impl ParsedCsr {
     /// Encodes the alternative names again from the parsed ones, without loopback addresses.
     pub fn omit_loopback(&mut self) {
         self.addresses.retain(|address| !address.to_canonical().is_loopback());
+        // The tags are those of `dNSName` and `iPAddress` in RFC 5280's `GeneralName`.
         let names = self.dns_names.iter().map(|name| der::element(0x82, name.as_bytes()));
         let addresses = self.addresses.iter().map(|address| match address {
             IpAddr::V4(address) => der::element(0x87, &address.octets()),

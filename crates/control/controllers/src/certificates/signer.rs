@@ -25,7 +25,7 @@ use super::{
 };
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 /// The CA of each signer. The CSRs of other signers are left to external ones.
 pub type Authorities = std::collections::BTreeMap<&'static str, Reloading<Arc<Authority>>>;
@@ -38,6 +38,13 @@ const MIN_LIFETIME: SignedDuration = SignedDuration::from_mins(10);
 /// life is not due when new.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 const BACKDATE_PART: i32 = 10;
+
+// The object identifiers of X.509 extensions (2.5.29.N), in DER.
+const KEY_USAGE: &[u8] = &[0x55, 0x1d, 15];
+const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 17];
+const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 19];
+const AUTHORITY_KEY_IDENTIFIER: &[u8] = &[0x55, 0x1d, 35];
+const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 37];
 
 /// Why a CA certificate and key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -58,8 +65,8 @@ pub struct Authority {
     /// The authority's name, DER.
     name: Vec<u8>,
     key_identifier: Option<Vec<u8>>,
-    ends: Timestamp,
-    longest: SignedDuration,
+    not_after: Timestamp,
+    max_lifetime: SignedDuration,
     /// Appended to each certificate, in PEM.
     intermediates: String,
     entropy: Entropy,
@@ -106,14 +113,14 @@ impl Authority {
                 ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
                 _ => None,
             });
-        let ends = Timestamp::from_second(parsed.validity().not_after.timestamp());
+        let not_after = Timestamp::from_second(parsed.validity().not_after.timestamp());
         Ok(Authority {
             algorithm: algorithm.1,
             name: parsed.subject().as_raw().to_vec(),
             key_identifier,
-            ends: ends.map_err(|error| bad(error.to_string()))?,
+            not_after: not_after.map_err(|error| bad(error.to_string()))?,
             key,
-            longest: MAX_LIFETIME,
+            max_lifetime: MAX_LIFETIME,
             intermediates: String::new(),
             entropy,
         })
@@ -121,8 +128,8 @@ impl Authority {
 
     /// Sets the maximum lifetime.
     #[must_use]
-    pub fn with_longest(mut self, longest: SignedDuration) -> Authority {
-        self.longest = longest.max(SignedDuration::from_secs(1));
+    pub fn with_longest(mut self, max_lifetime: SignedDuration) -> Authority {
+        self.max_lifetime = max_lifetime.max(SignedDuration::from_secs(1));
         self
     }
 
@@ -139,32 +146,33 @@ impl Authority {
         usages: &[String],
         seconds: Option<i32>,
         now: Timestamp,
-    ) -> Result<String, String> {
-        let wanted = seconds.map_or(self.longest, |seconds| SignedDuration::from_secs(seconds.into()));
-        let life = wanted.max(MIN_LIFETIME).min(self.longest);
-        let backdate = BACKDATE.min(life / BACKDATE_PART);
-        let ends = (now + life).min(self.ends);
-        if ends <= now {
-            return Err("the CA certificate has expired".to_owned());
+    ) -> anyhow::Result<String> {
+        let wanted = seconds.map_or(self.max_lifetime, |seconds| SignedDuration::from_secs(seconds.into()));
+        let lifetime = wanted.max(MIN_LIFETIME).min(self.max_lifetime);
+        let backdate = BACKDATE.min(lifetime / BACKDATE_PART);
+        let not_after = (now + lifetime).min(self.not_after);
+        if not_after <= now {
+            anyhow::bail!("the CA certificate has expired");
         }
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
         // Positive, and of full length.
         serial[0] = serial[0] & 0x7f | 0x40;
+        // RFC 5280's `TBSCertificate`: version 3, serial, algorithm, issuer, validity, subject, key and extensions.
         let body = der::sequence(&[
             &der::explicit(0, &der::integer(&[2])),
             &der::integer(&serial),
             self.algorithm,
             &self.name,
-            &der::sequence(&[&der::time(now - backdate), &der::time(ends)]),
+            &der::sequence(&[&der::time(now - backdate), &der::time(not_after)]),
             &csr.subject,
             &csr.public_key,
             &der::explicit(3, &der::element(0x30, &self.extensions(csr, usages))),
         ]);
-        let signature = self.key.sign(&body).map_err(|error| error.to_string())?;
-        let whole = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
+        let signature = self.key.sign(&body)?;
+        let certificate = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-        Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", whole), config) + &self.intermediates)
+        Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", certificate), config) + &self.intermediates)
     }
 
     fn extensions(&self, csr: &ParsedCsr, usages: &[String]) -> Vec<u8> {
@@ -181,17 +189,17 @@ impl Authority {
         }
         let mut all = Vec::new();
         if key_usage != 0 {
-            all.extend(der::extension(&[0x55, 0x1d, 15], true, &der::flags(key_usage)));
+            all.extend(der::extension(KEY_USAGE, true, &der::flags(key_usage)));
         }
-        all.extend(der::extension(&[0x55, 0x1d, 37], false, &der::element(0x30, &extended)));
+        all.extend(der::extension(EXTENDED_KEY_USAGE, false, &der::element(0x30, &extended)));
         // Not a CA: an empty sequence.
-        all.extend(der::extension(&[0x55, 0x1d, 19], true, &der::sequence(&[])));
+        all.extend(der::extension(BASIC_CONSTRAINTS, true, &der::sequence(&[])));
         if let Some(identifier) = &self.key_identifier {
             let identifier = der::sequence(&[&der::element(0x80, identifier)]);
-            all.extend(der::extension(&[0x55, 0x1d, 35], false, &identifier));
+            all.extend(der::extension(AUTHORITY_KEY_IDENTIFIER, false, &identifier));
         }
         if let Some((names, critical)) = &csr.alternatives {
-            all.extend(der::extension(&[0x55, 0x1d, 17], *critical, names));
+            all.extend(der::extension(SUBJECT_ALT_NAME, *critical, names));
         }
         all
     }
@@ -216,7 +224,8 @@ pub fn start(context: &Context, informers: &Informers, authorities: Authorities)
     let signer =
         Signer { context: context.clone(), requests: informers.certificate_requests.clone(), authorities };
     let caches: [&dyn Cache; 1] = [&informers.certificate_requests];
-    wiring::run(context, ("certificate-signer", queue, WORKERS), &caches, signer, wiring::call!(reconcile));
+    let workers = Workers { name: "certificate-signer", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, signer, wiring::call!(reconcile));
 }
 
 /// Whether this signer should sign the CSR.
@@ -229,36 +238,41 @@ pub(super) fn is_due(request: &CertificateSigningRequest) -> bool {
         && request.metadata.deletion_timestamp.is_none()
 }
 
+fn parse_and_validate(request: &CertificateSigningRequest, usages: &[String]) -> anyhow::Result<ParsedCsr> {
+    let csr = request::parse(&request.spec.request.0)?;
+    csr.fits(&request.spec.signer_name, usages)?;
+    Ok(csr)
+}
+
 impl Signer {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
-        let found = self.requests.get(&ObjectKey::new("", name));
-        let Some(found) = found.filter(|request| is_due(request)) else { return Ok(Next::Done) };
-        let Some(authority) = self.authorities.get(found.spec.signer_name.as_str()) else {
+        let request = self.requests.get(&ObjectKey::new("", name));
+        let Some(request) = request.filter(|request| is_due(request)) else { return Ok(Next::Done) };
+        let Some(authority) = self.authorities.get(request.spec.signer_name.as_str()) else {
             return Ok(Next::Done);
         };
-        let usages = request::usages(&found);
-        let csr = request::parse(&found.spec.request.0);
-        let csr = csr.and_then(|csr| {
-            csr.fits(&found.spec.signer_name, &usages).map_err(|violation| violation.to_string())?;
-            Ok(csr)
-        });
-        let changed = match csr {
-            Err(why) => with_condition(&found, "Failed", "SignerValidationFailure", why),
+        let usages = request::usages(&request);
+        let changed = match parse_and_validate(&request, &usages) {
+            Err(error) => with_condition(&request, "Failed", "SignerValidationFailure", error.to_string()),
             Ok(mut csr) => {
-                let reason = condition(&found, "Approved").and_then(|approved| approved.reason.as_deref());
-                if found.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
+                let reason = condition(&request, "Approved").and_then(|approved| approved.reason.as_deref());
+                if request.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
                     csr.omit_loopback();
                 }
                 let now = self.context.clock.now();
-                match authority.get().sign(&csr, &usages, found.spec.expiration_seconds, now) {
+                match authority.get().sign(&csr, &usages, request.spec.expiration_seconds, now) {
                     Ok(certificate) => {
-                        let mut changed = (*found).clone();
+                        let mut changed = (*request).clone();
                         changed.status.get_or_insert_default().certificate =
                             Some(ByteString(certificate.into_bytes()));
                         changed
                     }
                     Err(error) => {
-                        tracing::error!(request = name, error, "failed to sign an approved CSR");
+                        tracing::error!(
+                            request = name,
+                            error = error.to_string(),
+                            "failed to sign an approved CSR"
+                        );
                         return Ok(Next::After(Duration::from_secs(60)));
                     }
                 }

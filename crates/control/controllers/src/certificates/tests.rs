@@ -120,7 +120,9 @@ fn approval_decisions() {
     let client = csr(name, nodes, &[]);
     let by = |user: &str| request(KUBELET_CLIENT, &CLIENT, user, json!({}));
     let reviews = |verdict: Verdict| match verdict {
-        Verdict::Authorize(reviews) => reviews.into_iter().map(|(way, _)| way).collect::<Vec<_>>(),
+        Verdict::Authorize(reviews) => {
+            reviews.into_iter().map(|review| review.subresource).collect::<Vec<_>>()
+        }
         other => panic!("{other:?}"),
     };
     assert_eq!(reviews(decide(&by(name), &client, None)), ["selfnodeclient", "nodeclient"]);
@@ -209,7 +211,7 @@ fn a_certificate_does_not_outlive_its_authority() {
     let csr = csr("system:node:a", "system:nodes", &[]);
     let ends = |seconds: Option<i32>, now: &str| {
         let now: Timestamp = now.parse().unwrap();
-        let text = authority.sign(&csr, &usages, seconds, now)?;
+        let text = authority.sign(&csr, &usages, seconds, now).map_err(|error| error.to_string())?;
         let block = pem::parse(&text).map_err(|error| error.to_string())?;
         let (_, parsed) = X509Certificate::from_der(block.contents()).map_err(|error| error.to_string())?;
         Ok::<_, String>(parsed.validity().not_after.timestamp() - now.as_second())

@@ -18,7 +18,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 
 const WORKERS: usize = 1;
@@ -35,11 +35,13 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     let keys = queue.clone();
-    let sums = informers.cluster_roles.clone();
+    let roles = informers.cluster_roles.clone();
     informers.cluster_roles.on_change(move |change: Change<'_, ClusterRole>| {
         keys.add(ObjectKey::of(&**change.latest()));
-        let sums = sums.list().into_iter().filter(|role| role.aggregation_rule.is_some());
-        sums.for_each(|sum| keys.add(ObjectKey::of(&*sum)));
+        let aggregated = roles.list().into_iter().filter(|role| role.aggregation_rule.is_some());
+        for role in aggregated {
+            keys.add(ObjectKey::of(&*role));
+        }
     });
     let controller = Arc::new(Controller {
         roles: informers.cluster_roles.clone(),
@@ -47,8 +49,8 @@ pub fn start(context: &Context, informers: &Informers) {
         written: Freshness::default(),
     });
     let caches: [&dyn Cache; 1] = [&informers.cluster_roles];
-    let work = ("clusterrole-aggregation", queue, WORKERS);
-    wiring::run(context, work, &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "clusterrole-aggregation", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -6,23 +6,25 @@ use small_code::StableSort;
 
 /// The desired rules, deduplicated and ordered by selector and role name; `None` if the role is not aggregated or is up to date.
 pub(crate) fn rules(
-    sum: &ClusterRole,
+    aggregated: &ClusterRole,
     roles: impl IntoIterator<Item = impl AsRef<ClusterRole>>,
 ) -> Option<Vec<PolicyRule>> {
-    let selectors = sum.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref().unwrap_or_default();
-    let mut parts: Vec<_> = roles.into_iter().collect();
-    parts.stable_sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
+    let selectors =
+        aggregated.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref().unwrap_or_default();
+    let mut roles: Vec<_> = roles.into_iter().collect();
+    roles.stable_sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
     let mut wanted: Vec<PolicyRule> = Vec::new();
-    let others = || parts.iter().map(AsRef::as_ref).filter(|part| part.metadata.name != sum.metadata.name);
+    let others =
+        || roles.iter().map(AsRef::as_ref).filter(|role| role.metadata.name != aggregated.metadata.name);
     for selector in selectors {
-        let selected = others().filter(|part| labels::selects(Some(selector), part.metadata.labels.as_ref()));
-        for rule in selected.flat_map(|part| part.rules.iter().flatten()).map(without_empty_lists) {
+        let selected = others().filter(|role| labels::selects(Some(selector), role.metadata.labels.as_ref()));
+        for rule in selected.flat_map(|role| role.rules.iter().flatten()).map(without_empty_lists) {
             if !wanted.contains(&rule) {
                 wanted.push(rule);
             }
         }
     }
-    let known = sum.rules.as_deref().unwrap_or_default();
+    let known = aggregated.rules.as_deref().unwrap_or_default();
     let same = known.len() == wanted.len() && wanted.iter().all(|rule| known.contains(rule));
     (!same).then_some(wanted)
 }

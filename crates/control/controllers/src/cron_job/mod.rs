@@ -25,7 +25,7 @@ use kube::api::{DeleteParams, PropagationPolicy};
 
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, controller_ref};
 use plan::Run;
 
@@ -45,7 +45,7 @@ static CREATION_SKEW: Histogram<0> = Histogram::new(
 struct Controller {
     client: kube::Client,
     clock: Clock,
-    crons: Informer<CronJob>,
+    cron_jobs: Informer<CronJob>,
     jobs: Informer<Job>,
     jobs_by_owner: ByOwner<Job>,
     job_writes: Expectations,
@@ -72,7 +72,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
-        crons: informers.cron_jobs.clone(),
+        cron_jobs: informers.cron_jobs.clone(),
         jobs: informers.jobs.clone(),
         jobs_by_owner: informers.jobs_by_owner.clone(),
         job_writes: Expectations::default(),
@@ -81,12 +81,13 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "cronjob-controller", None),
     });
     let caches: [&dyn Cache; 2] = [&informers.cron_jobs, &informers.jobs];
-    wiring::run(context, ("cronjob", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "cronjob", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// A changed schedule waits for its next time. Reconciled at once, it would run for a time that it never had to.
-fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, crons: &Informer<CronJob>, clock: Clock) {
-    crons.on_change(move |change: Change<'_, CronJob>| {
+fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, cron_jobs: &Informer<CronJob>, clock: Clock) {
+    cron_jobs.on_change(move |change: Change<'_, CronJob>| {
         let cron = change.latest();
         let is_rescheduled = change.old.is_some_and(|old| {
             old.metadata.uid == cron.metadata.uid
@@ -101,7 +102,7 @@ fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, crons: &Informer<CronJob>, clo
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(cron) = self.crons.get(key) else {
+        let Some(cron) = self.cron_jobs.get(key) else {
             self.job_writes.forget(key);
             self.cron_writes.forget(key);
             return Ok(Next::Done);
@@ -109,14 +110,14 @@ impl Controller {
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
         self.job_writes.resolve(key, &api, "", uid).await?;
-        let seen = self.jobs.revision();
+        let cache_revision = self.jobs.revision();
         let jobs = self.jobs_of(key, &cron);
-        let alive = |uid: &str| {
+        let is_alive = |uid: &str| {
             let staying = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
             staying.into_iter().any(|job| job.metadata.uid.as_deref() == Some(uid))
         };
-        if !self.job_writes.met(key, seen, alive)
-            || !self.cron_writes.met(key, self.crons.revision(), |_| false)
+        if !self.job_writes.met(key, cache_revision, is_alive)
+            || !self.cron_writes.are_writes_observed(key, self.cron_jobs.revision())
         {
             return Ok(AWAIT_CACHE);
         }
@@ -135,7 +136,7 @@ impl Controller {
             Some(run) => self.start_run(key, &cron, &api, run, &mut status).await,
             None => Ok(()),
         };
-        let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
+        let wait = plan.requeue_at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         if let Some(wait) = wait {
             // The backoff of an error may be longer than the schedule's period.
             self.queue.add_after(key.clone(), wait);

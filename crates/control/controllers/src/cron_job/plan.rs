@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     /// The status without the effects of `run`.
     pub status: CronJobStatus,
     /// The next scheduled time.
-    pub wake: Option<Timestamp>,
+    pub requeue_at: Option<Timestamp>,
 }
 
 /// A scheduled time that is due.
@@ -66,7 +66,7 @@ pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     }
     // The Job of the due time is no surprise: an earlier reconcile created it, but did not write the status.
     let due_name = plan.run.as_ref().map(|run| job_name(cron, run.scheduled));
-    for unfinished in jobs.iter().filter(|one| job::finished(one).is_none()) {
+    for unfinished in jobs.iter().filter(|job| job::finished(job).is_none()) {
         if !is_active(&plan.status, unfinished) && unfinished.metadata.name != due_name {
             let message =
                 format!("Saw a job that the controller did not create or forgot: {}", name(unfinished));
@@ -102,7 +102,7 @@ pub(crate) fn remove_active(status: &mut CronJobStatus, uid: Option<&String>) {
 fn follow_active_jobs(jobs: &[Arc<Job>], plan: &mut Plan) {
     for entry in plan.status.active.clone().unwrap_or_default() {
         let name = entry.name.as_deref().unwrap_or_default();
-        match jobs.iter().find(|one| one.metadata.uid == entry.uid).map(|one| job::finished(one)) {
+        match jobs.iter().find(|job| job.metadata.uid == entry.uid).map(|job| job::finished(job)) {
             Some(None) => continue,
             Some(Some(condition)) => {
                 let message = format!("Saw completed job: {name}, condition: {}", condition.type_);
@@ -112,14 +112,14 @@ fn follow_active_jobs(jobs: &[Arc<Job>], plan: &mut Plan) {
         }
         remove_active(&mut plan.status, entry.uid.as_ref());
     }
-    let complete = jobs.iter().filter(|one| has_finished_as(one, "Complete"));
-    let completions = complete.filter_map(|one| one.status.as_ref()?.completion_time.clone());
+    let complete = jobs.iter().filter(|job| has_finished_as(job, "Complete"));
+    let completions = complete.filter_map(|job| job.status.as_ref()?.completion_time.clone());
     plan.status.last_successful_time =
         completions.chain(plan.status.last_successful_time.take()).max_by_key(|time| time.0);
 }
 
-fn has_finished_as(one: &Job, condition_type: &str) -> bool {
-    job::finished(one).is_some_and(|condition| condition.type_ == condition_type)
+fn has_finished_as(job: &Job, condition_type: &str) -> bool {
+    job::finished(job).is_some_and(|condition| condition.type_ == condition_type)
 }
 
 /// The oldest finished Jobs beyond the history limits.
@@ -127,20 +127,20 @@ fn beyond_history_limits(cron: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let uid = cron.metadata.uid.as_deref().unwrap_or_default();
     let surplus = |condition_type: &str, limit: Option<i32>| {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
-        let controlled = jobs.iter().filter(|one| controller_ref::is_controlled_by(&one.metadata, uid));
+        let controlled = jobs.iter().filter(|job| controller_ref::is_controlled_by(&job.metadata, uid));
         let mut finished: Vec<_> =
-            controlled.filter(|one| has_finished_as(one, condition_type)).cloned().collect();
+            controlled.filter(|job| has_finished_as(job, condition_type)).cloned().collect();
         // A Job that never started counts as the newest.
-        finished.stable_sort_by_cached_key(|one| {
-            let started = one.status.as_ref().and_then(|status| status.start_time.as_ref());
-            (started.map_or(Timestamp::MAX, |time| time.0), name(one).to_owned())
+        finished.stable_sort_by_cached_key(|job| {
+            let started = job.status.as_ref().and_then(|status| status.start_time.as_ref());
+            (started.map_or(Timestamp::MAX, |time| time.0), name(job).to_owned())
         });
         finished.truncate(finished.len().saturating_sub(limit));
         finished
     };
     let mut both = surplus("Complete", cron.spec.successful_jobs_history_limit);
     both.extend(surplus("Failed", cron.spec.failed_jobs_history_limit));
-    both.retain(|one| one.metadata.deletion_timestamp.is_none());
+    both.retain(|job| job.metadata.deletion_timestamp.is_none());
     both
 }
 
@@ -164,17 +164,17 @@ fn schedule_run(
         plan.event(EventType::Warning, "UnsupportedSchedule", message);
     }
     let times = schedule::times(cron, now)?;
-    plan.wake = times.next;
+    plan.requeue_at = times.next;
     if times.missed_too_many {
         let message =
             "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
         plan.event(EventType::Warning, "TooManyMissedTimes", message);
     }
     let Some(scheduled) = times.due else { return Ok(()) };
-    let active: Vec<_> = jobs.iter().filter(|one| is_active(&plan.status, one)).cloned().collect();
+    let active: Vec<_> = jobs.iter().filter(|job| is_active(&plan.status, job)).cloned().collect();
     // An `@every` schedule can be due several times in the minute that names a Job.
     let due_name = job_name(cron, scheduled);
-    if active.iter().any(|one| name(one) == due_name) {
+    if active.iter().any(|job| name(job) == due_name) {
         return Ok(());
     }
     let replace = match spec.concurrency_policy.as_deref() {

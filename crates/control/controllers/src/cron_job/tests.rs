@@ -143,7 +143,7 @@ fn finished_jobs_beyond_the_history_limit_are_deleted() {
     let known = "10:10c 10:20f 10:30c 10:40f 10:50c 11:00c 11:10";
     let plan = planned(cron(&json!({}), "11:10:00"), known, "11:11:00");
     assert_eq!(reported(&plan), "-10:10c -10:20f");
-    assert_eq!(plan.wake, Some(at("11:20:00")));
+    assert_eq!(plan.requeue_at, Some(at("11:20:00")));
     let mut terminating = cron(&json!({"successfulJobsHistoryLimit": 0}), "11:00:00");
     terminating.metadata.deletion_timestamp = terminating.metadata.creation_timestamp.clone();
     let plan = planned(terminating, known, "11:21:00");
@@ -180,7 +180,7 @@ fn after_a_long_suspension_only_the_latest_missed_run_starts() {
             cron.status = serde_json::from_value(json!({"lastScheduleTime": last})).expect("a status");
             let plan = plan(&cron, &[], at("11:50:30"));
             assert_eq!(plan.run.expect("a run").scheduled, at(latest), "{schedule} {last}");
-            assert!(next.is_empty() || plan.wake == Some(at(next)), "{schedule} {last}");
+            assert!(next.is_empty() || plan.requeue_at == Some(at(next)), "{schedule} {last}");
         }
     }
 }

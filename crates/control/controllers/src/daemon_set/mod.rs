@@ -35,7 +35,7 @@ use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, controller_ref};
 use backoff::FailedPodBackoff;
 use plan::{Plan, Snapshot};
@@ -87,7 +87,8 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 4] =
         [&informers.daemon_sets, &informers.nodes, &informers.pods, &informers.controller_revisions];
-    wiring::run(context, ("daemonset", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "daemonset", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// Queues every DaemonSet when a node changes in a way that affects eligibility.
@@ -104,7 +105,9 @@ fn enqueue_by_node(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         {
             return;
         }
-        sets.list().iter().for_each(|set| keys.add(ObjectKey::of(&**set)));
+        for set in &sets.list() {
+            keys.add(ObjectKey::of(&**set));
+        }
     });
 }
 
@@ -125,10 +128,10 @@ impl Controller {
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
-        let seen = self.pods.revision();
+        let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len().max(self.nodes.len()));
-        if !self.is_fresh(key, seen, &pods) {
+        if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
         let claims = controller_ref::sort(&set.metadata, &selector, &pods);
@@ -136,7 +139,7 @@ impl Controller {
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let mut owned = controller_ref::settle(&sets, &*set, &api, claims, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
-        owned.retain(|one| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(one))));
+        owned.retain(|pod| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(pod))));
         let Some(history) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let hash = history::hash_of(&history.newest);
         let duplicates = history::duplicates(&history);
@@ -147,15 +150,15 @@ impl Controller {
         let now = self.clock.now();
         let snapshot = Snapshot::new(&set, &nodes, &owned, hash, now);
         let plan = snapshot.plan(|node| self.backoffs.until(&set, node, now).is_some());
-        let acted = self.act(key, &set, hash, &plan).await;
+        let applied = self.act(key, &set, hash, &plan).await;
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
         let counts = snapshot.status(collisions);
-        let delay = self.statuses.wait(key, acted.is_err() || !plan::can_wait(&set, &counts));
+        let delay = self.statuses.wait(key, applied.is_err() || !plan::can_wait(&set, &counts));
         if delay.is_none() {
             self.write_status(key, &set, counts).await?;
         }
         let next = self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
-        acted.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        applied.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         if let Some(grace) = history::grace_of_duplicates(&history, now).filter(|_| !duplicates.is_empty()) {
             return Ok(next.or_sooner(Next::After(grace)));
         }
@@ -176,10 +179,10 @@ impl Controller {
     ) -> kube::Result<usize> {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let mut relabelled = 0;
-        for one in pods.iter().filter(|one| pod::hash(one) != hash) {
-            if duplicates.iter().any(|revision| history::hash_of(revision) == pod::hash(one)) {
-                let name = one.metadata.name.as_deref().unwrap_or_default();
-                let patch = json!({"metadata": {"uid": one.metadata.uid, "labels": {REVISION_LABEL: hash}}});
+        for pod in pods.iter().filter(|pod| pod::hash(pod) != hash) {
+            if duplicates.iter().any(|revision| history::hash_of(revision) == pod::hash(pod)) {
+                let name = pod.metadata.name.as_deref().unwrap_or_default();
+                let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": {REVISION_LABEL: hash}}});
                 self.control.writes.note(key, &api.merge(name, patch).await?);
                 relabelled += 1;
             }
@@ -187,12 +190,12 @@ impl Controller {
         Ok(relabelled)
     }
 
-    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
-        let alive = |uid: &str| {
+    fn is_fresh(&self, key: &ObjectKey, cache_revision: u64, pods: &[Arc<PartialPod>]) -> bool {
+        let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        self.control.writes.met(key, seen, alive)
-            && self.set_writes.met(key, self.sets.revision(), |_| false)
+        self.control.writes.met(key, cache_revision, is_alive)
+            && self.set_writes.are_writes_observed(key, self.sets.revision())
             && self.revisions.met(key)
     }
 
@@ -217,22 +220,22 @@ impl Controller {
     }
 
     async fn act(&self, key: &ObjectKey, set: &DaemonSet, hash: &str, plan: &Plan) -> Result<(), Failure> {
-        let about = reference(set);
-        for pod in &plan.ended {
+        let involved_object = reference(set);
+        for pod in &plan.terminal {
             let node = pod::node_of(pod);
             let place = format!("{} on node {node}", ObjectKey::of(&**pod));
             if status::phase(pod) == "Failed" {
                 self.backoffs.failed(set, node, self.clock.now());
                 let note = format!("Found failed daemon pod {place}, will try to kill it");
-                self.events.event(&about, EventType::Warning, "FailedDaemonPod", note);
+                self.events.event(&involved_object, EventType::Warning, "FailedDaemonPod", note);
             } else {
                 let note = format!("Found succeeded daemon pod {place}, will try to delete it");
-                self.events.event(&about, EventType::Normal, "SucceededDaemonPod", note);
+                self.events.event(&involved_object, EventType::Normal, "SucceededDaemonPod", note);
             }
         }
         let new: Vec<Pod> = plan.create.iter().map(|node| pod::new_pod(set, node, hash)).collect();
-        let created = self.control.create(key, &about, &new).await;
-        let deleted = self.control.delete(key, &about, &plan.delete).await;
+        let created = self.control.create(key, &involved_object, &new).await;
+        let deleted = self.control.delete(key, &involved_object, &plan.delete).await;
         created.and(deleted)
     }
 
@@ -260,8 +263,8 @@ impl Controller {
         now: Timestamp,
     ) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
-        let rested = failed.filter_map(|pod| self.backoffs.until(set, pod::node_of(pod), now)).min();
-        let at = [rested, snapshot.wake()].into_iter().flatten().min();
+        let backoff_end = failed.filter_map(|pod| self.backoffs.until(set, pod::node_of(pod), now)).min();
+        let at = [backoff_end, snapshot.wake()].into_iter().flatten().min();
         let wait = at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         wait.map_or(Next::Done, Next::After)
     }

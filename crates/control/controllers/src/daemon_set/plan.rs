@@ -22,7 +22,7 @@ pub(crate) struct Plan {
     pub create: Vec<String>,
     pub delete: Vec<Arc<PartialPod>>,
     /// The terminal pods among those to delete, which get an event.
-    pub ended: Vec<Arc<PartialPod>>,
+    pub terminal: Vec<Arc<PartialPod>>,
 }
 
 /// The pods of a node that are not terminating, by template.
@@ -56,18 +56,18 @@ impl<'a> Snapshot<'a> {
         hash: &'a str,
         now: Timestamp,
     ) -> Self {
-        let demand = NodeConstraints::of(set);
+        let constraints = NodeConstraints::of(set);
         let named = |node: &'a Arc<Node>| {
-            (node.metadata.name.as_deref().unwrap_or_default(), demand.eligibility(node))
+            (node.metadata.name.as_deref().unwrap_or_default(), constraints.eligibility(node))
         };
         let nodes = nodes.iter().map(named).collect_btree();
         let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
-        for one in pods {
+        for pod in pods {
             // A pod that has stopped and only waits for a finalizer must not keep its node without a daemon.
-            let is_gone = status::is_terminal(one) && status::is_deleting(one);
-            let node = pod::node_of(one);
+            let is_gone = status::is_terminal(pod) && status::is_deleting(pod);
+            let node = pod::node_of(pod);
             if !is_gone && !node.is_empty() {
-                by_node.entry(node).or_default().push(one);
+                by_node.entry(node).or_default().push(pod);
             }
         }
         for pods in by_node.values_mut() {
@@ -109,7 +109,7 @@ impl<'a> Snapshot<'a> {
                             is_held_back = true;
                             continue;
                         }
-                        plan.ended.push((*pod).clone());
+                        plan.terminal.push((*pod).clone());
                         plan.delete.push((*pod).clone());
                     }
                     plan.delete.extend(self.surplus(pods).into_iter().cloned());
@@ -126,8 +126,8 @@ impl<'a> Snapshot<'a> {
             }
         }
         // Pod GC deletes pods bound to a deleted node, but not those that still wait for it.
-        let unplaceable = self.pods.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
-        let waiting = unplaceable
+        let of_deleted_nodes = self.pods.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
+        let waiting = of_deleted_nodes
             .flat_map(|(_, pods)| pods)
             .filter(|pod| status::node_name(pod).is_empty() && !status::is_deleting(pod));
         plan.delete.extend(waiting.copied().cloned());
@@ -260,11 +260,11 @@ impl<'a> Snapshot<'a> {
 
     /// The status. Of several pods on a node the oldest counts.
     pub(crate) fn status(&self, collisions: i32) -> DaemonSetStatus {
-        let [mut wanted, mut scheduled, mut misplaced, mut ready, mut available, mut updated] = [0; 6];
+        let [mut wanted, mut scheduled, mut misscheduled, mut ready, mut available, mut updated] = [0; 6];
         for (node, eligibility) in &self.nodes {
             let first = self.pods_on(node).first();
             if *eligibility != Eligibility::Wanted {
-                misplaced += i32::from(first.is_some());
+                misscheduled += i32::from(first.is_some());
                 continue;
             }
             wanted += 1;
@@ -281,7 +281,7 @@ impl<'a> Snapshot<'a> {
             current_number_scheduled: scheduled,
             desired_number_scheduled: wanted,
             number_available: Some(available).filter(|count| *count > 0),
-            number_misscheduled: misplaced,
+            number_misscheduled: misscheduled,
             number_ready: ready,
             number_unavailable: Some(wanted - available).filter(|count| *count > 0),
             observed_generation: self.set.metadata.generation,

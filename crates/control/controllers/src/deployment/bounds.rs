@@ -46,7 +46,7 @@ impl Bounds {
 }
 
 /// A number, or a percentage of `replicas`. Invalid values, which the API server rejects, count as zero.
-fn resolve(value: Option<&IntOrString>, replicas: i32, up: bool) -> i32 {
+fn resolve(value: Option<&IntOrString>, replicas: i32, round_up: bool) -> i32 {
     let quarter = IntOrString::String("25%".to_owned());
     match value.unwrap_or(&quarter) {
         IntOrString::Int(number) => (*number).max(0),
@@ -54,7 +54,7 @@ fn resolve(value: Option<&IntOrString>, replicas: i32, up: bool) -> i32 {
             let percent =
                 text.strip_suffix('%').and_then(|number| number.parse::<i64>().ok()).unwrap_or(0).max(0);
             let hundredths = percent.saturating_mul(i64::from(replicas));
-            let rounded = if up { hundredths.saturating_add(99) / 100 } else { hundredths / 100 };
+            let rounded = if round_up { hundredths.saturating_add(99) / 100 } else { hundredths / 100 };
             i32::try_from(rounded).unwrap_or(i32::MAX)
         }
     }
@@ -64,7 +64,7 @@ fn resolve(value: Option<&IntOrString>, replicas: i32, up: bool) -> i32 {
 pub(crate) struct Share {
     pub size: i32,
     /// The most pods that the Deployment allowed when the set was last scaled.
-    pub most_before: i32,
+    pub previous_max_replicas: i32,
 }
 
 /// New sizes of sets that share a Deployment which is scaled in the middle of a rolling update: each changes in proportion
@@ -95,12 +95,12 @@ fn change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
     }
     let fair = if bounds.replicas == 0 {
         -share.size
-    } else if share.most_before <= 0 {
+    } else if share.previous_max_replicas <= 0 {
         0
     } else {
         let size = i64::from(share.size);
         let now = i64::from(bounds.most());
-        let before = i64::from(share.most_before);
+        let before = i64::from(share.previous_max_replicas);
         let rounded = (2 * size * now + before) / (2 * before);
         i32::try_from(rounded).unwrap_or(i32::MAX) - share.size
     };

@@ -15,7 +15,7 @@ mod status;
 mod template;
 #[cfg(test)]
 mod tests;
-mod world;
+mod working_sets;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use crate::batching::{Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
 use crate::indices::{ByOwner, Selector};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 use bounds::Bounds;
 use plan::Plan;
@@ -59,13 +59,13 @@ enum Error {
 }
 
 /// The result of creating the new ReplicaSet.
-enum Created {
+enum CreateOutcome {
     /// It was created.
-    Yes,
+    Created,
     /// It already exists, perhaps from an earlier reconcile, but is not in the cache yet.
-    Before,
+    AlreadyExists,
     /// Another object already has the name.
-    Collided,
+    NameCollision,
     /// The namespace is terminating.
     NamespaceTerminating,
 }
@@ -100,9 +100,8 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "deployment-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.deployments, &informers.replica_sets, &informers.pods];
-    wiring::run(context, ("deployment", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    let workers = Workers { name: "deployment", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
@@ -116,8 +115,8 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let sets = sets.clone();
     let deployments = deployments.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        let ended = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
-        if change.new.is_some_and(|pod| !ended(pod)) || change.old.is_none_or(ended) {
+        let is_terminal = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
+        if change.new.is_some_and(|pod| !is_terminal(pod)) || change.old.is_none_or(is_terminal) {
             return;
         }
         let pod = change.latest();
@@ -159,14 +158,14 @@ impl Controller {
         let api = self.sets_api(key);
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         self.set_writes.resolve(key, &api, &selector.to_string(), uid).await?;
-        let seen = self.sets.revision();
+        let cache_revision = self.sets.revision();
         let sets = self.sets_by_owner.claimable(&deployment.metadata, &selector);
-        let alive = |uid: &str| {
-            let is = |set: &Arc<ReplicaSet>| set.metadata.uid.as_deref() == Some(uid);
-            sets.iter().any(|set| is(set) && set.metadata.deletion_timestamp.is_none())
+        let is_alive = |uid: &str| {
+            let has_uid = |set: &Arc<ReplicaSet>| set.metadata.uid.as_deref() == Some(uid);
+            sets.iter().any(|set| has_uid(set) && set.metadata.deletion_timestamp.is_none())
         };
-        let fresh = self.set_writes.met(key, seen, alive)
-            && self.deployment_writes.met(key, self.deployments.revision(), |_| false);
+        let fresh = self.set_writes.met(key, cache_revision, is_alive)
+            && self.deployment_writes.are_writes_observed(key, self.deployments.revision());
         if !fresh {
             return Ok(AWAIT_CACHE);
         }
@@ -210,23 +209,23 @@ impl Controller {
     async fn carry_out(&self, key: &ObjectKey, deployment: &Deployment, plan: Plan) -> Result<Next, Error> {
         if let Some(set) = &plan.create {
             match self.create(key, deployment, set).await? {
-                Created::Yes => {}
-                Created::Before => return Ok(AWAIT_CACHE),
-                Created::NamespaceTerminating => return Ok(Next::Done),
-                Created::Collided => {
+                CreateOutcome::Created => {}
+                CreateOutcome::AlreadyExists => return Ok(AWAIT_CACHE),
+                CreateOutcome::NamespaceTerminating => return Ok(Next::Done),
+                CreateOutcome::NameCollision => {
                     self.write_status(key, deployment, plan::collided(deployment)).await?;
                     return Ok(Next::Done);
                 }
             }
         }
-        for (set, before) in &plan.updates {
-            self.update(key, deployment, set, *before).await?;
+        for update in &plan.updates {
+            self.update(key, deployment, &update.set, update.previous_replicas).await?;
         }
-        for set in &plan.forget {
+        for set in &plan.delete {
             self.delete(key, set).await?;
         }
         let next = self.report(key, deployment, plan.status, plan.revision).await?;
-        let wait = plan.wake.map(|wake| wake.duration_since(self.clock.now()));
+        let wait = plan.requeue_at.map(|wake| wake.duration_since(self.clock.now()));
         Ok(wait
             .map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default()))
             .or_sooner(next))
@@ -237,17 +236,17 @@ impl Controller {
         key: &ObjectKey,
         deployment: &Deployment,
         set: &ReplicaSet,
-    ) -> Result<Created, Error> {
+    ) -> Result<CreateOutcome, Error> {
         let api = self.sets_api(key);
         let error = match self.set_writes.create_encoded(key, &api, encoded(set)).await {
             Ok(_) => {
                 self.record_scaling(deployment, set, 0);
-                return Ok(Created::Yes);
+                return Ok(CreateOutcome::Created);
             }
             Err(error) => error,
         };
         if api_errors::namespace_terminates(&error) {
-            return Ok(Created::NamespaceTerminating);
+            return Ok(CreateOutcome::NamespaceTerminating);
         }
         if api_errors::is_already_exists(&error) {
             let name = set.metadata.name.as_deref().unwrap_or_default();
@@ -258,14 +257,19 @@ impl Controller {
                 && template.is_some_and(|template| template::same(template, &deployment.spec.template));
             if ours {
                 self.set_writes.wrote(key, &live);
-                return Ok(Created::Before);
+                return Ok(CreateOutcome::AlreadyExists);
             }
-            return Ok(Created::Collided);
+            return Ok(CreateOutcome::NameCollision);
         }
-        let why = api_errors::message(&error);
-        let about = reference(deployment);
-        self.events.event(&about, EventType::Warning, status::SET_NOT_CREATED, plan::refusal(set, &why));
-        let status = plan::refused(deployment, set, &why, self.clock.now());
+        let cause = api_errors::message(&error);
+        let involved_object = reference(deployment);
+        self.events.event(
+            &involved_object,
+            EventType::Warning,
+            status::SET_NOT_CREATED,
+            plan::refusal(set, &cause),
+        );
+        let status = plan::refused(deployment, set, &cause, self.clock.now());
         self.write_status(key, deployment, status).await?;
         Err(error.into())
     }
@@ -289,18 +293,19 @@ impl Controller {
 
     fn record_scaling(&self, deployment: &Deployment, set: &ReplicaSet, before: i32) {
         let name = set.metadata.name.as_deref().unwrap_or_default();
-        let now = world::size(set);
+        let now = working_sets::size(set);
         if now != before {
-            let way = if now > before { "up" } else { "down" };
-            let note = format!("Scaled {way} replica set {name} from {before} to {now}");
+            let direction = if now > before { "up" } else { "down" };
+            let note = format!("Scaled {direction} replica set {name} from {before} to {now}");
             self.events.event(&reference(deployment), EventType::Normal, "ScalingReplicaSet", note);
         }
     }
 
     async fn delete(&self, key: &ObjectKey, set: &ReplicaSet) -> Result<(), Error> {
         // Only if it is unchanged since it was found unused.
-        let only = Preconditions { uid: None, resource_version: set.metadata.resource_version.clone() };
-        let parameters = DeleteParams::background().preconditions(only);
+        let preconditions =
+            Preconditions { uid: None, resource_version: set.metadata.resource_version.clone() };
+        let parameters = DeleteParams::background().preconditions(preconditions);
         Ok(self.set_writes.delete(key, &self.sets_api(key), set, parameters).await?)
     }
 

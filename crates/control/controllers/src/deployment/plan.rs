@@ -13,21 +13,28 @@ use small_code::StableSort;
 
 use super::revision;
 use super::status::{self, Conditions};
-use super::world::{WorkingSets, available, size, updated};
+use super::working_sets::{WorkingSets, available, size, updated};
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
     /// The new ReplicaSet, if it must be created.
     pub create: Option<ReplicaSet>,
-    /// Sets that change, with their size before.
-    pub updates: Vec<(ReplicaSet, i32)>,
+    pub updates: Vec<Update>,
     /// Old ReplicaSets beyond the history limit.
-    pub forget: Vec<Arc<ReplicaSet>>,
+    pub delete: Vec<Arc<ReplicaSet>>,
     pub status: DeploymentStatus,
     /// The Deployment's new revision annotation, if it must change.
     pub revision: Option<i64>,
     /// When to check the progress deadline.
-    pub wake: Option<Timestamp>,
+    pub requeue_at: Option<Timestamp>,
+}
+
+/// A change of an existing ReplicaSet.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Update {
+    pub set: ReplicaSet,
+    /// For the `ScalingReplicaSet` event.
+    pub previous_replicas: i32,
 }
 
 /// Plans a Deployment with its `sets`. `with_pods` has the UIDs of those with non-terminal pods.
@@ -37,56 +44,61 @@ pub(crate) fn plan(
     with_pods: &BTreeSet<String>,
     now: Timestamp,
 ) -> Plan {
-    let mut world = WorkingSets::new(deployment, sets, now);
+    let mut rollout = WorkingSets::new(deployment, sets, now);
     if deployment.metadata.deletion_timestamp.is_some() {
-        return Plan { revision: None, ..finish(world, false, now) };
+        return Plan { revision: None, ..finish(rollout, false, now) };
     }
     let paused = deployment.spec.paused == Some(true);
-    set_pause_condition(&mut world, paused);
-    if paused || world.is_scaling() {
-        world.sync_newest(false);
-        world.follow_size();
-        let forget = if paused { beyond_history_limit(&world) } else { Vec::new() };
-        return Plan { forget, ..finish(world, false, now) };
+    set_pause_condition(&mut rollout, paused);
+    if paused || rollout.is_scaling() {
+        rollout.sync_newest(false);
+        rollout.follow_size();
+        let delete = if paused { beyond_history_limit(&rollout) } else { Vec::new() };
+        return Plan { delete, ..finish(rollout, false, now) };
     }
-    let moved = if world.bounds.rolling { roll(&mut world) } else { recreate(&mut world, with_pods) };
+    let scaled = if rollout.bounds.rolling { roll(&mut rollout) } else { recreate(&mut rollout, with_pods) };
     let done = deployment.status.as_ref().is_some_and(|status| status::is_complete(deployment, status));
-    let forget = if !moved && done { beyond_history_limit(&world) } else { Vec::new() };
-    Plan { forget, ..finish(world, true, now) }
+    let delete = if !scaled && done { beyond_history_limit(&rollout) } else { Vec::new() };
+    Plan { delete, ..finish(rollout, true, now) }
 }
 
-/// Turns the changes of the working copies into writes, and sets `Progressing` if progress is `followed`.
-fn finish(mut world: WorkingSets<'_>, followed: bool, now: Timestamp) -> Plan {
-    let deployment = world.deployment;
-    let counts = status::counts(deployment, &world.sets, world.new);
-    status::availability(&mut world.conditions, &counts, world.bounds);
-    let mut wake = None;
-    if followed {
-        let new = world.new.map(|new| &world.sets[new]);
-        wake = status::progress(&mut world.conditions, deployment, &counts, new, now);
-        status::failures(&mut world.conditions, &world.sets, world.new);
+/// Turns the changes of the working copies into writes, and sets `Progressing` if progress is `tracks_progress`.
+fn finish(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -> Plan {
+    let deployment = rollout.deployment;
+    let counts = status::counts(deployment, &rollout.sets, rollout.new);
+    status::availability(&mut rollout.conditions, &counts, rollout.bounds);
+    let mut requeue_at = None;
+    if tracks_progress {
+        let new = rollout.new.map(|new| &rollout.sets[new]);
+        requeue_at = status::progress(&mut rollout.conditions, deployment, &counts, new, now);
+        status::failures(&mut rollout.conditions, &rollout.sets, rollout.new);
     }
-    let revision = world.new.map(|new| revision::of(&world.sets[new].metadata));
-    let mut changed = world.sets;
-    let create = (changed.len() > world.before.len()).then(|| changed.pop()).flatten();
-    let pairs = changed.into_iter().zip(&world.before);
-    let updates = pairs.filter_map(|(set, before)| Some((updated(set, before)?, size(before)))).collect();
+    let revision = rollout.new.map(|new| revision::of(&rollout.sets[new].metadata));
+    let mut changed = rollout.sets;
+    // A set that must be created is the last one, and has no stored counterpart.
+    let create = if changed.len() > rollout.before.len() { changed.pop() } else { None };
+    let mut updates = Vec::new();
+    for (copy, before) in changed.into_iter().zip(&rollout.before) {
+        if let Some(set) = updated(copy, before) {
+            updates.push(Update { set, previous_replicas: size(before) });
+        }
+    }
     Plan {
         create,
         updates,
-        forget: Vec::new(),
-        status: DeploymentStatus { conditions: world.conditions.into_list(), ..counts },
+        delete: Vec::new(),
+        status: DeploymentStatus { conditions: rollout.conditions.into_list(), ..counts },
         revision: revision.filter(|revision| *revision != revision::of(&deployment.metadata)),
-        wake,
+        requeue_at,
     }
 }
 
 /// Pausing stops the progress deadline, and resuming restarts it. An exceeded deadline stays exceeded.
-fn set_pause_condition(world: &mut WorkingSets<'_>, paused: bool) {
-    if status::deadline(world.deployment).is_none() {
+fn set_pause_condition(rollout: &mut WorkingSets<'_>, paused: bool) {
+    if status::deadline(rollout.deployment).is_none() {
         return;
     }
-    let reason = world.conditions.reason(status::PROGRESSING).to_owned();
+    let reason = rollout.conditions.reason(status::PROGRESSING).to_owned();
     let reported = reason == status::PAUSED;
     if reason == status::TIMED_OUT || reported == paused {
         return;
@@ -96,80 +108,83 @@ fn set_pause_condition(world: &mut WorkingSets<'_>, paused: bool) {
     } else {
         (status::RESUMED, "Deployment is resumed")
     };
-    world.conditions.set(status::PROGRESSING, "Unknown", reason, message.to_owned());
+    rollout.conditions.set(status::PROGRESSING, "Unknown", reason, message.to_owned());
 }
 
 /// One step of a rolling update. Returns whether any size changed.
-fn roll(world: &mut WorkingSets<'_>) -> bool {
-    let existed = world.new.is_some();
-    world.sync_newest(true);
-    let Some(new) = world.new else { return false };
-    let wanted = world.bounds.replicas;
+fn roll(rollout: &mut WorkingSets<'_>) -> bool {
+    let existed = rollout.new.is_some();
+    rollout.sync_newest(true);
+    let Some(new) = rollout.new else { return false };
+    let wanted = rollout.bounds.replicas;
     // Scale up or down, never both at once: an increase must be observed before old pods are removed.
-    let to = if size(&world.sets[new]) > wanted { wanted } else { world.new_size(new) };
-    if to != size(&world.sets[new]) {
-        return world.scale(new, to);
+    let to = if size(&rollout.sets[new]) > wanted { wanted } else { rollout.new_size(new) };
+    if to != size(&rollout.sets[new]) {
+        return rollout.scale(new, to);
     }
-    !existed || shrink_old(world, new)
+    !existed || shrink_old(rollout, new)
 }
 
 /// Scales old sets down as far as the pods that are available allow; pods that are not available go first.
-fn shrink_old(world: &mut WorkingSets<'_>, new: usize) -> bool {
-    if world.old_total() == 0 {
+fn shrink_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
+    if rollout.old_total() == 0 {
         return false;
     }
-    let fewest = world.bounds.fewest();
-    let new_unavailable = size(&world.sets[new]) - available(&world.sets[new]);
-    let mut removable = world.total() - fewest - new_unavailable;
-    let mut moved = false;
-    for index in world.old() {
-        let broken = size(&world.sets[index]) - available(&world.sets[index]);
-        let fewer = broken.min(removable);
-        if fewer > 0 {
-            removable -= fewer;
-            moved |= world.scale(index, size(&world.sets[index]) - fewer);
+    let fewest = rollout.bounds.fewest();
+    let new_unavailable = size(&rollout.sets[new]) - available(&rollout.sets[new]);
+    // New pods that are not available yet cannot stand in for old ones.
+    let mut removable = rollout.total() - fewest - new_unavailable;
+    let mut scaled = false;
+    for index in rollout.old() {
+        let unavailable = size(&rollout.sets[index]) - available(&rollout.sets[index]);
+        let decrease = unavailable.min(removable);
+        if decrease > 0 {
+            removable -= decrease;
+            scaled |= rollout.scale(index, size(&rollout.sets[index]) - decrease);
         }
     }
-    let all_available: i32 = world.sets.iter().map(available).sum();
+    let all_available: i32 = rollout.sets.iter().map(available).sum();
     let mut removable = removable.min(all_available - fewest);
-    for index in world.old() {
-        let fewer = size(&world.sets[index]).min(removable);
-        if fewer > 0 {
-            removable -= fewer;
-            moved |= world.scale(index, size(&world.sets[index]) - fewer);
+    for index in rollout.old() {
+        let decrease = size(&rollout.sets[index]).min(removable);
+        if decrease > 0 {
+            removable -= decrease;
+            scaled |= rollout.scale(index, size(&rollout.sets[index]) - decrease);
         }
     }
-    moved
+    scaled
 }
 
 /// One step of the `Recreate` strategy: old pods terminate before new ones start.
-fn recreate(world: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
-    world.sync_newest(false);
-    let mut moved = false;
-    for index in world.old() {
-        if size(&world.sets[index]) > 0 {
-            moved |= world.scale(index, 0);
+fn recreate(rollout: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
+    rollout.sync_newest(false);
+    let mut scaled = false;
+    for index in rollout.old() {
+        if size(&rollout.sets[index]) > 0 {
+            scaled |= rollout.scale(index, 0);
         }
     }
-    if moved || old_pods_run(world, with_pods) {
-        return moved;
+    if scaled || old_pods_run(rollout, with_pods) {
+        return scaled;
     }
-    world.sync_newest(true);
-    let Some(new) = world.new else { return false };
-    world.scale(new, world.bounds.replicas)
+    rollout.sync_newest(true);
+    let Some(new) = rollout.new else { return false };
+    rollout.scale(new, rollout.bounds.replicas)
 }
 
-fn old_pods_run(world: &WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
-    let new = world.new.and_then(|new| world.sets[new].metadata.uid.as_deref());
-    let counted = |index: usize| world.sets[index].status.as_ref().is_some_and(|status| status.replicas > 0);
-    world.old().any(counted) || with_pods.iter().any(|uid| Some(uid.as_str()) != new)
+fn old_pods_run(rollout: &WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
+    let new = rollout.new.and_then(|new| rollout.sets[new].metadata.uid.as_deref());
+    let counted =
+        |index: usize| rollout.sets[index].status.as_ref().is_some_and(|status| status.replicas > 0);
+    rollout.old().any(counted) || with_pods.iter().any(|uid| Some(uid.as_str()) != new)
 }
 
 /// The oldest revisions beyond the limit, without those that still have pods or that wait for their controller.
-fn beyond_history_limit(world: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
-    let limit = world.deployment.spec.revision_history_limit.filter(|limit| *limit != i32::MAX);
+fn beyond_history_limit(rollout: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
+    let limit = rollout.deployment.spec.revision_history_limit.filter(|limit| *limit != i32::MAX);
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
-    let mut old: Vec<&Arc<ReplicaSet>> = world.old().filter_map(|index| world.before.get(index)).collect();
+    let mut old: Vec<&Arc<ReplicaSet>> =
+        rollout.old().filter_map(|index| rollout.before.get(index)).collect();
     old.retain(|set| set.metadata.deletion_timestamp.is_none());
     old.stable_sort_by_key(|set| (revision::of(&set.metadata), template_age(set)));
     let surplus = old.len().saturating_sub(limit);
@@ -191,12 +206,12 @@ fn template_age(set: &ReplicaSet) -> (Option<Timestamp>, Option<String>) {
 pub(crate) fn refused(
     deployment: &Deployment,
     set: &ReplicaSet,
-    why: &str,
+    cause: &str,
     now: Timestamp,
 ) -> DeploymentStatus {
     let mut conditions = Conditions::of(deployment, now);
     if status::deadline(deployment).is_some() {
-        conditions.set(status::PROGRESSING, "False", status::SET_NOT_CREATED, refusal(set, why));
+        conditions.set(status::PROGRESSING, "False", status::SET_NOT_CREATED, refusal(set, cause));
     }
     DeploymentStatus {
         conditions: conditions.into_list(),
@@ -206,8 +221,11 @@ pub(crate) fn refused(
 }
 
 /// The condition and event message for that rejection.
-pub(crate) fn refusal(set: &ReplicaSet, why: &str) -> String {
-    format!("Failed to create new replica set {:?}: {why}", set.metadata.name.as_deref().unwrap_or_default())
+pub(crate) fn refusal(set: &ReplicaSet, cause: &str) -> String {
+    format!(
+        "Failed to create new replica set {:?}: {cause}",
+        set.metadata.name.as_deref().unwrap_or_default()
+    )
 }
 
 /// The status after a name collision, with the count that gives the next name.

@@ -79,14 +79,14 @@ impl Cluster {
     }
 
     fn carry_out(&mut self, plan: Plan) {
-        for (changed, _) in plan.updates {
+        for super::plan::Update { set: changed, .. } in plan.updates {
             let set = self.sets.iter_mut().find(|set| set.metadata.uid == changed.metadata.uid);
             let set = set.expect("an update is of a set that exists");
             let generation = set.metadata.generation.unwrap_or(0) + i64::from(set.spec != changed.spec);
             *set = changed;
             set.metadata.generation = Some(generation);
         }
-        for forgotten in plan.forget {
+        for forgotten in plan.delete {
             self.sets.retain(|set| set.metadata.uid != forgotten.metadata.uid);
         }
         if let Some(mut set) = plan.create {
@@ -107,7 +107,7 @@ impl Cluster {
     /// Plays the ReplicaSet controller: every set has as many pods as it wants, of which `available(set)` are.
     fn follow(&mut self, available: impl Fn(&ReplicaSet) -> i32) {
         for set in &mut self.sets {
-            let size = super::world::size(set);
+            let size = super::working_sets::size(set);
             let available = available(set).min(size);
             let status = json!({
                 "replicas": size, "readyReplicas": available, "availableReplicas": available,
@@ -120,7 +120,7 @@ impl Cluster {
     /// Plans, and lets every pod become available, until nothing is left to do.
     fn settle(&mut self, at: Timestamp) {
         for _ in 0..100 {
-            self.follow(super::world::size);
+            self.follow(super::working_sets::size);
             let plan = self.plan(at);
             if !writes(&self.deployment, &plan) {
                 return;
@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     fn sizes(&self) -> Vec<i32> {
-        self.sets.iter().map(super::world::size).collect()
+        self.sets.iter().map(super::working_sets::size).collect()
     }
 
     fn condition(&self, kind: &str) -> (String, String, String) {
@@ -158,7 +158,7 @@ impl Cluster {
 fn writes(deployment: &Deployment, plan: &Plan) -> bool {
     plan.create.is_some()
         || !plan.updates.is_empty()
-        || !plan.forget.is_empty()
+        || !plan.delete.is_empty()
         || plan.revision.is_some()
         || plan::differs(deployment.status.as_ref(), &plan.status)
 }

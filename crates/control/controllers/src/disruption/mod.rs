@@ -32,7 +32,7 @@ use pod_rules::{labels, status};
 use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByLabel, BySelector, Selector};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, controller_ref, go_format};
 use owners::Owners;
 use plan::{OwnerScale, Plan, SelectedPod, SyncFailure};
@@ -86,7 +86,8 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.deployments,
         &informers.stateful_sets,
     ];
-    wiring::run(context, ("disruption", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "disruption", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
     stale_conditions::start(context, informers);
 }
 
@@ -180,13 +181,13 @@ fn enqueue_by_size<K: Object>(
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let seen = self.budgets.revision();
+        let cache_revision = self.budgets.revision();
         let Some(budget) = self.budgets.get(key) else {
             self.writes.forget(key);
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
-        if !self.writes.met(key, seen, |_| false) {
+        if !self.writes.are_writes_observed(key, cache_revision) {
             return Ok(AWAIT_CACHE);
         }
         let now = self.clock.now();
@@ -253,17 +254,17 @@ impl Controller {
     }
 
     fn record_events(&self, budget: &PodDisruptionBudget, selected: usize, plan: &Plan) {
-        let about = reference(budget);
+        let involved_object = reference(budget);
         if let Some(SyncFailure::Selector(error)) = &plan.failure {
             return self.events.event(
-                &about,
+                &involved_object,
                 EventType::Warning,
                 "NoPods",
                 format!("Failed to get pods: {error}"),
             );
         }
         if selected == 0 {
-            self.events.event(&about, EventType::Normal, "NoPods", "No matching pods found");
+            self.events.event(&involved_object, EventType::Normal, "NoPods", "No matching pods found");
         }
         if plan.unmanaged {
             let selector =
@@ -273,11 +274,11 @@ impl Controller {
                  result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
                  To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
             );
-            self.events.event(&about, EventType::Warning, "UnmanagedPods", note);
+            self.events.event(&involved_object, EventType::Warning, "UnmanagedPods", note);
         }
         if let Some(failure) = &plan.failure {
             let note = format!("Failed to calculate the number of expected pods: {failure}");
-            self.events.event(&about, EventType::Warning, "CalculateExpectedPodCountFailed", note);
+            self.events.event(&involved_object, EventType::Warning, "CalculateExpectedPodCountFailed", note);
         }
         for pod in &plan.not_deleted {
             let note =

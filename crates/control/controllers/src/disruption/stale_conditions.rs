@@ -17,7 +17,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use serde_json::json;
 
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, finalizers};
 
 const CONDITION: &str = "DisruptionTarget";
@@ -43,7 +43,8 @@ pub(super) fn start(context: &Context, informers: &Informers) {
         pods: informers.pods.clone(),
     });
     let caches: [&dyn Cache; 1] = [&informers.pods];
-    wiring::run(context, ("stale-pod-disruption", queue, 1), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "stale-pod-disruption", queue, count: 1 };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// When the pod's condition becomes stale; `None` if it has none, or the disruption is taking place.

@@ -34,7 +34,9 @@ impl HintState {
             let new = change.new.and_then(|node| NodeCapacity::of(node));
             // Without computed shares, no Service depends on them that is not queued already.
             if old != new && shares.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
-                enabled.get("").iter().for_each(|service| keys.add(ObjectKey::of(&**service)));
+                for service in &enabled.get("") {
+                    keys.add(ObjectKey::of(&**service));
+                }
             }
         });
         Self { nodes: informers.nodes.clone(), zone_shares, hinted_services: Mutex::default() }

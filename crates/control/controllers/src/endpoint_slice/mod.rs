@@ -28,7 +28,7 @@ use crate::expectations::AWAIT_CACHE;
 use crate::indices::ByLabel;
 use crate::slices::ManagedSlices;
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, services, slices};
 use hint_state::HintState;
 use plan::MANAGER;
@@ -66,7 +66,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     });
     let caches: [&dyn Cache; 4] =
         [&informers.services, &informers.pods, &informers.endpoint_slices, &informers.nodes];
-    wiring::run(context, ("endpointslice", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "endpointslice", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 fn ready_addresses(slices: &[Arc<EndpointSlice>]) -> Vec<&str> {
@@ -108,8 +109,13 @@ impl Controller {
                 let why = api_errors::message(&error);
                 let note = format!("Error updating Endpoint Slices for Service {key}: {why}");
                 if !api_errors::is_conflict(&error) {
-                    let about = reference(&*service);
-                    self.events.event(&about, EventType::Warning, "FailedToUpdateEndpointSlices", note);
+                    let involved_object = reference(&*service);
+                    self.events.event(
+                        &involved_object,
+                        EventType::Warning,
+                        "FailedToUpdateEndpointSlices",
+                        note,
+                    );
                 }
                 Err(error)
             }

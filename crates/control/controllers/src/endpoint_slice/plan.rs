@@ -14,7 +14,7 @@ use pod_rules::status;
 use small_code::StableSort;
 
 use super::topology::{self, NoHints, ZoneShares};
-use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
+use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable, written};
 use crate::{controller_ref, services};
 
 /// Our value of the `managed-by` label.
@@ -67,18 +67,20 @@ pub(super) fn plan<'a>(
         if nodes.zone_shares.is_some() {
             keep_hints(&mut groups, &existing);
         }
-        let mut part = Family { service, family, capacity }.plan(groups, &existing);
+        let mut family_plan = Family { service, family, capacity }.plan(groups, &existing);
         if let Some(shares) = nodes.zone_shares {
-            outcomes
-                .push(HintOutcome { family, result: topology::update_hints(&mut part, &existing, shares) });
+            outcomes.push(HintOutcome {
+                family,
+                result: topology::update_hints(&mut family_plan, &existing, shares),
+            });
         }
         // A terminating Service still gets traffic, so its slices are kept current. New ones would keep a foreground deletion
         // from ever finishing.
         if !is_terminating {
-            plan.create.append(&mut part.create);
+            plan.create.append(&mut family_plan.create);
         }
-        plan.update.append(&mut part.update);
-        plan.delete.append(&mut part.delete);
+        plan.update.append(&mut family_plan.update);
+        plan.delete.append(&mut family_plan.delete);
     }
     (plan, outcomes)
 }
@@ -121,7 +123,14 @@ fn desired(
 
 fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
     let ports = services::resolved_ports(service, pod).into_iter();
-    ports.map(|(name, protocol, number, app_protocol)| (name, protocol, Some(number), app_protocol)).collect()
+    ports
+        .map(|port| SlicePort {
+            name: port.name,
+            protocol: port.protocol,
+            number: Some(port.number),
+            app_protocol: port.app_protocol,
+        })
+        .collect()
 }
 
 fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<String>) -> Option<Endpoint> {
@@ -168,6 +177,7 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
     )
 }
 
+/// Plans the slices of one address family.
 struct Family<'a> {
     service: &'a Service,
     family: &'a str,
@@ -175,6 +185,7 @@ struct Family<'a> {
     capacity: usize,
 }
 
+/// An existing slice with the endpoints that it is to have.
 struct Draft {
     before: Arc<EndpointSlice>,
     endpoints: Vec<Endpoint>,
@@ -272,23 +283,24 @@ fn fill(
     capacity: usize,
 ) -> (Vec<Draft>, Vec<Vec<Endpoint>>) {
     let mut drafts: Vec<Draft> = existing.iter().map(|slice| Draft::of(slice, &mut wanted)).collect();
-    let mut rest: Vec<Endpoint> = wanted.into_values().collect();
+    let mut unassigned: Vec<Endpoint> = wanted.into_values().collect();
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
     written.stable_sort_by_key(|draft| draft.free(capacity));
     for draft in written {
-        let fits = rest.len().min(draft.free(capacity));
-        draft.endpoints.extend(rest.drain(..fits));
+        let fits = unassigned.len().min(draft.free(capacity));
+        draft.endpoints.extend(unassigned.drain(..fits));
     }
     let mut new = Vec::new();
-    while rest.len() >= capacity {
-        new.push(rest.drain(..capacity).collect());
+    while unassigned.len() >= capacity {
+        new.push(unassigned.drain(..capacity).collect());
     }
-    if !rest.is_empty() {
-        let fitting = drafts.iter_mut().filter(|draft| !draft.changed && draft.free(capacity) >= rest.len());
+    if !unassigned.is_empty() {
+        let fitting =
+            drafts.iter_mut().filter(|draft| !draft.changed && draft.free(capacity) >= unassigned.len());
         match fitting.min_by_key(|draft| draft.free(capacity)) {
-            Some(draft) => draft.endpoints.append(&mut rest),
-            None => new.push(rest),
+            Some(draft) => draft.endpoints.append(&mut unassigned),
+            None => new.push(unassigned),
         }
     }
     (drafts, new)

@@ -137,7 +137,9 @@ pub(super) fn update_hints(
                 plan.update.push(slice.clone());
             }
         }
-        written_endpoints(plan).for_each(|endpoint| endpoint.hints = None);
+        for endpoint in written_endpoints(plan) {
+            endpoint.hints = None;
+        }
     }
     plan.update.retain(|slice| !existing.iter().any(|known| **known == *slice));
     result

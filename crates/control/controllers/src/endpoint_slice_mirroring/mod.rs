@@ -23,7 +23,7 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use crate::expectations::AWAIT_CACHE;
 use crate::slices::{self, ManagedSlices};
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 use plan::MANAGER;
 
@@ -54,8 +54,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         events: Recorder::new(context, "endpoint-slice-mirroring-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.endpoints, &informers.services, &informers.endpoint_slices];
-    let name = "endpointslice-mirroring";
-    wiring::run(context, (name, queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "endpointslice-mirroring", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use small_code::StableSort;
 
-use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
+use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable, written};
 use crate::{controller_ref, services, subsets};
 
 /// Our value of the `managed-by` label.
@@ -20,17 +20,22 @@ const SKIP_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 const NOT_COPIED: [&str; 2] =
     ["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
 
-type Group = (&'static str, Ports);
+/// What the endpoints of one slice have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    family: &'static str,
+    ports: Ports,
+}
 
 pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> bool {
     let meta = &endpoints.metadata;
     let skipped = meta.labels.iter().flatten().any(|(key, value)| key == SKIP_LABEL && value == "true");
-    let leads = meta.annotations.iter().flatten().any(|(key, _)| key == services::LEADER_ANNOTATION);
-    let unselective = service.is_some_and(|service| {
+    let is_leader_lock = meta.annotations.iter().flatten().any(|(key, _)| key == services::LEADER_ANNOTATION);
+    let lacks_selector = service.is_some_and(|service| {
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         selector.is_none_or(BTreeMap::is_empty)
     });
-    unselective && !skipped && !leads
+    lacks_selector && !skipped && !is_leader_lock
 }
 
 /// The plan that deletes all slices.
@@ -42,25 +47,29 @@ fn stays(slice: &EndpointSlice) -> bool {
     slice.metadata.deletion_timestamp.is_none()
 }
 
-/// Compares the slices with the Endpoints; and how many addresses are left out because a subset has more than `most`.
-pub(crate) fn plan(endpoints: &Endpoints, slices: &[Arc<EndpointSlice>], most: usize) -> (Plan, usize) {
-    let (groups, skipped) = wanted(endpoints, most);
+/// Compares the slices with the Endpoints; and how many addresses are left out because a subset has more than `max_addresses`.
+pub(crate) fn plan(
+    endpoints: &Endpoints,
+    slices: &[Arc<EndpointSlice>],
+    max_addresses: usize,
+) -> (Plan, usize) {
+    let (groups, skipped) = wanted(endpoints, max_addresses);
     let mut spare: Vec<Arc<EndpointSlice>> = slices.iter().filter(|slice| stays(slice)).cloned().collect();
     let mut take = |fits: &dyn Fn(&EndpointSlice) -> bool| {
-        let place = spare.iter().position(|slice| fits(slice))?;
-        Some(spare.remove(place))
+        let index = spare.iter().position(|slice| fits(slice))?;
+        Some(spare.remove(index))
     };
     let mut placed = Vec::new();
     for (group, wanted) in groups {
         let own = |slice: &EndpointSlice| {
-            slice.address_type == group.0 && comparable(slice.ports.as_ref()) == group.1
+            slice.address_type == group.family && comparable(slice.ports.as_ref()) == group.ports
         };
         placed.push((take(&own), group, wanted));
     }
     let mut plan = Plan::default();
     for (before, group, wanted) in placed {
         // Reuse a slice rather than deleting one and creating another.
-        let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.0));
+        let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.family));
         let slice = slice(endpoints, before.as_deref(), &group, wanted);
         match before {
             // In foreground deletion the garbage collector would never be done with the slices.
@@ -74,14 +83,14 @@ pub(crate) fn plan(endpoints: &Endpoints, slices: &[Arc<EndpointSlice>], most: u
     (plan, skipped)
 }
 
-fn wanted(endpoints: &Endpoints, most: usize) -> (BTreeMap<Group, Vec<Endpoint>>, usize) {
+fn wanted(endpoints: &Endpoints, max_addresses: usize) -> (BTreeMap<Group, Vec<Endpoint>>, usize) {
     let mut groups: BTreeMap<Group, Vec<Endpoint>> = BTreeMap::new();
     let mut skipped = 0;
     for subset in subsets::repack(endpoints.subsets.as_deref().unwrap_or_default()) {
-        skipped += subsets::addresses_of(&subset).count().saturating_sub(most);
-        for (address, ready) in subsets::addresses_of(&subset).take(most) {
-            let group = groups.entry((services::family_of(&address.ip), ports(&subset))).or_default();
-            group.push(endpoint(address, ready));
+        skipped += subsets::addresses_of(&subset).count().saturating_sub(max_addresses);
+        for (address, ready) in subsets::addresses_of(&subset).take(max_addresses) {
+            let group = Group { family: services::family_of(&address.ip), ports: ports(&subset) };
+            groups.entry(group).or_default().push(endpoint(address, ready));
         }
     }
     (groups, skipped)
@@ -94,7 +103,12 @@ fn ports(subset: &EndpointSubset) -> Ports {
         .flatten()
         .map(|port| {
             let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            (port.name.clone().unwrap_or_default(), protocol, Some(port.port), port.app_protocol.clone())
+            SlicePort {
+                name: port.name.clone().unwrap_or_default(),
+                protocol,
+                number: Some(port.port),
+                app_protocol: port.app_protocol.clone(),
+            }
         })
         .collect();
     ports.stable_sort();
@@ -116,42 +130,42 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
 }
 
 fn slice(
-    of: &Endpoints,
+    source: &Endpoints,
     before: Option<&EndpointSlice>,
-    (family, ports): &Group,
+    group: &Group,
     endpoints: Vec<Endpoint>,
 ) -> EndpointSlice {
-    let name = of.metadata.name.clone().unwrap_or_default();
+    let name = source.metadata.name.clone().unwrap_or_default();
     let mut metadata = before.map_or_else(
         || ObjectMeta {
             generate_name: Some(format!("{name}-")),
-            namespace: of.metadata.namespace.clone(),
+            namespace: source.metadata.namespace.clone(),
             ..ObjectMeta::default()
         },
         |before| before.metadata.clone(),
     );
-    let mut labels = of.metadata.labels.clone().unwrap_or_default();
+    let mut labels = source.metadata.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_LABEL.to_owned(), name);
     labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
-    let mut annotations = of.metadata.annotations.clone().unwrap_or_default();
+    let mut annotations = source.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|key, _| !NOT_COPIED.contains(&key.as_str()));
     metadata.labels = Some(labels);
     metadata.annotations = (!annotations.is_empty()).then_some(annotations);
-    metadata.owner_references = Some(vec![controller_ref::owner_reference(of)]);
+    metadata.owner_references = Some(vec![controller_ref::owner_reference(source)]);
     EndpointSlice {
-        address_type: (*family).to_owned(),
+        address_type: group.family.to_owned(),
         endpoints: Some(endpoints),
         metadata,
-        ports: written(ports),
+        ports: written(&group.ports),
     }
 }
 
 fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
-    let was = &before.metadata;
-    let is = &wanted.metadata;
-    was.labels == is.labels
-        && was.annotations.clone().unwrap_or_default() == is.annotations.clone().unwrap_or_default()
-        && was.owner_references == is.owner_references
+    let old = &before.metadata;
+    let new = &wanted.metadata;
+    old.labels == new.labels
+        && old.annotations.clone().unwrap_or_default() == new.annotations.clone().unwrap_or_default()
+        && old.owner_references == new.owner_references
         && before.endpoints == wanted.endpoints
         && comparable(before.ports.as_ref()) == comparable(wanted.ports.as_ref())
 }

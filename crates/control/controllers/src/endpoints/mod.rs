@@ -24,7 +24,7 @@ use pod_rules::partial::PartialPod;
 use crate::batching::{self, Batching, MAX_ENDPOINT_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
 use crate::indices::ByLabel;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, services};
 
 const WORKERS: usize = 4;
@@ -56,7 +56,8 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "endpoint-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.services, &informers.pods, &informers.endpoints];
-    wiring::run(context, ("endpoints", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "endpoints", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// Queues the Endpoints that this controller manages when they change, and all others once: the Service of any of them may
@@ -99,7 +100,7 @@ impl Controller {
             self.updates.forget(key);
             return Ok(Next::Done);
         }
-        if !self.writes.met(key, self.endpoints.revision(), |_| false) {
+        if !self.writes.are_writes_observed(key, self.endpoints.revision()) {
             return Ok(AWAIT_CACHE);
         }
         let before = self.endpoints.get(key);

@@ -81,7 +81,7 @@ impl Collector {
     ) -> kube::Result<()> {
         match action {
             Action::Nothing => {}
-            Action::WakeDependents => {
+            Action::EnqueueDependents => {
                 for (dependent, state) in dependents {
                     if state.blocks && !state.deleting {
                         self.queue.add(dependent.clone());

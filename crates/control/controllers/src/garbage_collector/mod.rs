@@ -24,7 +24,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use crate::any_kind::AnyObject;
 use crate::resources::{Item, Resources, WatchedKind};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use graph::{Affected, Graph};
 
 /// The number of concurrent reconciles.
@@ -61,7 +61,7 @@ struct Collector {
 struct AllKinds(Resources);
 
 impl Cache for AllKinds {
-    fn complete(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_sync(&self) -> BoxFuture<'static, ()> {
         let resources = self.0.clone();
         let sync = async move {
             for kind in resources.wait_for_sync(INITIAL_SYNC_TIMEOUT).await {
@@ -86,7 +86,7 @@ pub fn start(context: &Context, resources: &Resources) {
     resources.on_kind_retired(move |stopped, successor| listener.kind_retired(stopped, successor));
     let listener = collector.clone();
     resources.on_kind(move |watched| listener.watch_kind(watched));
-    let workers = ("garbage-collector", collector.queue.clone(), WORKERS);
+    let workers = Workers { name: "garbage-collector", queue: collector.queue.clone(), count: WORKERS };
     wiring::run(context, workers, &[&AllKinds(resources.clone())], collector, wiring::call!(reconcile));
 }
 

@@ -133,7 +133,7 @@ impl Collector {
             "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
              does not exist in namespace {namespace:?}"
         );
-        let about = ObjectReference {
+        let involved_object = ObjectReference {
             api_version: Some(dependent_kind.api.api_version.clone()),
             kind: Some(dependent_kind.api.kind.clone()),
             namespace: dependent.namespace.clone(),
@@ -141,6 +141,6 @@ impl Collector {
             uid: dependent.uid.clone(),
             ..ObjectReference::default()
         };
-        self.recorder.event(&about, EventType::Warning, "OwnerRefInvalidNamespace", note);
+        self.recorder.event(&involved_object, EventType::Warning, "OwnerRefInvalidNamespace", note);
     }
 }

@@ -47,7 +47,7 @@ pub enum Action {
     /// Nothing until something changes.
     Nothing,
     /// Queue the blocking dependents that are not being deleted yet.
-    WakeDependents,
+    EnqueueDependents,
     /// Take the object's reference out of all dependents, then take away its finalizer.
     OrphanDependents,
     /// Take away a finalizer: what it stood for is done.
@@ -71,10 +71,12 @@ pub fn owners(meta: &ObjectMeta) -> &[OwnerReference] {
 /// The policy that the finalizers select; orphaning wins, since it deletes nothing.
 pub fn propagation(meta: &ObjectMeta) -> Option<Propagation> {
     let has = |name: &str| meta.finalizers.iter().flatten().any(|finalizer| finalizer == name);
-    match () {
-        () if has(ORPHAN) => Some(Propagation::Orphan),
-        () if has(FOREGROUND) => Some(Propagation::Foreground),
-        () => None,
+    if has(ORPHAN) {
+        Some(Propagation::Orphan)
+    } else if has(FOREGROUND) {
+        Some(Propagation::Foreground)
+    } else {
+        None
     }
 }
 
@@ -84,25 +86,25 @@ pub fn is_waiting(meta: &ObjectMeta) -> bool {
 }
 
 /// Decides from the states of an object's owners, in the order of its references, and from its dependents.
-pub fn decide(object: &ObjectMeta, found: &[Owner], dependents: &[Dependent]) -> Action {
+pub fn decide(object: &ObjectMeta, owner_states: &[Owner], dependents: &[Dependent]) -> Action {
     if object.deletion_timestamp.is_some() {
         return decide_deleting(object, dependents);
     }
     let refs = owners(object);
-    debug_assert_eq!(refs.len(), found.len());
-    if refs.is_empty() || found.contains(&Owner::Unresolvable) {
+    debug_assert_eq!(refs.len(), owner_states.len());
+    if refs.is_empty() || owner_states.contains(&Owner::Unresolvable) {
         return Action::Nothing;
     }
-    if found.contains(&Owner::Present) {
+    if owner_states.contains(&Owner::Present) {
         let kept: Vec<OwnerReference> = refs
             .iter()
-            .zip(found)
-            .filter(|(_, found)| **found == Owner::Present)
+            .zip(owner_states)
+            .filter(|(_, state)| **state == Owner::Present)
             .map(|(reference, _)| reference.clone())
             .collect();
         return if kept.len() == refs.len() { Action::Nothing } else { Action::KeepOwners(kept) };
     }
-    if found.contains(&Owner::Waiting) && !dependents.is_empty() {
+    if owner_states.contains(&Owner::Waiting) && !dependents.is_empty() {
         // A dependent that is itself waiting indicates an ownership cycle.
         let unblock = dependents.iter().any(|dependent| dependent.waiting);
         return Action::Delete { propagation: Some(Propagation::Foreground), unblock };
@@ -116,10 +118,12 @@ fn decide_deleting(object: &ObjectMeta, dependents: &[Dependent]) -> Action {
         Some(Propagation::Orphan) => Action::OrphanDependents,
         Some(Propagation::Foreground) => {
             let blocking = || dependents.iter().filter(|dependent| dependent.blocks);
-            match () {
-                () if blocking().next().is_none() => Action::RemoveFinalizer(FOREGROUND),
-                () if blocking().any(|dependent| !dependent.deleting) => Action::WakeDependents,
-                () => Action::Nothing,
+            if blocking().next().is_none() {
+                Action::RemoveFinalizer(FOREGROUND)
+            } else if blocking().any(|dependent| !dependent.deleting) {
+                Action::EnqueueDependents
+            } else {
+                Action::Nothing
             }
         }
     }

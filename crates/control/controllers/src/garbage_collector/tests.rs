@@ -69,7 +69,7 @@ fn decisions() {
         ("x deleting foreground", &[], &[], Action::RemoveFinalizer("foregroundDeletion")),
         ("x deleting foreground", &[], &[loose], Action::RemoveFinalizer("foregroundDeletion")),
         ("x deleting foreground", &[], &[going, loose], Action::Nothing),
-        ("x deleting foreground", &[], &[going, idle], Action::WakeDependents),
+        ("x deleting foreground", &[], &[going, idle], Action::EnqueueDependents),
     ];
     for (words, owners, dependents, expected) in cases {
         assert_eq!(

@@ -45,8 +45,8 @@ const fn limited(replicas: i32, reason: &'static str, message: &'static str) -> 
 /// `minReplicas` and `maxReplicas`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    pub least: i32,
-    pub most: i32,
+    pub min_replicas: i32,
+    pub max_replicas: i32,
 }
 
 impl History {
@@ -67,14 +67,15 @@ impl History {
     pub(crate) fn stabilize(
         &mut self,
         rules: Option<&HorizontalPodAutoscalerBehavior>,
-        (current, wanted): (i32, i32),
-        usual_window: i64,
+        current: i32,
+        wanted: i32,
+        default_down_window: i64,
         now: Timestamp,
     ) -> Limited {
-        let seconds = |rules: Option<&HPAScalingRules>, usual: i64| {
-            rules.and_then(|rules| rules.stabilization_window_seconds).map_or(usual, i64::from)
+        let seconds = |rules: Option<&HPAScalingRules>, default: i64| {
+            rules.and_then(|rules| rules.stabilization_window_seconds).map_or(default, i64::from)
         };
-        let down = seconds(rules.and_then(|rules| rules.scale_down.as_ref()), usual_window);
+        let down = seconds(rules.and_then(|rules| rules.scale_down.as_ref()), default_down_window);
         let up = seconds(rules.and_then(|rules| rules.scale_up.as_ref()), 0);
         let highest = within(&self.recommended, down, now).fold(wanted, i32::max);
         let lowest = within(&self.recommended, up, now).fold(wanted, i32::min);
@@ -84,23 +85,25 @@ impl History {
             return limited(replicas, "ReadyForNewScale", "recommended size matches current size");
         }
         if rules.is_some() && wanted >= current {
-            let why = "recent recommendations were lower than current one, applying the lowest recent recommendation";
-            return limited(replicas, "ScaleUpStabilized", why);
+            let message = "recent recommendations were lower than current one, applying the lowest recent recommendation";
+            return limited(replicas, "ScaleUpStabilized", message);
         }
-        let why =
+        let message =
             "recent recommendations were higher than current one, applying the highest recent recommendation";
-        limited(replicas, "ScaleDownStabilized", why)
+        limited(replicas, "ScaleDownStabilized", message)
     }
 
     /// Applies the replica bounds and the scaling policies.
     pub(crate) fn limit(
         &self,
         rules: Option<&HorizontalPodAutoscalerBehavior>,
-        (current, wanted): (i32, i32),
+        current: i32,
+        wanted: i32,
         bounds: Bounds,
         now: Timestamp,
     ) -> Limited {
         let (lowest, highest) = match rules {
+            // Without `behavior`, upstream lets a target grow to twice its size or to four replicas in one step.
             None => (i32::MIN, current.saturating_mul(2).max(4)),
             Some(rules) => {
                 let down = |rules| self.lowest(rules, current, now).min(current);
@@ -113,18 +116,18 @@ impl History {
         };
         let grows = rules.is_none() || wanted > current;
         let shrinks = rules.is_none() || wanted < current;
-        if shrinks && wanted < bounds.least.max(lowest) {
-            return if lowest > bounds.least {
+        if shrinks && wanted < bounds.min_replicas.max(lowest) {
+            return if lowest > bounds.min_replicas {
                 limited(lowest, "ScaleDownLimit", TOO_FAST_DOWN)
             } else {
-                limited(bounds.least, "TooFewReplicas", TOO_FEW)
+                limited(bounds.min_replicas, "TooFewReplicas", TOO_FEW)
             };
         }
-        if grows && wanted > bounds.most.min(highest) {
-            return if highest < bounds.most {
+        if grows && wanted > bounds.max_replicas.min(highest) {
+            return if highest < bounds.max_replicas {
                 limited(highest, "ScaleUpLimit", TOO_FAST_UP)
             } else {
-                limited(bounds.most, "TooManyReplicas", TOO_MANY)
+                limited(bounds.max_replicas, "TooManyReplicas", TOO_MANY)
             };
         }
         limited(wanted, "DesiredWithinRange", "the desired count is within the acceptable range")

@@ -1,12 +1,13 @@
 //! The replica count that one HPA metric proposes, with upstream's messages. Pure.
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::quantity::{Notation, Quantity};
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, ExternalMetricSource, ExternalMetricStatus, MetricIdentifier, MetricSpec,
     MetricStatus, MetricTarget, MetricValueStatus, ObjectMetricSource, ObjectMetricStatus, PodsMetricStatus,
     ResourceMetricStatus,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use super::plan::View;
 use super::replicas::{self, Counted, PodTarget, Readings, Tolerances};
@@ -33,28 +34,34 @@ pub(crate) struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub reason: &'static str,
-    /// The cause.
-    pub why: String,
-    /// The cause with its context.
-    pub whole: String,
+    /// The message of this metric's event, and of the `ScalingActive` condition.
+    pub cause: String,
+    /// The cause with the metric that it is about, for the event that sums up all metrics.
+    pub detailed_message: String,
+}
+
+impl Failure {
+    fn new(reason: &'static str, context: &str, error: &anyhow::Error) -> Self {
+        Self { reason, cause: format!("{error:#}"), detailed_message: format!("{context}: {error:#}") }
+    }
 }
 
 /// Evaluates one metric.
 pub(crate) fn propose(
     view: &View<'_>,
     spec: &MetricSpec,
-    measured: &Result<Measured, String>,
+    measured: &Result<Measured>,
     tolerances: Tolerances,
 ) -> Result<Proposal, Failure> {
-    let requesting = Evaluation { view, measured: measured.as_ref().map_err(Clone::clone), tolerances };
+    let evaluation = Evaluation { view, measured, tolerances };
     let kind = spec.type_.clone();
     if let Some(source) = &spec.resource {
         let name = source.name.as_str();
-        let found = requesting.resource(&source.target, name, "", "resource").map_err(|why| {
-            let whole = format!("failed to get {name} resource metric value: {why}");
-            Failure { reason: "FailedGetResourceMetric", why, whole }
+        let estimate = evaluation.resource(&source.target, name, "", "resource").map_err(|error| {
+            let context = format!("failed to get {name} resource metric value");
+            Failure::new("FailedGetResourceMetric", &context, &error)
         })?;
-        return Ok(found.with(|current| {
+        return Ok(estimate.with(|current| {
             let status = ResourceMetricStatus { current, name: name.to_owned() };
             MetricStatus { type_: kind, resource: Some(status), ..MetricStatus::default() }
         }));
@@ -62,12 +69,12 @@ pub(crate) fn propose(
     if let Some(source) = &spec.container_resource {
         let name = source.name.as_str();
         let container = source.container.as_str();
-        let found =
-            requesting.resource(&source.target, name, container, "container resource").map_err(|why| {
-                let whole = format!("failed to get {container} container metric value: {why}");
-                Failure { reason: "FailedGetContainerResourceMetric", why, whole }
+        let estimate =
+            evaluation.resource(&source.target, name, container, "container resource").map_err(|error| {
+                let context = format!("failed to get {container} container metric value");
+                Failure::new("FailedGetContainerResourceMetric", &context, &error)
             })?;
-        return Ok(found.with(|current| {
+        return Ok(estimate.with(|current| {
             let name = name.to_owned();
             let container = container.to_owned();
             let status = ContainerResourceMetricStatus { container, current, name };
@@ -75,23 +82,22 @@ pub(crate) fn propose(
         }));
     }
     if let Some(source) = &spec.pods {
-        let found = requesting.pods(&source.metric.name, &source.target).map_err(|why| {
-            let whole = format!("failed to get pods metric value: {why}");
-            Failure { reason: "FailedGetPodsMetric", why, whole }
+        let estimate = evaluation.pods(&source.metric.name, &source.target).map_err(|error| {
+            Failure::new("FailedGetPodsMetric", "failed to get pods metric value", &error)
         })?;
-        return Ok(found.with(|current| {
+        return Ok(estimate.with(|current| {
             let status = PodsMetricStatus { current, metric: source.metric.clone() };
             MetricStatus { type_: kind, pods: Some(status), ..MetricStatus::default() }
         }));
     }
     if let Some(source) = &spec.object {
-        return requesting.object(source, kind);
+        return evaluation.object(source, kind);
     }
     match &spec.external {
-        Some(source) => requesting.external(source, kind),
+        Some(source) => evaluation.external(source, kind),
         None => {
-            let why = format!("unknown metric source type {kind:?}");
-            Err(Failure { reason: "InvalidMetricSourceType", whole: why.clone(), why })
+            let cause = format!("unknown metric source type {kind:?}");
+            Err(Failure { reason: "InvalidMetricSourceType", detailed_message: cause.clone(), cause })
         }
     }
 }
@@ -111,58 +117,58 @@ impl Found {
 
 struct Evaluation<'a> {
     view: &'a View<'a>,
-    measured: Result<&'a Measured, String>,
+    measured: &'a Result<Measured>,
     tolerances: Tolerances,
 }
 
 impl Evaluation<'_> {
-    fn readings(&self) -> Result<&Readings, String> {
-        match self.measured.as_ref().map_err(Clone::clone)? {
+    /// The metric's value. A read error is copied, because the view only lends it.
+    fn value(&self) -> Result<&Measured> {
+        self.measured.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    fn readings(&self) -> Result<&Readings> {
+        match self.value()? {
             Measured::Pods(readings) => Ok(readings),
-            Measured::Total(_) => Err("expected per-pod metric values".to_owned()),
+            Measured::Total(_) => bail!("expected per-pod metric values"),
         }
     }
 
-    fn total(&self) -> Result<i64, String> {
-        match self.measured.as_ref().map_err(Clone::clone)? {
+    fn total(&self) -> Result<i64> {
+        match self.value()? {
             Measured::Total(total) => Ok(*total),
-            Measured::Pods(_) => Err("expected a single metric value".to_owned()),
+            Measured::Pods(_) => bail!("expected a single metric value"),
         }
     }
 
-    fn counted(&self, resource: &str) -> Result<Counted, String> {
+    fn counted(&self, resource: &str) -> Result<Counted> {
         let View { pods, settings, now, .. } = self.view;
-        Counted::of(pods, self.readings()?, resource, settings, *now)
+        Ok(Counted::of(pods, self.readings()?, resource, settings, *now)?)
     }
 
-    fn resource(
-        &self,
-        target: &MetricTarget,
-        resource: &str,
-        container: &str,
-        kind: &str,
-    ) -> Result<Found, String> {
+    fn resource(&self, target: &MetricTarget, resource: &str, container: &str, kind: &str) -> Result<Found> {
         let current = self.view.current();
-        let counted = self.counted(resource).map_err(|why| match self.measured {
-            Ok(_) => why,
-            Err(_) => format!("unable to get metrics for resource {resource}: {why}"),
+        let counted = self.counted(resource).map_err(|error| match self.measured {
+            Ok(_) => error,
+            Err(_) => error.context(format!("unable to get metrics for resource {resource}")),
         });
-        if let Some(aim) = millis(target.average_value.as_ref()) {
-            let found =
-                counted.and_then(|pods| pods.replicas(current, &PodTarget::Usage(aim), self.tolerances));
-            let (replicas, used) = found.map_err(|why| format!("failed to get {resource} usage: {why}"))?;
+        if let Some(target_value) = millis(target.average_value.as_ref()) {
+            let estimate = counted.and_then(|pods| {
+                Ok(pods.replicas(current, &PodTarget::Usage(target_value), self.tolerances)?)
+            });
+            let (replicas, used) = estimate.with_context(|| format!("failed to get {resource} usage"))?;
             let average_value = Some(amount(resource, used.average));
             let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
             return Ok(Found { replicas, name: format!("{resource} resource"), current });
         }
-        let percent = target.average_utilization.ok_or(
+        let percent = target.average_utilization.context(
             "invalid resource metric source: neither an average utilization target nor an average value (usage) target was set",
         )?;
-        let found = counted.and_then(|counted| {
+        let estimate = counted.and_then(|counted| {
             let requests = replicas::requests(self.view.pods, container, resource)?;
-            counted.replicas(current, &PodTarget::Utilization(percent, requests), self.tolerances)
+            Ok(counted.replicas(current, &PodTarget::Utilization { percent, requests }, self.tolerances)?)
         });
-        let (replicas, used) = found.map_err(|why| format!("failed to get {resource} utilization: {why}"))?;
+        let (replicas, used) = estimate.with_context(|| format!("failed to get {resource} utilization"))?;
         let current = MetricValueStatus {
             average_utilization: used.percent,
             average_value: Some(amount(resource, used.average)),
@@ -175,13 +181,13 @@ impl Evaluation<'_> {
         })
     }
 
-    fn pods(&self, metric: &str, target: &MetricTarget) -> Result<Found, String> {
-        let counted = self.counted("").map_err(|why| match self.measured {
-            Ok(_) => why,
-            Err(_) => format!("unable to get metric {metric}: {why}"),
+    fn pods(&self, metric: &str, target: &MetricTarget) -> Result<Found> {
+        let counted = self.counted("").map_err(|error| match self.measured {
+            Ok(_) => error,
+            Err(_) => error.context(format!("unable to get metric {metric}")),
         })?;
-        let aim = PodTarget::Usage(millis(target.average_value.as_ref()).unwrap_or_default());
-        let (replicas, used) = counted.replicas(self.view.current(), &aim, self.tolerances)?;
+        let target_value = PodTarget::Usage(millis(target.average_value.as_ref()).unwrap_or_default());
+        let (replicas, used) = counted.replicas(self.view.current(), &target_value, self.tolerances)?;
         let average_value = Some(amount("", used.average));
         let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
         Ok(Found { replicas, name: format!("pods metric {metric}"), current })
@@ -191,51 +197,53 @@ impl Evaluation<'_> {
     fn shared(
         &self,
         target: &MetricTarget,
-        each: bool,
+        is_average: bool,
         total: i64,
-    ) -> Result<(i32, MetricValueStatus), String> {
-        if each {
-            let aim = millis(target.average_value.as_ref()).unwrap_or_default();
-            let (replicas, share) = replicas::for_share(self.view.reported(), (total, aim), self.tolerances);
+    ) -> Result<(i32, MetricValueStatus)> {
+        if is_average {
+            let target_value = millis(target.average_value.as_ref()).unwrap_or_default();
+            let (replicas, share) =
+                replicas::for_share(self.view.reported(), total, target_value, self.tolerances);
             let average_value = Some(amount("", share));
             return Ok((replicas, MetricValueStatus { average_value, ..MetricValueStatus::default() }));
         }
-        let aim = millis(target.value.as_ref()).unwrap_or_default();
+        let target_value = millis(target.value.as_ref()).unwrap_or_default();
         let replicas =
-            replicas::for_total(self.view.current(), (total, aim), self.view.pods, self.tolerances)?;
+            replicas::for_total(self.view.current(), total, target_value, self.view.pods, self.tolerances)?;
         Ok((replicas, MetricValueStatus { value: Some(amount("", total)), ..MetricValueStatus::default() }))
     }
 
     fn object(&self, source: &ObjectMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ObjectMetricSource { described_object: object, metric, target } = source;
-        let each = target.type_ == "AverageValue" && target.average_value.is_some();
-        let found = if each || (target.type_ == "Value" && target.value.is_some()) {
+        let is_average = target.type_ == "AverageValue" && target.average_value.is_some();
+        let estimate = if is_average || (target.type_ == "Value" && target.value.is_some()) {
             self.total()
-                .map_err(|why| {
+                .map_err(|error| {
                     // The order of the words is upstream's.
                     let namespace = self.view.namespace();
                     let name = &object.name;
-                    format!(
-                        "unable to get metric {}: {} on {namespace} {name}/{why}",
-                        metric.name, object.kind
+                    anyhow!(
+                        "unable to get metric {}: {} on {namespace} {name}/{error:#}",
+                        metric.name,
+                        object.kind
                     )
                 })
-                .and_then(|total| self.shared(target, each, total))
+                .and_then(|total| self.shared(target, is_average, total))
         } else {
-            Err("invalid object metric source: neither a value target nor an average value target was set"
-                .to_owned())
+            Err(anyhow!(
+                "invalid object metric source: neither a value target nor an average value target was set"
+            ))
         };
-        let (replicas, current) = found.map_err(|why| {
-            let inner = if each {
-                format!("failed to get {} object metric: {why}", metric.name)
+        let (replicas, current) = estimate.map_err(|error| {
+            let context = if is_average {
+                format!("failed to get object metric value: failed to get {} object metric", metric.name)
             } else {
-                why.clone()
+                "failed to get object metric value".to_owned()
             };
-            let whole = format!("failed to get object metric value: {inner}");
-            Failure { reason: "FailedGetObjectMetric", why, whole }
+            Failure::new("FailedGetObjectMetric", &context, &error)
         })?;
         // Upstream's events call an object metric with an average target an external one.
-        let name = if each {
+        let name = if is_average {
             format!(
                 "external metric {}({})",
                 metric.name,
@@ -253,28 +261,26 @@ impl Evaluation<'_> {
         let ExternalMetricSource { metric, target } = source;
         let MetricIdentifier { name, selector } = metric;
         let selector = go_format::label_selector(selector.as_ref());
-        let each = target.average_value.is_some();
-        let found = if each || target.value.is_some() {
+        let is_average = target.average_value.is_some();
+        let estimate = if is_average || target.value.is_some() {
             self.total()
-                .map_err(|why| {
-                    format!(
-                        "unable to get external metric {}/{name}/{selector}: {why}",
-                        self.view.namespace()
-                    )
+                .with_context(|| {
+                    format!("unable to get external metric {}/{name}/{selector}", self.view.namespace())
                 })
-                .and_then(|total| self.shared(target, each, total))
+                .and_then(|total| self.shared(target, is_average, total))
         } else {
-            Err("invalid external metric source: neither a value target nor an average value target was set"
-                .to_owned())
+            Err(anyhow!(
+                "invalid external metric source: neither a value target nor an average value target was set"
+            ))
         };
-        let (replicas, current) = found.map_err(|why| {
-            let inner = if each {
-                format!("failed to get {name} external metric: {why}")
+        let (replicas, current) = estimate.map_err(|error| {
+            let inner = if is_average {
+                format!("failed to get {name} external metric")
             } else {
-                format!("failed to get external metric {name}: {why}")
+                format!("failed to get external metric {name}")
             };
-            let whole = format!("failed to get {name} external metric value: {inner}");
-            Failure { reason: "FailedGetExternalMetric", why, whole }
+            let context = format!("failed to get {name} external metric value: {inner}");
+            Failure::new("FailedGetExternalMetric", &context, &error)
         })?;
         let status = ExternalMetricStatus { current, metric: metric.clone() };
         let status = MetricStatus { type_: kind, external: Some(status), ..MetricStatus::default() };
@@ -282,13 +288,13 @@ impl Evaluation<'_> {
     }
 }
 
-fn millis(text: Option<&Text>) -> Option<i64> {
+fn millis(text: Option<&ApiQuantity>) -> Option<i64> {
     Quantity::parse(&text?.0).ok().map(Quantity::millis)
 }
 
 /// Thousandths as the API writes them; memory in powers of two, as metrics have it.
-fn amount(resource: &str, millis: i64) -> Text {
-    let whole = (resource == "memory" && millis % 1000 == 0)
+fn amount(resource: &str, millis: i64) -> ApiQuantity {
+    let binary = (resource == "memory" && millis % 1000 == 0)
         .then(|| Quantity::from_units(millis / 1000, Notation::BinarySi));
-    Text(whole.unwrap_or_else(|| Quantity::from_millis(millis)).to_string())
+    ApiQuantity(binary.unwrap_or_else(|| Quantity::from_millis(millis)).to_string())
 }

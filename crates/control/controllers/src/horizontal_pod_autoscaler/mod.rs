@@ -34,7 +34,7 @@ use pod_rules::partial::PartialPod;
 use crate::expectations::Expectations;
 use crate::indices::ByLabel;
 use crate::scale::{ScaleError, ScaleTarget};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, Resources, api_errors};
 use limits::History;
 use plan::{Pass, View};
@@ -99,7 +99,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
-    let workers = settings.workers;
+    let worker_count = settings.workers;
     let controller = Arc::new(Controller {
         clock: context.clock.clone(),
         settings,
@@ -113,8 +113,8 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
     });
     // Not the informers of all kinds: one that cannot be listed would stop all autoscaling.
     let caches: [&dyn Cache; 2] = [&informers.autoscalers, &informers.pods];
-    let name = "horizontalpodautoscaler";
-    wiring::run(context, (name, queue, workers), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "horizontalpodautoscaler", queue, count: worker_count };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {
@@ -129,7 +129,7 @@ impl Controller {
             return Ok(Next::Done);
         };
         let next = Next::After(self.settings.period);
-        if !self.writes.met(key, self.autoscalers.revision(), |_| false) {
+        if !self.writes.are_writes_observed(key, self.autoscalers.revision()) {
             return Ok(next);
         }
         let mut pass = Pass::new(&autoscaler, self.clock.now());
@@ -137,9 +137,9 @@ impl Controller {
             Ok((target, scale)) => self.adjust(key, &autoscaler, &target, scale, &mut pass).await,
             Err(error) => pass.no_scale(&error.to_string()),
         }
-        let about = reference(&*autoscaler);
-        for note in pass.notes {
-            self.events.event(&about, note.kind, note.reason, note.text);
+        let involved_object = reference(&*autoscaler);
+        for event in pass.events {
+            self.events.event(&involved_object, event.kind, event.reason, event.message);
         }
         if autoscaler.status.as_ref() != Some(&pass.status) {
             let api: Api<HorizontalPodAutoscaler> =
@@ -150,8 +150,8 @@ impl Controller {
             };
             if let Err(error) = self.writes.write_status(key, &api, &changed).await {
                 // Retried with the next period: a growing backoff would delay scaling too.
-                let why = api_errors::message(&error);
-                self.events.event(&about, EventType::Warning, "FailedUpdateStatus", why);
+                let message = api_errors::message(&error);
+                self.events.event(&involved_object, EventType::Warning, "FailedUpdateStatus", message);
             }
         }
         Ok(next)
@@ -199,8 +199,8 @@ impl Controller {
         // The workqueue gives this key to no other worker meanwhile.
         let mut history = self.states().entry(key.clone()).or_default().history.clone();
         if let Some(resize) = pass.decide(&view, &mut history) {
-            let done = target.resize(scale.clone(), resize.to).await;
-            pass.resized(&resize, done.map_err(|error| api_errors::message(&error)), &mut history);
+            let result = target.resize(scale.clone(), resize.to).await;
+            pass.resized(&resize, result, &mut history);
         }
         self.states().entry(key.clone()).or_default().history = history;
     }
@@ -229,7 +229,7 @@ impl Controller {
         let selects = |selector: &LabelSelector| distinct.iter().any(|own| labels::matches(selector, *own));
         let of_namespace = states.range(ObjectKey::new(&key.namespace, "")..);
         let of_namespace = of_namespace.take_while(|(other, _)| other.namespace == key.namespace);
-        let overlapping = of_namespace.filter(|(_, memory)| memory.selector.as_ref().is_some_and(selects));
+        let overlapping = of_namespace.filter(|(_, state)| state.selector.as_ref().is_some_and(selects));
         overlapping.map(|(other, _)| other.clone()).collect()
     }
 }

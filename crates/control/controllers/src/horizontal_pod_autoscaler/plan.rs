@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api_client::ObjectKey;
 use api_client::events::EventType;
 use api_machinery::quantity::Quantity;
-use api_machinery::selector::LabelSelector;
+use api_machinery::selector::{LabelSelector, SelectorError};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{
@@ -19,6 +19,7 @@ use super::Settings;
 use super::limits::{Bounds, History};
 use super::metric::{self, Measured};
 use super::replicas::Tolerances;
+use crate::api_errors;
 
 /// The inputs of a decision.
 pub(crate) struct View<'a> {
@@ -28,7 +29,7 @@ pub(crate) struct View<'a> {
     /// The HPAs, including this one, that select any of these pods.
     pub overlapping: &'a [ObjectKey],
     /// The value of each metric; empty if none were read.
-    pub measured: &'a [Result<Measured, String>],
+    pub measured: &'a [anyhow::Result<Measured>],
     pub settings: &'a Settings,
     pub now: Timestamp,
 }
@@ -58,14 +59,14 @@ fn current(scale: &Scale) -> i32 {
 pub(crate) struct Event {
     pub kind: EventType,
     pub reason: &'static str,
-    pub text: String,
+    pub message: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resize {
     pub from: i32,
     pub to: i32,
-    pub why: String,
+    pub message: String,
 }
 
 /// One reconcile: it starts from the HPA's status, which is written at the end.
@@ -74,7 +75,7 @@ pub(crate) struct Pass<'a> {
     autoscaler: &'a HorizontalPodAutoscaler,
     now: Timestamp,
     pub status: HorizontalPodAutoscalerStatus,
-    pub notes: Vec<Event>,
+    pub events: Vec<Event>,
 }
 
 /// The decision that the current replica count alone determines.
@@ -82,8 +83,10 @@ pub(crate) struct Pass<'a> {
 enum Case {
     /// A user scaled the target to zero.
     Disabled,
-    /// It is out of its bounds.
-    Outside(i32, &'static str),
+    OutOfBounds {
+        nearest_bound: i32,
+        message: &'static str,
+    },
     Measured,
 }
 
@@ -91,7 +94,10 @@ const BELOW: &str = "Current number of replicas below Spec.MinReplicas";
 const ABOVE: &str = "Current number of replicas above Spec.MaxReplicas";
 
 fn bounds(autoscaler: &HorizontalPodAutoscaler) -> Bounds {
-    Bounds { least: autoscaler.spec.min_replicas.unwrap_or(1), most: autoscaler.spec.max_replicas }
+    Bounds {
+        min_replicas: autoscaler.spec.min_replicas.unwrap_or(1),
+        max_replicas: autoscaler.spec.max_replicas,
+    }
 }
 
 fn metrics(autoscaler: &HorizontalPodAutoscaler) -> &[MetricSpec] {
@@ -105,20 +111,25 @@ fn knows_without_pods(autoscaler: &HorizontalPodAutoscaler) -> bool {
 
 fn scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
     let mut conditions = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|one| one.type_ == "ScaledToZero" && one.status == "True")
+    conditions.any(|condition| condition.type_ == "ScaledToZero" && condition.status == "True")
 }
 
 fn case(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Case {
     let current = current(scale);
     let bounds = bounds(autoscaler);
     if current == 0 {
-        let ours = scaled_to_zero(autoscaler) && (bounds.least != 0 || knows_without_pods(autoscaler));
-        return if ours { Case::Measured } else { Case::Disabled };
+        let may_scale_from_zero =
+            scaled_to_zero(autoscaler) && (bounds.min_replicas != 0 || knows_without_pods(autoscaler));
+        return if may_scale_from_zero { Case::Measured } else { Case::Disabled };
     }
-    if current > bounds.most {
-        return Case::Outside(bounds.most, ABOVE);
+    if current > bounds.max_replicas {
+        return Case::OutOfBounds { nearest_bound: bounds.max_replicas, message: ABOVE };
     }
-    if current < bounds.least { Case::Outside(bounds.least, BELOW) } else { Case::Measured }
+    if current < bounds.min_replicas {
+        Case::OutOfBounds { nearest_bound: bounds.min_replicas, message: BELOW }
+    } else {
+        Case::Measured
+    }
 }
 
 /// The selector of the pods to measure; `None` if metrics are not needed or the selector is invalid.
@@ -126,58 +137,75 @@ pub(crate) fn measured_pods(autoscaler: &HorizontalPodAutoscaler, scale: &Scale)
     selector(scale).ok().filter(|_| case(autoscaler, scale) == Case::Measured)
 }
 
-/// The selector of the target's pods, or the reason and texts of an event and a condition.
-fn selector(scale: &Scale) -> Result<LabelSelector, (&'static str, String, String)> {
+/// Why the target's pods cannot be selected. The messages are those of events.
+#[derive(Debug, thiserror::Error)]
+enum UnusableSelector {
+    #[error("selector is required")]
+    Missing,
+    #[error("couldn't convert selector into a corresponding internal selector object: {0}")]
+    Invalid(SelectorError),
+    #[error("pods by selector {selector} are controlled by more than one HPA (e.g. [{}])", .autoscalers.join(" "))]
+    Ambiguous { selector: String, autoscalers: Vec<String> },
+}
+
+impl UnusableSelector {
+    fn event_reason(&self) -> &'static str {
+        match self {
+            Self::Missing => "SelectorRequired",
+            Self::Invalid(_) => "InvalidSelector",
+            Self::Ambiguous { .. } => "AmbiguousSelector",
+        }
+    }
+}
+
+/// The selector of the target's pods.
+fn selector(scale: &Scale) -> Result<LabelSelector, UnusableSelector> {
     let text = scale.status.as_ref().and_then(|status| status.selector.as_deref()).unwrap_or_default();
     if text.is_empty() {
-        let missing = "the HPA target's scale is missing a selector".to_owned();
-        return Err(("SelectorRequired", "selector is required".to_owned(), missing));
+        return Err(UnusableSelector::Missing);
     }
-    LabelSelector::parse(text).map_err(|error| {
-        let why = format!("couldn't convert selector into a corresponding internal selector object: {error}");
-        ("InvalidSelector", why.clone(), why)
-    })
+    LabelSelector::parse(text).map_err(UnusableSelector::Invalid)
 }
 
 impl<'a> Pass<'a> {
     pub(crate) fn new(autoscaler: &'a HorizontalPodAutoscaler, now: Timestamp) -> Self {
         let status = autoscaler.status.clone().unwrap_or_default();
-        Self { autoscaler, now, status, notes: Vec::new() }
+        Self { autoscaler, now, status, events: Vec::new() }
     }
 
     /// Records that the target's scale could not be read.
-    pub(crate) fn no_scale(&mut self, why: &str) {
-        self.warn("FailedGetScale", why.to_owned());
-        let why = format!("the HPA controller was unable to get the target's current scale: {why}");
-        self.set("AbleToScale", false, "FailedGetScale", &why);
+    pub(crate) fn no_scale(&mut self, message: &str) {
+        self.warn("FailedGetScale", message.to_owned());
+        let message = format!("the HPA controller was unable to get the target's current scale: {message}");
+        self.set("AbleToScale", false, "FailedGetScale", &message);
     }
 
     /// Computes a new replica count, or the reason why there is none.
     pub(crate) fn decide(&mut self, view: &View<'_>, history: &mut History) -> Option<Resize> {
         let from = view.current();
         let bounds = bounds(self.autoscaler);
-        let why = "the HPA controller was able to get the target's current scale";
-        self.set("AbleToScale", true, "SucceededGetScale", why);
+        let message = "the HPA controller was able to get the target's current scale";
+        self.set("AbleToScale", true, "SucceededGetScale", message);
         history.begin(from, self.now);
         let case = case(self.autoscaler, view.scale);
-        let (to, why) = match case {
+        let (to, message) = match case {
             Case::Disabled => {
-                let why = "scaling is disabled since the replica count of the target is zero";
-                self.set("ScalingActive", false, "ScalingDisabled", why);
+                let message = "scaling is disabled since the replica count of the target is zero";
+                self.set("ScalingActive", false, "ScalingDisabled", message);
                 (from, String::new())
             }
-            Case::Outside(to, why) => (to, why.to_owned()),
+            Case::OutOfBounds { nearest_bound, message } => (nearest_bound, message.to_owned()),
             Case::Measured => {
                 let (wanted, metric) = self.measured(view)?;
                 let limited = self.limited(view, history, wanted, bounds);
-                let late = from == 0 && limited < bounds.least;
-                let why = match wanted {
+                let needs_minimum = from == 0 && limited < bounds.min_replicas;
+                let message = match wanted {
                     _ if wanted > from => format!("{metric} above target"),
                     _ if wanted < from => "All metrics below target".to_owned(),
-                    _ if late => BELOW.to_owned(),
+                    _ if needs_minimum => BELOW.to_owned(),
                     _ => String::new(),
                 };
-                (if late { bounds.least } else { limited }, why)
+                (if needs_minimum { bounds.min_replicas } else { limited }, message)
             }
         };
         self.status.current_replicas = Some(from).filter(|replicas| *replicas != 0);
@@ -189,20 +217,27 @@ impl<'a> Pass<'a> {
             self.status.desired_replicas = from;
             return None;
         }
-        Some(Resize { from, to, why })
+        Some(Resize { from, to, message })
     }
 
     /// The largest proposed size, and its metric's name.
     fn measured(&mut self, view: &View<'_>) -> Option<(i32, String)> {
-        if let Err((reason, event, why)) = self.selected(view) {
-            let reason_of_condition = if reason == "SelectorRequired" { "InvalidSelector" } else { reason };
-            self.warn(reason, event.clone());
-            self.set("ScalingActive", false, reason_of_condition, &why);
-            return self.gives_up(view, Vec::new(), event);
+        if let Err(error) = self.selected(view) {
+            let message = error.to_string();
+            self.warn(error.event_reason(), message.clone());
+            let (reason, condition_message) = match error {
+                UnusableSelector::Missing => {
+                    ("InvalidSelector", "the HPA target's scale is missing a selector")
+                }
+                _ => (error.event_reason(), message.as_str()),
+            };
+            self.set("ScalingActive", false, reason, condition_message);
+            self.gives_up(view, Vec::new(), message);
+            return None;
         }
         let tolerances = tolerances(self.autoscaler, view.settings);
         let mut best = None::<(i32, String)>;
-        let mut first = None;
+        let mut first_failure = None;
         let mut failed = 0;
         let mut statuses = Vec::new();
         let specs = metrics(self.autoscaler);
@@ -210,62 +245,64 @@ impl<'a> Pass<'a> {
             match metric::propose(view, spec, measured, tolerances) {
                 Ok(proposal) => {
                     statuses.push(proposal.status);
-                    if best.as_ref().is_none_or(|(most, _)| *most == 0 || proposal.replicas > *most) {
+                    if best
+                        .as_ref()
+                        .is_none_or(|(replicas, _)| *replicas == 0 || proposal.replicas > *replicas)
+                    {
                         best = Some((proposal.replicas, proposal.name));
                     }
                 }
                 Err(failure) => {
                     statuses.push(MetricStatus::default());
-                    self.warn(failure.reason, failure.why.clone());
+                    self.warn(failure.reason, failure.cause.clone());
                     failed += 1;
-                    first.get_or_insert(failure);
+                    first_failure.get_or_insert(failure);
                 }
             }
         }
         // While a metric is unavailable, the others may scale up but not down.
-        let known = best.filter(|(most, _)| failed == 0 || *most >= view.current());
-        match (known, first) {
-            (Some((most, name)), _) => {
-                let why = format!("the HPA was able to successfully calculate a replica count from {name}");
-                self.set("ScalingActive", true, "ValidMetricFound", &why);
+        let known = best.filter(|(replicas, _)| failed == 0 || *replicas >= view.current());
+        match (known, first_failure) {
+            (Some((replicas, name)), _) => {
+                let message =
+                    format!("the HPA was able to successfully calculate a replica count from {name}");
+                self.set("ScalingActive", true, "ValidMetricFound", &message);
                 self.status.current_metrics = Some(statuses);
-                Some((most, name))
+                Some((replicas, name))
             }
             (None, Some(failure)) => {
-                let why = format!("the HPA was unable to compute the replica count: {}", failure.why);
-                self.set("ScalingActive", false, failure.reason, &why);
+                let message = format!("the HPA was unable to compute the replica count: {}", failure.cause);
+                self.set("ScalingActive", false, failure.reason, &message);
                 let all = specs.len();
-                let whole = failure.whole;
-                let event =
-                    format!("invalid metrics ({failed} invalid out of {all}), first error is: {whole}");
-                self.gives_up(view, statuses, event)
+                let detailed_message = failure.detailed_message;
+                let event = format!(
+                    "invalid metrics ({failed} invalid out of {all}), first error is: {detailed_message}"
+                );
+                self.gives_up(view, statuses, event);
+                None
             }
             (None, None) => None,
         }
     }
 
     /// Whether the selector is valid and overlaps with no other HPA's.
-    fn selected(&self, view: &View<'_>) -> Result<(), (&'static str, String, String)> {
+    fn selected(&self, view: &View<'_>) -> Result<(), UnusableSelector> {
         selector(view.scale)?;
         if view.overlapping.len() < 2 {
             return Ok(());
         }
         let text = view.scale.status.as_ref().and_then(|status| status.selector.as_deref());
-        let overlapping: Vec<String> = view.overlapping.iter().take(2).map(ToString::to_string).collect();
-        let why = format!(
-            "pods by selector {} are controlled by more than one HPA (e.g. [{}])",
-            text.unwrap_or_default(),
-            overlapping.join(" ")
-        );
-        Err(("AmbiguousSelector", why.clone(), why))
+        Err(UnusableSelector::Ambiguous {
+            selector: text.unwrap_or_default().to_owned(),
+            autoscalers: view.overlapping.iter().take(2).map(ToString::to_string).collect(),
+        })
     }
 
-    fn gives_up<T>(&mut self, view: &View<'_>, statuses: Vec<MetricStatus>, event: String) -> Option<T> {
+    fn gives_up(&mut self, view: &View<'_>, statuses: Vec<MetricStatus>, event: String) {
         self.warn("FailedComputeMetricsReplicas", event);
         self.status.current_replicas = Some(view.current()).filter(|replicas| *replicas != 0);
         self.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
         self.status.observed_generation = self.autoscaler.metadata.generation;
-        None
     }
 
     fn limited(&mut self, view: &View<'_>, history: &mut History, wanted: i32, bounds: Bounds) -> i32 {
@@ -273,48 +310,52 @@ impl<'a> Pass<'a> {
         let now = self.now;
         let rules = self.autoscaler.spec.behavior.as_ref();
         let window = view.settings.downscale_stabilization.as_secs();
-        let stable = history.stabilize(rules, (from, wanted), window, now);
+        let stable = history.stabilize(rules, from, wanted, window, now);
         self.set("AbleToScale", true, stable.reason, stable.message);
-        let limited = history.limit(rules, (from, stable.replicas), bounds, now);
+        let limited = history.limit(rules, from, stable.replicas, bounds, now);
         self.set("ScalingLimited", limited.replicas != stable.replicas, limited.reason, limited.message);
         limited.replicas
     }
 
     /// Records the result of writing the scale.
-    pub(crate) fn resized(&mut self, resize: &Resize, result: Result<(), String>, history: &mut History) {
-        let Resize { from, to, why } = resize;
+    pub(crate) fn resized(&mut self, resize: &Resize, result: kube::Result<()>, history: &mut History) {
+        let Resize { from, to, message } = resize;
         if let Err(error) = result {
-            self.warn("FailedRescale", format!("New size: {to}; reason: {why}; error: {error}"));
-            let why = format!("the HPA controller was unable to update the target scale: {error}");
-            return self.set("AbleToScale", false, "FailedUpdateScale", &why);
+            let error = api_errors::message(&error);
+            self.warn("FailedRescale", format!("New size: {to}; reason: {message}; error: {error}"));
+            let message = format!("the HPA controller was unable to update the target scale: {error}");
+            return self.set("AbleToScale", false, "FailedUpdateScale", &message);
         }
         let done = format!("the HPA controller was able to update the target scale to {to}");
         self.set("AbleToScale", true, "SucceededRescale", &done);
-        let text = format!("New size: {to}; reason: {why}");
-        self.notes.push(Event { kind: EventType::Normal, reason: "SuccessfulRescale", text });
+        self.events.push(Event {
+            kind: EventType::Normal,
+            reason: "SuccessfulRescale",
+            message: format!("New size: {to}; reason: {message}"),
+        });
         history.resized(*from, *to, self.now);
         if *to == 0 && knows_without_pods(self.autoscaler) {
             self.set("ScaledToZero", true, "ScaledToZero", "the HPA controller scaled the workload to zero");
         } else {
-            let why = "the HPA controller did not scale the workload to zero";
-            self.set("ScaledToZero", false, "NotScaledToZero", why);
+            let message = "the HPA controller did not scale the workload to zero";
+            self.set("ScaledToZero", false, "NotScaledToZero", message);
         }
         self.status.desired_replicas = *to;
         self.status.last_scale_time = Some(Time(self.now));
     }
 
-    fn warn(&mut self, reason: &'static str, text: String) {
-        self.notes.push(Event { kind: EventType::Warning, reason, text });
+    fn warn(&mut self, reason: &'static str, message: String) {
+        self.events.push(Event { kind: EventType::Warning, reason, message });
     }
 
     fn set(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
         let conditions = self.status.conditions.get_or_insert_default();
-        let place = conditions.iter().position(|one| one.type_ == kind).unwrap_or_else(|| {
+        let index = conditions.iter().position(|condition| condition.type_ == kind).unwrap_or_else(|| {
             conditions
                 .push(HorizontalPodAutoscalerCondition { type_: kind.to_owned(), ..Default::default() });
             conditions.len() - 1
         });
-        let condition = &mut conditions[place];
+        let condition = &mut conditions[index];
         let status = if holds { "True" } else { "False" };
         if condition.status != status {
             condition.last_transition_time = Some(Time(self.now));

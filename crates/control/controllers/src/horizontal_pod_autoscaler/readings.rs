@@ -1,8 +1,9 @@
 //! The HPA's metrics client for `metrics.k8s.io`, `custom.metrics.k8s.io` and `external.metrics.k8s.io`. Errors are
-//! upstream's messages.
+//! upstream's messages when printed with `{:#}`, so the errors of libraries are added without their sources.
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::duration;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::LabelSelector;
@@ -21,6 +22,7 @@ use crate::scale::{self, ScaleError, ServedResource};
 use crate::{Resources, api_errors};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
+const CUSTOM_FETCH_FAILED: &str = "unable to fetch metrics from custom metrics API";
 /// The versions that are understood, the best first.
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 /// The window of a value that states none.
@@ -74,9 +76,9 @@ fn encoded(text: &str) -> String {
 }
 
 /// A quantity, which JSON may hold as a string or a number, in thousandths.
-fn millis(quantity: &Value) -> Result<i64, String> {
+fn millis(quantity: &Value) -> Result<i64> {
     let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
-    Quantity::parse(&text).map(Quantity::millis).map_err(|error| error.to_string())
+    Quantity::parse(&text).map(Quantity::millis).map_err(|error| anyhow!("{error}"))
 }
 
 fn measured_at(timestamp: Option<Time>) -> Timestamp {
@@ -84,7 +86,7 @@ fn measured_at(timestamp: Option<Time>) -> Timestamp {
 }
 
 /// The usage of each pod, or of one container of each. A pod is left out if any of those containers lacks the metric.
-fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> Result<Readings, String> {
+fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> Result<Readings> {
     let mut readings = Readings::new();
     for pod in pods {
         let containers = pod.containers.iter().flatten();
@@ -92,7 +94,7 @@ fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> 
         let used: Option<Vec<&Value>> =
             measured.map(|metrics| metrics.usage.as_ref()?.get(resource)).collect();
         let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
-        let value = used.into_iter().map(millis).sum::<Result<i64, String>>()?;
+        let value = used.into_iter().map(millis).sum::<Result<i64>>()?;
         let window = duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
         readings.insert(pod.metadata.name, Reading { at: measured_at(pod.timestamp), window, value });
     }
@@ -120,7 +122,7 @@ impl MetricsClient {
         namespace: &str,
         spec: &MetricSpec,
         pods: &LabelSelector,
-    ) -> Result<Measured, String> {
+    ) -> Result<Measured> {
         if let Some(source) = &spec.resource {
             return self.resource(namespace, pods, &source.name, "").await.map(Measured::Pods);
         }
@@ -136,13 +138,13 @@ impl MetricsClient {
         }
         match &spec.external {
             Some(source) => self.external(namespace, &source.metric).await.map(Measured::Total),
-            None => Err(format!("unknown metric source type {:?}", spec.type_)),
+            None => Err(anyhow!("unknown metric source type {:?}", spec.type_)),
         }
     }
 
-    async fn list<T: DeserializeOwned>(&self, path: String) -> Result<Vec<T>, String> {
+    async fn list<T: DeserializeOwned>(&self, path: String) -> Result<Vec<T>> {
         let list: kube::Result<List<T>> = scale::get_json(&self.client, path).await;
-        Ok(list.map_err(|error| api_errors::message(&error))?.items.unwrap_or_default())
+        Ok(list.map_err(|error| anyhow!(api_errors::message(&error)))?.items.unwrap_or_default())
     }
 
     async fn resource(
@@ -151,16 +153,14 @@ impl MetricsClient {
         pods: &LabelSelector,
         resource: &str,
         container: &str,
-    ) -> Result<Readings, String> {
+    ) -> Result<Readings> {
         let selector = encoded(&pods.to_string());
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={selector}");
-        let items: Vec<PodMetrics> = self
-            .list(path)
-            .await
-            .map_err(|why| format!("unable to fetch metrics from resource metrics API: {why}"))?;
+        let items: Vec<PodMetrics> =
+            self.list(path).await.context("unable to fetch metrics from resource metrics API")?;
         if items.is_empty() {
-            return Err("no metrics returned from resource metrics API".to_owned());
+            bail!("no metrics returned from resource metrics API");
         }
         resource_readings(items, resource, container)
     }
@@ -171,23 +171,22 @@ impl MetricsClient {
         namespace: &str,
         path: &str,
         metric: &MetricIdentifier,
-    ) -> Result<Vec<MetricValue>, String> {
-        let failed = |why: String| format!("unable to fetch metrics from custom metrics API: {why}");
+    ) -> Result<Vec<MetricValue>> {
         let served = scale::served_versions(&self.client, CUSTOM).await;
-        let served = served.map_err(|error| failed(error.to_string()))?;
+        let served = served.map_err(|error| anyhow!("{CUSTOM_FETCH_FAILED}: {error}"))?;
         let version = CUSTOM_VERSIONS.into_iter().find(|known| served.iter().any(|version| version == known));
-        let version =
-            version.ok_or_else(|| failed(format!("no custom metrics API ({CUSTOM}) registered")))?;
-        let sign = if path.contains('?') { '&' } else { '?' };
+        let version = version
+            .with_context(|| format!("{CUSTOM_FETCH_FAILED}: no custom metrics API ({CUSTOM}) registered"))?;
+        let separator = if path.contains('?') { '&' } else { '?' };
         let selector = match &metric.selector {
             Some(selector) => {
-                let selector = labels::compile(Some(selector)).map_err(|error| error.to_string())?;
-                format!("{sign}metricLabelSelector={}", encoded(&selector.to_string()))
+                let selector = labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?;
+                format!("{separator}metricLabelSelector={}", encoded(&selector.to_string()))
             }
             None => String::new(),
         };
         let path = format!("/apis/{CUSTOM}/{version}/namespaces/{namespace}/{path}{selector}");
-        self.list(path).await.map_err(failed)
+        self.list(path).await.context(CUSTOM_FETCH_FAILED)
     }
 
     async fn of_pods(
@@ -195,11 +194,11 @@ impl MetricsClient {
         namespace: &str,
         pods: &LabelSelector,
         metric: &MetricIdentifier,
-    ) -> Result<Readings, String> {
+    ) -> Result<Readings> {
         let path = format!("pods/*/{}?labelSelector={}", encoded(&metric.name), encoded(&pods.to_string()));
         let values = self.custom(namespace, &path, metric).await?;
         if values.is_empty() {
-            return Err("no metrics returned from custom metrics API".to_owned());
+            bail!("no metrics returned from custom metrics API");
         }
         let mut readings = Readings::new();
         for value in values {
@@ -215,7 +214,7 @@ impl MetricsClient {
         namespace: &str,
         object: &CrossVersionObjectReference,
         metric: &MetricIdentifier,
-    ) -> Result<i64, String> {
+    ) -> Result<i64> {
         let api_version = object.api_version.as_deref().unwrap_or_default();
         let name = encoded(&metric.name);
         let path = if object.kind == "Namespace" && !api_version.contains('/') {
@@ -223,22 +222,21 @@ impl MetricsClient {
             format!("metrics/{name}")
         } else {
             let resource = self.find_resource(api_version, &object.kind).await;
-            let resource = resource
-                .map_err(|error| format!("unable to fetch metrics from custom metrics API: {error}"))?;
+            let resource = resource.map_err(|error| anyhow!("{CUSTOM_FETCH_FAILED}: {error}"))?;
             format!("{}/{}/{name}", resource.qualified_name(), object.name)
         };
         match self.custom(namespace, &path, metric).await?.as_slice() {
             [value] => millis(&value.value),
-            values => Err(format!(
+            values => Err(anyhow!(
                 "unable to fetch metrics from custom metrics API: the custom metrics API server returned {} results when we asked for exactly one",
                 values.len()
             )),
         }
     }
 
-    async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64, String> {
+    async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64> {
         let selector = match &metric.selector {
-            Some(selector) => labels::compile(Some(selector)).map_err(|error| error.to_string())?,
+            Some(selector) => labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?,
             None => LabelSelector::everything(),
         };
         let name = encoded(&metric.name);
@@ -246,12 +244,10 @@ impl MetricsClient {
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );
-        let items: Vec<MetricValue> = self
-            .list(path)
-            .await
-            .map_err(|why| format!("unable to fetch metrics from external metrics API: {why}"))?;
+        let items: Vec<MetricValue> =
+            self.list(path).await.context("unable to fetch metrics from external metrics API")?;
         if items.is_empty() {
-            return Err("no metrics returned from external metrics API".to_owned());
+            bail!("no metrics returned from external metrics API");
         }
         items.iter().try_fold(0_i64, |sum, value| Ok(sum.saturating_add(millis(&value.value)?)))
     }

@@ -15,6 +15,25 @@ use small_code::CollectBTree;
 
 use super::Settings;
 
+/// Why no replica count follows from the pods and their metrics, with upstream's messages.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CalculationError {
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
+    #[error("unable to calculate ready pods: no pods returned by selector while calculating replica count")]
+    NoPodsForValueTarget,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoMetrics,
+    #[error("no metrics returned matched known pods")]
+    NoMatchingMetrics,
+    #[error("container {container} not found in Pod {pod}")]
+    ContainerNotFound { container: String, pod: String },
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest { resource: String, container: String, pod: String },
+    #[error("missing pod-level request for {resource} in Pod {pod}")]
+    MissingPodLevelRequest { resource: String, pod: String },
+}
+
 /// A pod's usage, in thousandths of the metric's unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
@@ -45,7 +64,7 @@ pub(crate) enum PodTarget {
     /// An average value, in thousandths.
     Usage(i64),
     /// A percentage of the requests, and those requests by pod name, in thousandths.
-    Utilization(i32, BTreeMap<String, i64>),
+    Utilization { percent: i32, requests: BTreeMap<String, i64> },
 }
 
 /// The pods' current usage.
@@ -60,27 +79,28 @@ pub(crate) struct CurrentUsage {
 }
 
 impl PodTarget {
-    fn compare(&self, values: &BTreeMap<String, i64>) -> Result<CurrentUsage, String> {
+    fn compare(&self, values: &BTreeMap<String, i64>) -> Result<CurrentUsage, CalculationError> {
         match self {
-            Self::Usage(aim) => {
+            Self::Usage(target) => {
                 let total: i128 = values.values().copied().map(i128::from).sum();
                 let average = narrow(total / values.len().max(1) as i128);
-                Ok(CurrentUsage { ratio: average as f64 / *aim as f64, percent: None, average })
+                Ok(CurrentUsage { ratio: average as f64 / *target as f64, percent: None, average })
             }
-            Self::Utilization(aim, requests) => {
+            Self::Utilization { percent: target, requests } => {
                 let known = values.iter().filter_map(|(pod, value)| Some((*value, *requests.get(pod)?)));
                 let mut used = 0_i128;
                 let mut requested = 0_i128;
                 let mut count = 0_i128;
                 for (value, request) in known {
-                    (used, requested, count) =
-                        (used + i128::from(value), requested + i128::from(request), count + 1);
+                    used += i128::from(value);
+                    requested += i128::from(request);
+                    count += 1;
                 }
                 if requested == 0 {
-                    return Err("no metrics returned matched known pods".to_owned());
+                    return Err(CalculationError::NoMatchingMetrics);
                 }
                 let percent = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
-                let ratio = f64::from(percent) / f64::from(*aim);
+                let ratio = f64::from(percent) / f64::from(*target);
                 Ok(CurrentUsage { ratio, percent: Some(percent), average: narrow(used / count) })
             }
         }
@@ -89,9 +109,9 @@ impl PodTarget {
     /// The usage assumed for a pod without metrics when scaling down.
     fn busy(&self, pod: &str) -> i64 {
         match self {
-            Self::Usage(aim) => *aim,
-            Self::Utilization(aim, requests) => {
-                requests.get(pod).map_or(0, |request| request * i64::from((*aim).max(100)) / 100)
+            Self::Usage(target) => *target,
+            Self::Utilization { percent: target, requests } => {
+                requests.get(pod).map_or(0, |request| request * i64::from((*target).max(100)) / 100)
             }
         }
     }
@@ -123,9 +143,9 @@ impl Counted {
         resource: &str,
         settings: &Settings,
         now: Timestamp,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CalculationError> {
         if pods.is_empty() {
-            return Err(NO_PODS.to_owned());
+            return Err(CalculationError::NoPods);
         }
         let mut values: BTreeMap<String, i64> =
             readings.iter().map(|(pod, reading)| (pod.clone(), reading.value)).collect_btree();
@@ -150,7 +170,7 @@ impl Counted {
         }
         values.retain(|pod, _| !unready.contains(pod));
         if values.is_empty() {
-            return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
+            return Err(CalculationError::NoMetrics);
         }
         Ok(Self { values, ready, unready, missing })
     }
@@ -159,18 +179,18 @@ impl Counted {
     pub(crate) fn replicas(
         mut self,
         current: i32,
-        aim: &PodTarget,
+        target: &PodTarget,
         tolerances: Tolerances,
-    ) -> Result<(i32, CurrentUsage), String> {
-        let now = aim.compare(&self.values)?;
-        let growing = now.ratio > 1.0;
+    ) -> Result<(i32, CurrentUsage), CalculationError> {
+        let usage = target.compare(&self.values)?;
+        let growing = usage.ratio > 1.0;
         if self.missing.is_empty() && (!growing || self.unready.is_empty()) {
-            let same = tolerances.hold(now.ratio);
-            return Ok((if same { current } else { whole(now.ratio * self.ready as f64) }, now));
+            let same = tolerances.hold(usage.ratio);
+            return Ok((if same { current } else { whole(usage.ratio * self.ready as f64) }, usage));
         }
         for pod in self.missing {
-            if now.ratio < 1.0 {
-                self.values.insert(pod.clone(), aim.busy(&pod));
+            if usage.ratio < 1.0 {
+                self.values.insert(pod.clone(), target.busy(&pod));
             } else if growing {
                 self.values.insert(pod, 0);
             }
@@ -178,40 +198,39 @@ impl Counted {
         if growing {
             self.values.extend(self.unready.into_iter().map(|pod| (pod, 0)));
         }
-        let ratio = aim.compare(&self.values)?.ratio;
+        let ratio = target.compare(&self.values)?.ratio;
         let replicas = whole(ratio * self.values.len() as f64);
         // Pods without metrics may reduce a change but never reverse it.
-        let turned = (now.ratio < 1.0 && ratio > 1.0) || (growing && ratio < 1.0);
-        let against = (ratio < 1.0 && replicas > current) || (ratio > 1.0 && replicas < current);
-        let stays = tolerances.hold(ratio) || turned || against;
-        Ok((if stays { current } else { replicas }, now))
+        let ratio_reversed = (usage.ratio < 1.0 && ratio > 1.0) || (growing && ratio < 1.0);
+        let contradicts_ratio = (ratio < 1.0 && replicas > current) || (ratio > 1.0 && replicas < current);
+        let stays = tolerances.hold(ratio) || ratio_reversed || contradicts_ratio;
+        Ok((if stays { current } else { replicas }, usage))
     }
 }
-
-const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
 /// Whether a pod's CPU usage may still be a startup spike.
 fn is_starting(pod: &PartialPod, reading: &Reading, settings: &Settings, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (status::condition(pod, "Ready"), started) else { return true };
-    let waits = ready.status == "False";
+    let is_unready = ready.status == "False";
     let changed = ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     let after = |time: Timestamp, wait: SignedDuration| time.saturating_add(wait).unwrap_or(Timestamp::MAX);
     if after(started.0, settings.cpu_initialization) > now {
-        return waits || reading.at < after(changed, reading.window);
+        return is_unready || reading.at < after(changed, reading.window);
     }
     // It has never been ready.
-    waits && after(started.0, settings.initial_readiness) > changed
+    is_unready && after(started.0, settings.initial_readiness) > changed
 }
 
 /// The replicas for a `Value` target.
 pub(crate) fn for_total(
     current: i32,
-    (total, aim): (i64, i64),
+    total: i64,
+    target: i64,
     pods: &[Arc<PartialPod>],
     tolerances: Tolerances,
-) -> Result<i32, String> {
-    let ratio = total as f64 / aim as f64;
+) -> Result<i32, CalculationError> {
+    let ratio = total as f64 / target as f64;
     if current == 0 {
         return Ok(whole(ratio));
     }
@@ -219,19 +238,19 @@ pub(crate) fn for_total(
         return Ok(current);
     }
     if pods.is_empty() {
-        return Err(format!("unable to calculate ready pods: {NO_PODS}"));
+        return Err(CalculationError::NoPodsForValueTarget);
     }
     let ready = pods.iter().filter(|pod| status::phase(pod) == "Running" && status::is_ready(pod)).count();
     Ok(whole(ratio * ready as f64))
 }
 
 /// The replicas for an `AverageValue` target, and the current average.
-pub(crate) fn for_share(current: i32, (total, aim): (i64, i64), tolerances: Tolerances) -> (i32, i64) {
+pub(crate) fn for_share(current: i32, total: i64, target: i64, tolerances: Tolerances) -> (i32, i64) {
     if current == 0 {
-        return (whole(total as f64 / aim as f64), total);
+        return (whole(total as f64 / target as f64), total);
     }
-    let ratio = total as f64 / (aim as f64 * f64::from(current));
-    let replicas = if tolerances.hold(ratio) { current } else { whole(total as f64 / aim as f64) };
+    let ratio = total as f64 / (target as f64 * f64::from(current));
+    let replicas = if tolerances.hold(ratio) { current } else { whole(total as f64 / target as f64) };
     (replicas, (total as f64 / f64::from(current)).ceil() as i64)
 }
 
@@ -240,7 +259,7 @@ pub(crate) fn requests(
     pods: &[Arc<PartialPod>],
     container: &str,
     resource: &str,
-) -> Result<BTreeMap<String, i64>, String> {
+) -> Result<BTreeMap<String, i64>, CalculationError> {
     let mut all = BTreeMap::new();
     for pod in pods {
         all.insert(pod.metadata.name.clone().unwrap_or_default(), requested(pod, container, resource)?);
@@ -248,31 +267,43 @@ pub(crate) fn requests(
     Ok(all)
 }
 
-fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, String> {
+fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, CalculationError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let Some(spec) = &pod.spec else { return Ok(0) };
     let containers = || pod.containers().filter(|container| container.role != ContainerRole::Init);
-    let of = |one: ContainerView<'_>| millis(one.requests, resource);
+    let request_of = |candidate: ContainerView<'_>| millis(candidate.requests, resource);
     if !container.is_empty() {
-        let one = containers().find(|one| one.name == container);
-        let one = one.ok_or_else(|| format!("container {container} not found in Pod {name}"))?;
-        return of(one).ok_or_else(|| missing(resource, container, name));
+        let candidate = containers().find(|candidate| candidate.name == container);
+        let candidate = candidate.ok_or_else(|| CalculationError::ContainerNotFound {
+            container: container.to_owned(),
+            pod: name.to_owned(),
+        })?;
+        return request_of(candidate).ok_or_else(|| missing(resource, container, name));
     }
-    let whole = spec.resources.as_ref().and_then(|all| all.requests.as_ref());
-    if whole.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
-        let parts: Vec<i64> = containers().filter_map(of).collect();
+    let pod_level_requests = spec.resources.as_ref().and_then(|all| all.requests.as_ref());
+    if pod_level_requests.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
+        let parts: Vec<i64> = containers().filter_map(request_of).collect();
         let sum = (!parts.is_empty()).then(|| parts.iter().sum());
         let overhead = millis(spec.overhead.as_ref(), resource).unwrap_or(0);
-        return millis(whole, resource)
+        return millis(pod_level_requests, resource)
             .or(sum)
             .map(|request| request.saturating_add(overhead))
-            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
+            .ok_or_else(|| CalculationError::MissingPodLevelRequest {
+                resource: resource.to_owned(),
+                pod: name.to_owned(),
+            });
     }
-    containers().map(|one| of(one).ok_or_else(|| missing(resource, one.name, name))).sum()
+    containers()
+        .map(|candidate| request_of(candidate).ok_or_else(|| missing(resource, candidate.name, name)))
+        .sum()
 }
 
-fn missing(resource: &str, container: &str, pod: &str) -> String {
-    format!("missing request for {resource} in container {container} of Pod {pod}")
+fn missing(resource: &str, container: &str, pod: &str) -> CalculationError {
+    CalculationError::MissingRequest {
+        resource: resource.to_owned(),
+        container: container.to_owned(),
+        pod: pod.to_owned(),
+    }
 }
 
 fn millis(requests: Option<&List>, resource: &str) -> Option<i64> {

@@ -76,7 +76,8 @@ fn pod_usage_determines_replicas() {
     for (current, text, expected) in table {
         let (pods, readings) = pods(text);
         let requests = replicas::requests(&pods, "", "cpu").expect("all have some");
-        for aim in [PodTarget::Utilization(50, requests.clone()), PodTarget::Usage(500)] {
+        for aim in [PodTarget::Utilization { percent: 50, requests: requests.clone() }, PodTarget::Usage(500)]
+        {
             let counted = Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).expect(text);
             let (replicas, _) = counted.replicas(current, &aim, TOLERANCES).expect(text);
             // A pod that is assumed to be busy counts with its full request, or with the target value.
@@ -90,14 +91,18 @@ fn pod_usage_determines_replicas() {
 fn calculation_errors_are_reported() {
     let counted = |text: &str| {
         let (pods, readings) = pods(text);
-        Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).map(drop)
+        Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0))
+            .map(drop)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(counted("a=1"), Ok(()));
     assert_eq!(counted(""), Err("no pods returned by selector while calculating replica count".to_owned()));
     let unready = "did not receive metrics for targeted pods (pods might be unready)".to_owned();
     assert_eq!(counted("a? b!"), Err(unready));
     let (pods, _) = pods("a=1");
-    let requests = |container, resource| replicas::requests(&pods, container, resource);
+    let requests = |container, resource| {
+        replicas::requests(&pods, container, resource).map_err(|error| error.to_string())
+    };
     assert_eq!(requests("c", "cpu").expect("it has")["a"], 1000);
     let missing = "missing request for disk in container c of Pod a".to_owned();
     assert_eq!(requests("", "disk"), Err(missing));
@@ -167,7 +172,9 @@ fn pass(
     let before = autoscaler.clone();
     let measured: Vec<_> = values
         .iter()
-        .map(|value| value.map(|value| Measured::Total(value * 1000)).map_err(str::to_owned))
+        .map(|value| {
+            value.map(|value| Measured::Total(value * 1000)).map_err(|message| anyhow::anyhow!("{message}"))
+        })
         .collect();
     let scale = scale(size);
     let settings = Settings::default();
@@ -185,7 +192,7 @@ fn pass(
     if let Some(resize) = &resize {
         pass.resized(resize, Ok(()), history);
     }
-    let notes = pass.notes.iter().map(|note| format!("{}: {}", note.reason, note.text)).collect();
+    let notes = pass.events.iter().map(|note| format!("{}: {}", note.reason, note.message)).collect();
     autoscaler.status = Some(pass.status);
     (resize.map_or(size, |resize| resize.to), notes)
 }
@@ -356,7 +363,7 @@ fn pods_have_one_autoscaler() {
     let mut pass = Pass::new(&autoscaler, at(0));
     assert_eq!(pass.decide(&view, &mut History::default()), None);
     let why = "pods by selector app=web are controlled by more than one HPA (e.g. [n/a n/web])";
-    assert_eq!((pass.notes[0].reason, pass.notes[0].text.as_str()), ("AmbiguousSelector", why));
+    assert_eq!((pass.events[0].reason, pass.events[0].message.as_str()), ("AmbiguousSelector", why));
 }
 
 #[test]

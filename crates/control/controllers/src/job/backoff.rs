@@ -28,20 +28,20 @@ pub(crate) struct FailureBackoff {
 impl FailureBackoff {
     /// Includes those of a Job's tracked, finished pods that are new since the last call.
     pub(crate) fn observe(&mut self, finished: &[Arc<PartialPod>]) {
-        let new = finished.iter().filter(|one| !self.observed.contains(pod::uid(one)));
-        let (succeeded, failed): (Vec<_>, Vec<_>) = new.partition(|one| status::phase(*one) == "Succeeded");
-        let last_success = succeeded.iter().map(|one| pod::finished_at(one)).max();
+        let new = finished.iter().filter(|pod| !self.observed.contains(pod::uid(pod)));
+        let (succeeded, failed): (Vec<_>, Vec<_>) = new.partition(|pod| status::phase(*pod) == "Succeeded");
+        let last_success = succeeded.iter().map(|pod| pod::finished_at(pod)).max();
         if last_success.is_some() {
             self.failures = 0;
             self.last_failure = None;
         }
-        for failed_at in failed.iter().map(|one| pod::finished_at(one)) {
+        for failed_at in failed.iter().map(|pod| pod::finished_at(pod)) {
             if Some(failed_at) > last_success {
                 self.failures = self.failures.saturating_add(1);
                 self.last_failure = self.last_failure.max(Some(failed_at));
             }
         }
-        self.observed = finished.iter().map(|one| pod::uid(one).to_owned()).collect_btree();
+        self.observed = finished.iter().map(|pod| pod::uid(pod).to_owned()).collect_btree();
     }
 
     /// When the next pod may be created; `None` without a failure.

@@ -28,8 +28,9 @@ impl Outcome {
 
     /// An outcome that is already recorded, which is final.
     pub(crate) fn decided(conditions: &[JobCondition]) -> Option<Self> {
-        let condition =
-            conditions.iter().find(|it| is_true(it, "FailureTarget") || is_true(it, "SuccessCriteriaMet"))?;
+        let condition = conditions.iter().find(|condition| {
+            is_true(condition, "FailureTarget") || is_true(condition, "SuccessCriteriaMet")
+        })?;
         Some(Self {
             success: condition.type_ == "SuccessCriteriaMet",
             reason: condition.reason.clone().unwrap_or_default(),
@@ -49,7 +50,7 @@ pub(crate) fn has(conditions: &[JobCondition], kind: &str) -> bool {
 /// The Job's `Complete` or `Failed` condition, if it is finished.
 pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
     let conditions = job.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|it| is_true(it, "Complete") || is_true(it, "Failed"))
+    conditions.iter().find(|condition| is_true(condition, "Complete") || is_true(condition, "Failed"))
 }
 
 pub(crate) fn has_too_many_successes(job: &Job) -> bool {
@@ -63,7 +64,8 @@ pub(crate) fn report(
     conditions: &mut Vec<JobCondition>,
     kind: &str,
     status: &str,
-    (reason, message): (&str, &str),
+    reason: &str,
+    message: &str,
     now: Timestamp,
 ) {
     let new = JobCondition {

@@ -25,10 +25,10 @@ pub(crate) fn print(indexes: &Indexes) -> String {
             _ => runs.push((*index, *index)),
         }
     }
-    let words = runs.iter().map(|(first, last)| match last - first {
+    let intervals = runs.iter().map(|(first, last)| match last - first {
         0 => first.to_string(),
         1 => format!("{first},{last}"),
         _ => format!("{first}-{last}"),
     });
-    words.collect::<Vec<_>>().join(",")
+    intervals.collect::<Vec<_>>().join(",")
 }

@@ -43,7 +43,7 @@ use crate::batching;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, PodControl};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, controller_ref};
 use backoff::FailureBackoff;
 use plan::Plan;
@@ -103,7 +103,8 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 2] = [&informers.jobs, &informers.pods];
-    wiring::run(context, ("job", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "job", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
     orphans::start(context, informers);
 }
 
@@ -160,14 +161,14 @@ impl Controller {
         let api = self.pods_api(key);
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
-        let seen = self.pods.revision();
+        let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&job.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
-        let alive = |uid: &str| {
+        let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        if !self.control.writes.met(key, seen, alive)
-            || !self.job_writes.met(key, self.jobs.revision(), |_| false)
+        if !self.control.writes.met(key, cache_revision, is_alive)
+            || !self.job_writes.are_writes_observed(key, self.jobs.revision())
         {
             *action = metrics::RECONCILING;
             return Ok(AWAIT_CACHE);
@@ -184,7 +185,7 @@ impl Controller {
             return Ok(Next::Done);
         }
         *action = metrics::action(&plan);
-        let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
+        let wait = plan.requeue_at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         let next = wait.map_or(Next::Done, Next::After);
         self.act(key, job, &plan).await.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         Ok(next)
@@ -252,15 +253,15 @@ impl Controller {
     }
 
     async fn act(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
-        let about = reference(job);
+        let involved_object = reference(job);
         // A pod that cannot lose its finalizer stays uncounted, but keeps no other from starting or stopping.
         let released = self.remove_finalizers(key, &plan.release).await;
         // With its finalizer, a discarded pod would count as failed.
         self.remove_finalizers(key, &plan.discard).await?;
-        self.control.delete(key, &about, &plan.discard).await?;
-        self.control.delete(key, &about, &plan.delete).await?;
+        self.control.delete(key, &involved_object, &plan.discard).await?;
+        self.control.delete(key, &involved_object, &plan.delete).await?;
         let pods: Vec<Pod> = plan.create.iter().map(|new| pod::new_pod(job, *new)).collect();
-        self.control.create(key, &about, &pods).await?;
+        self.control.create(key, &involved_object, &pods).await?;
         Ok(released?)
     }
 

@@ -12,7 +12,7 @@ use pod_rules::partial::PartialPod;
 use serde_json::json;
 
 use super::pod;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, controller_ref, finalizers};
 
 const WORKERS: usize = 4;
@@ -26,22 +26,23 @@ pub(super) fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(super::MAX_BACKOFF);
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        if let Some(orphan) = change.new.filter(|one| is_tracked_orphan(one)) {
+        if let Some(orphan) = change.new.filter(|pod| is_tracked_orphan(pod)) {
             keys.add(ObjectKey::of(&**orphan));
         }
     });
     let controller = Arc::new(Controller { client: context.client.clone(), pods: informers.pods.clone() });
     let caches: [&dyn Cache; 1] = [&informers.pods];
-    wiring::run(context, ("job-orphan-pod", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "job-orphan-pod", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-fn is_tracked_orphan(one: &PartialPod) -> bool {
-    pod::is_tracked(one) && controller_ref::controller_of(&one.metadata).is_none()
+fn is_tracked_orphan(pod: &PartialPod) -> bool {
+    pod::is_tracked(pod) && controller_ref::controller_of(&pod.metadata).is_none()
 }
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(orphan) = self.pods.get(key).filter(|one| is_tracked_orphan(one)) else {
+        let Some(orphan) = self.pods.get(key).filter(|pod| is_tracked_orphan(pod)) else {
             return Ok(Next::Done);
         };
         // The resourceVersion keeps the finalizer on a pod that a Job has just adopted.

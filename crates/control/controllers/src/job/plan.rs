@@ -33,12 +33,12 @@ pub(crate) struct Plan {
     pub delete: Vec<Arc<PartialPod>>,
     pub create: Vec<NewPod>,
     /// When to requeue.
-    pub wake: Option<Timestamp>,
+    pub requeue_at: Option<Timestamp>,
 }
 
 impl Plan {
     fn wake_by(&mut self, time: Timestamp) {
-        self.wake = Some(self.wake.map_or(time, |known| known.min(time)));
+        self.requeue_at = Some(self.requeue_at.map_or(time, |known| known.min(time)));
     }
 }
 
@@ -64,9 +64,9 @@ pub(crate) fn plan(
     backoff: &mut FailureBackoff,
     now: Timestamp,
 ) -> Plan {
-    let unfinished = pods.iter().filter(|one| !status::is_terminal(one)).cloned();
+    let unfinished = pods.iter().filter(|pod| !status::is_terminal(pod)).cloned();
     let (active, terminating) = unfinished.partition(status::is_active);
-    let tracked: Vec<_> = pods.iter().filter(|one| pod::is_tracked(one)).cloned().collect();
+    let tracked: Vec<_> = pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
     let tally = Tally::of(job, &tracked);
     backoff.observe(&tally.finished);
     Snapshot { job, spec, active, terminating, tracked, tally, backoff_until: backoff.until(), now }.plan()
@@ -95,7 +95,7 @@ impl Snapshot<'_> {
         // The pods that a failed Job stops are failures, however they exit. Those that a successful one stops are not.
         let job_has_failed = outcome.as_ref().is_some_and(|outcome| !outcome.success);
         plan.release =
-            self.tally.record(job, releasable, &|one| job_has_failed || tally::has_failed(job, one));
+            self.tally.record(job, releasable, &|pod| job_has_failed || tally::has_failed(job, pod));
         plan.status = self.status(reported, outcome);
         plan
     }
@@ -157,8 +157,8 @@ impl Snapshot<'_> {
             return false;
         }
         let unfinished = self.active.iter().chain(&self.terminating);
-        let running = unfinished.filter(|one| matches!(status::phase(one), "Running" | "Pending"));
-        let restarts = running.map(|one| pod::restarts(one)).fold(0, i32::saturating_add);
+        let running = unfinished.filter(|pod| matches!(status::phase(pod), "Running" | "Pending"));
+        let restarts = running.map(|pod| pod::restarts(pod)).fold(0, i32::saturating_add);
         restarts > 0 && restarts >= self.spec.backoff_limit.unwrap_or(6)
     }
 
@@ -174,23 +174,23 @@ impl Snapshot<'_> {
         if !self.limits_failures_per_index() {
             return BTreeMap::new();
         }
-        let running: Indexes = self.active.iter().filter_map(|one| pod::index(one)).collect_btree();
+        let running: Indexes = self.active.iter().filter_map(|pod| pod::index(pod)).collect_btree();
         let mut failed: Vec<_> =
-            self.tally.finished.iter().filter(|one| tally::has_failed(self.job, one)).collect();
-        failed.stable_sort_by_key(|one| (Failures::of(one).all(), pod::finished_at(one)));
-        let by_index = failed.into_iter().filter_map(|one| Some((pod::index(one)?, one.clone())));
+            self.tally.finished.iter().filter(|pod| tally::has_failed(self.job, pod)).collect();
+        failed.stable_sort_by_key(|pod| (Failures::of(pod).all(), pod::finished_at(pod)));
+        let by_index = failed.into_iter().filter_map(|pod| Some((pod::index(pod)?, pod.clone())));
         by_index
             .filter(|(index, _)| !running.contains(index) && !self.tally.is_index_finished(*index))
             .collect_btree()
     }
 
     fn finished_pods_except(&self, last_failures: &BTreeMap<i32, Arc<PartialPod>>) -> Vec<Arc<PartialPod>> {
-        let is_finished = |one: &PartialPod| status::is_terminal(one) || tally::has_failed(self.job, one);
-        let is_last_failure = |one: &Arc<PartialPod>| {
-            let last = pod::index(one).and_then(|index| last_failures.get(&index));
-            last.is_some_and(|last| Arc::ptr_eq(last, one))
+        let is_finished = |pod: &PartialPod| status::is_terminal(pod) || tally::has_failed(self.job, pod);
+        let is_last_failure = |pod: &Arc<PartialPod>| {
+            let last = pod::index(pod).and_then(|index| last_failures.get(&index));
+            last.is_some_and(|last| Arc::ptr_eq(last, pod))
         };
-        self.tracked.iter().filter(|one| is_finished(one) && !is_last_failure(one)).cloned().collect()
+        self.tracked.iter().filter(|pod| is_finished(pod) && !is_last_failure(pod)).cloned().collect()
     }
 
     /// Deletes or creates pods to reach the desired parallelism, never both at once.
@@ -212,7 +212,7 @@ impl Snapshot<'_> {
             return;
         };
         let taken: Indexes =
-            self.active.iter().chain(awaited).filter_map(|one| pod::index(one)).collect_btree();
+            self.active.iter().chain(awaited).filter_map(|pod| pod::index(pod)).collect_btree();
         let pending =
             (0..completions).filter(|index| !self.tally.is_index_finished(*index) && !taken.contains(index));
         // An index in backoff keeps its place, so higher ones do not overtake it.
@@ -255,14 +255,14 @@ impl Snapshot<'_> {
     fn surplus_pods(&self, wanted: usize) -> Vec<Arc<PartialPod>> {
         let is_indexed = tally::index_count(self.job).is_some();
         let mut ranked = self.active.clone();
-        ranked.stable_sort_by_cached_key(|one| pod::Progress::of(one));
+        ranked.stable_sort_by_cached_key(|pod| pod::Progress::of(pod));
         let mut taken = Indexes::new();
         let mut kept = 0;
         let mut surplus = Vec::new();
-        for one in ranked.into_iter().rev() {
-            let is_duplicate = is_indexed && pod::index(&one).is_some_and(|index| !taken.insert(index));
-            if kept == wanted || is_duplicate || tally::is_out_of_range(self.job, &one) {
-                surplus.push(one);
+        for pod in ranked.into_iter().rev() {
+            let is_duplicate = is_indexed && pod::index(&pod).is_some_and(|index| !taken.insert(index));
+            if kept == wanted || is_duplicate || tally::is_out_of_range(self.job, &pod) {
+                surplus.push(pod);
             } else {
                 kept += 1;
             }
@@ -286,10 +286,9 @@ impl Snapshot<'_> {
         let mut completion_time = before.completion_time;
         if let Some(outcome) = &outcome {
             let (interim, terminal) = outcome.conditions();
-            let why = (outcome.reason.as_str(), outcome.message.as_str());
-            conditions::report(&mut reported, interim, "True", why, now);
+            conditions::report(&mut reported, interim, "True", &outcome.reason, &outcome.message, now);
             if self.tracked.is_empty() && self.active.is_empty() && self.terminating.is_empty() {
-                conditions::report(&mut reported, terminal, "True", why, now);
+                conditions::report(&mut reported, terminal, "True", &outcome.reason, &outcome.message, now);
                 completion_time = completion_time.or_else(|| outcome.success.then_some(Time(now)));
             }
         } else if self.is_deleting() {
@@ -297,16 +296,10 @@ impl Snapshot<'_> {
         } else if self.is_suspended() {
             // Such a Job is not suspended, but complete, once its other pods have stopped.
             if !self.has_emptied_work_queue() {
-                conditions::report(
-                    &mut reported,
-                    "Suspended",
-                    "True",
-                    ("JobSuspended", "Job suspended"),
-                    now,
-                );
+                conditions::report(&mut reported, "Suspended", "True", "JobSuspended", "Job suspended", now);
             }
         } else if conditions::has(&reported, "Suspended") {
-            conditions::report(&mut reported, "Suspended", "False", ("JobResumed", "Job resumed"), now);
+            conditions::report(&mut reported, "Suspended", "False", "JobResumed", "Job resumed", now);
             start_time = Some(Time(now));
         }
         let nonzero = |count: i32| (count > 0).then_some(count);

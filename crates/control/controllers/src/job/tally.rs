@@ -84,7 +84,7 @@ impl Tally {
     pub(crate) fn of(job: &Job, tracked: &[Arc<PartialPod>]) -> Self {
         let reported = job.status.clone().unwrap_or_default();
         let uncounted = reported.uncounted_terminated_pods.unwrap_or_default();
-        let uids: BTreeSet<&str> = tracked.iter().map(|one| pod::uid(one)).collect_btree();
+        let uids: BTreeSet<&str> = tracked.iter().map(|pod| pod::uid(pod)).collect_btree();
         let parse =
             |text: Option<String>| indexes::parse(&text.unwrap_or_default(), index_count(job).unwrap_or(0));
         let mut tally = Self {
@@ -94,15 +94,15 @@ impl Tally {
             failed_indexes: parse(reported.failed_indexes),
             ..Self::default()
         };
-        for one in tracked.iter().filter(|one| !is_out_of_range(job, one)) {
-            if status::phase(one) == "Succeeded" {
-                tally.add_success(job, one);
-            } else if has_failed(job, one) {
-                tally.add_failure(job, one);
+        for pod in tracked.iter().filter(|pod| !is_out_of_range(job, pod)) {
+            if status::phase(pod) == "Succeeded" {
+                tally.add_success(job, pod);
+            } else if has_failed(job, pod) {
+                tally.add_failure(job, pod);
             } else {
                 continue;
             }
-            tally.finished.push(one.clone());
+            tally.finished.push(pod.clone());
         }
         if index_count(job).is_some() {
             tally.succeeded.counted = saturating_count(tally.completed_indexes.len());
@@ -142,8 +142,8 @@ impl Tally {
     }
 
     /// A terminating pod that was recorded as failed stays so, even if it then succeeds.
-    fn is_recorded(&self, one: &PartialPod) -> bool {
-        self.succeeded.uncounted.iter().chain(&self.failed.uncounted).any(|uid| uid == pod::uid(one))
+    fn is_recorded(&self, pod: &PartialPod) -> bool {
+        self.succeeded.uncounted.iter().chain(&self.failed.uncounted).any(|uid| uid == pod::uid(pod))
     }
 
     pub(crate) fn is_index_finished(&self, index: i32) -> bool {
@@ -159,22 +159,22 @@ impl Tally {
         has_failed: &dyn Fn(&PartialPod) -> bool,
     ) -> Vec<Arc<PartialPod>> {
         let mut recorded = Vec::new();
-        for one in pods {
+        for pod in pods {
             let is_full = self.succeeded.uncounted.len() + self.failed.uncounted.len() >= MAX_UNCOUNTED;
-            let count = if self.is_recorded(&one) || is_out_of_range(job, &one) {
+            let count = if self.is_recorded(&pod) || is_out_of_range(job, &pod) {
                 None
-            } else if status::phase(&one) == "Succeeded" {
+            } else if status::phase(&pod) == "Succeeded" {
                 index_count(job).is_none().then_some(&mut self.succeeded)
             } else {
-                (has_failed(&one) && policy::evaluate(job, &one) != Verdict::Ignore)
+                (has_failed(&pod) && policy::evaluate(job, &pod) != Verdict::Ignore)
                     .then_some(&mut self.failed)
             };
             match count {
                 Some(_) if is_full => continue,
-                Some(count) => count.uncounted.push(pod::uid(&one).to_owned()),
+                Some(count) => count.uncounted.push(pod::uid(&pod).to_owned()),
                 None => {}
             }
-            recorded.push(one);
+            recorded.push(pod);
         }
         recorded
     }

@@ -310,7 +310,7 @@ fn the_backoff_outlasts_the_failed_pods() {
     let mut backoff = FailureBackoff::default();
     for (pods_now, seconds) in [("an", 10), ("an", 10), ("", 10), ("bn", 20), ("", 20), ("cs", 0), ("dn", 10)]
     {
-        let wake = plan_of(&job, &pods(pods_now), &mut backoff).wake;
+        let wake = plan_of(&job, &pods(pods_now), &mut backoff).requeue_at;
         assert_eq!(wake.map_or(0, |at| at.duration_since(now()).as_secs()), seconds, "{pods_now}");
     }
 }
@@ -367,14 +367,15 @@ fn a_work_queue_job_that_has_succeeded_is_not_reported_as_suspended() {
 
 #[test]
 fn pauses_grow() {
-    let wake =
-        |pods: &str| planned(&json!({}), &json!({}), pods).wake.map(|at| at.duration_since(now()).as_secs());
+    let wake = |pods: &str| {
+        planned(&json!({}), &json!({}), pods).requeue_at.map(|at| at.duration_since(now()).as_secs())
+    };
     assert_eq!(wake("an"), Some(10));
     assert_eq!(wake("an bn"), Some(20));
     assert_eq!(wake("an bn cn dn"), Some(80));
     assert_eq!(wake("an bn cn dn en fn gn"), None, "it is over");
     let deadline = planned(&json!({"activeDeadlineSeconds": 90}), &json!({}), "a");
-    assert_eq!(deadline.wake.map(|at| at.duration_since(now()).as_secs()), Some(30));
+    assert_eq!(deadline.requeue_at.map(|at| at.duration_since(now()).as_secs()), Some(30));
 }
 
 #[test]

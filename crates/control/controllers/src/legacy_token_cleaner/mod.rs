@@ -22,7 +22,7 @@ use kube::api::{DeleteParams, Preconditions};
 use serde_json::{Value, json};
 
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, finalizers, scale};
 use plan::Action;
 
@@ -54,13 +54,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         period: tuning.legacy_token_clean_up,
     });
     let caches: [&dyn Cache; 2] = [&informers.account_tokens, &informers.service_accounts];
-    wiring::run(
-        context,
-        ("legacy-token-cleaner", queue, WORKERS),
-        &caches,
-        cleaner,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "legacy-token-cleaner", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, cleaner, wiring::call!(reconcile));
 }
 
 impl Cleaner {

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
 use crate::persistent_volume::Key;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::{ClaimStep, VolumeStep};
 
 const WORKERS: usize = 4;
@@ -78,18 +78,13 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.storage_classes,
         &informers.nodes,
     ];
-    wiring::run(
-        context,
-        ("local-path", queue, WORKERS),
-        &caches,
-        provisioner,
-        |provisioner, key| async move {
-            match key {
-                Key::Claim(key) => provisioner.claim(&key).await,
-                Key::Volume(key) => provisioner.volume(&key).await,
-            }
-        },
-    );
+    let workers = Workers { name: "local-path", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, provisioner, |provisioner, key| async move {
+        match key {
+            Key::Claim(key) => provisioner.claim(&key).await,
+            Key::Volume(key) => provisioner.volume(&key).await,
+        }
+    });
 }
 
 fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
@@ -104,15 +99,16 @@ fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
         let volume = change.latest();
         if annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(PROVISIONER) {
             keys.add(Key::Volume(ObjectKey::of(&**volume)));
-            let held = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-            let claim = ObjectKey::new(held.namespace.unwrap_or_default(), held.name.unwrap_or_default());
+            let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+            let claim =
+                ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
             keys.add(Key::Claim(claim));
         }
     });
-    let leaving = informers
+    let reclaimed_by_node = informers
         .persistent_volumes
         .index(|volume: &PersistentVolume| plan::leaves(volume).map(str::to_owned).into_iter().collect());
-    let waiting = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
+    let pending_by_node = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
         let node = annotation(&claim.metadata, volumes::SELECTED_NODE);
         node.filter(|_| !volumes::is_bound(claim)).map(str::to_owned).into_iter().collect()
     });
@@ -127,9 +123,15 @@ fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
         }
         let node = change.latest();
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        waiting.get(name).iter().for_each(|claim| keys.add(Key::Claim(ObjectKey::of(&**claim))));
-        leaving.get(name).iter().for_each(|volume| keys.add(Key::Volume(ObjectKey::of(&**volume))));
-        removals(node).for_each(|(volume, _)| keys.add(Key::Volume(ObjectKey::new("", volume))));
+        for claim in &pending_by_node.get(name) {
+            keys.add(Key::Claim(ObjectKey::of(&**claim)));
+        }
+        for volume in &reclaimed_by_node.get(name) {
+            keys.add(Key::Volume(ObjectKey::of(&**volume)));
+        }
+        for (volume, _) in removals(node) {
+            keys.add(Key::Volume(ObjectKey::new("", volume)));
+        }
     });
 }
 
@@ -149,17 +151,18 @@ impl Provisioner {
             volumes::volume_name(&claim).and_then(|name| self.volumes.get(&ObjectKey::new("", name)));
         let node = self.node(annotation(&claim.metadata, volumes::SELECTED_NODE));
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-        let made: Api<PersistentVolume> = Api::all(self.client.clone());
+        let volumes_api: Api<PersistentVolume> = Api::all(self.client.clone());
         let parameters = PostParams::default();
         let report = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
         match plan::claim(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
             ClaimStep::Nothing => {}
             ClaimStep::Provision(volume) => {
                 let name = volume.metadata.name.as_deref().unwrap_or_default();
-                match made.create(&parameters, &volume).await {
+                match volumes_api.create(&parameters, &volume).await {
                     // Already created, and not yet observed.
                     Err(error) if is_already_exists(&error) => return Ok(Next::Done),
-                    created => drop(created?),
+                    Err(error) => return Err(error),
+                    Ok(_) => {}
                 }
                 if let Some(note) = class.as_deref().and_then(plan::ignored_parameters) {
                     report(EventType::Warning, "IgnoredParameters", note);
@@ -175,7 +178,7 @@ impl Provisioner {
                 let note = format!("failed to provision volume with StorageClass {class:?}: {why}");
                 report(EventType::Warning, "ProvisioningFailed", note);
             }
-            ClaimStep::Reselect(node) => {
+            ClaimStep::ClearSelectedNode(node) => {
                 // The cache may be older than the scheduler's. The node wakes the claim when it is seen.
                 if Api::<Node>::all(self.client.clone()).get_opt(&node).await?.is_some() {
                     return Ok(Next::Done);
@@ -184,11 +187,12 @@ impl Provisioner {
                 changed.metadata.annotations.get_or_insert_default().remove(volumes::SELECTED_NODE);
                 claims.replace(&key.name, &parameters, &changed).await?;
             }
-            ClaimStep::Grow(larger) => {
-                made.replace(larger.metadata.name.as_deref().unwrap_or_default(), &parameters, &larger)
+            ClaimStep::ExpandVolume(larger) => {
+                volumes_api
+                    .replace(larger.metadata.name.as_deref().unwrap_or_default(), &parameters, &larger)
                     .await?;
             }
-            ClaimStep::Grown(grown) => {
+            ClaimStep::RecordExpansion(grown) => {
                 claims.replace_status(&key.name, &parameters, &grown).await?;
                 report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());
             }
@@ -203,22 +207,23 @@ impl Provisioner {
         }
         let node = self.node(plan::leaves(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
-        let done = match plan::volume(&volume, node.as_deref()) {
+        let result = match plan::volume(&volume, node.as_deref()) {
             VolumeStep::Nothing => Ok(()),
             VolumeStep::RequestRemoval(node) => {
                 self.annotate(&node, &key.name, Value::from(Removal::Wanted.as_str())).await
             }
             VolumeStep::Delete => {
-                let only = Preconditions { uid: volume.metadata.uid.clone(), resource_version: None };
-                api.delete(&key.name, &DeleteParams::default().preconditions(only)).await
+                let preconditions =
+                    Preconditions { uid: volume.metadata.uid.clone(), resource_version: None };
+                api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await
             }
-            VolumeStep::LetGo => {
+            VolumeStep::RemoveFinalizer => {
                 let mut changed = (*volume).clone();
                 changed.metadata.finalizers.get_or_insert_default().retain(|one| one != plan::FINALIZER);
                 api.replace(&key.name, &PostParams::default(), &changed).await.map(drop)
             }
         };
-        match done {
+        match result {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }

@@ -27,13 +27,13 @@ pub(super) enum ClaimStep {
     /// Create this PV.
     Provision(Box<PersistentVolume>),
     /// Clear the selected node if it was deleted.
-    Reselect(String),
+    ClearSelectedNode(String),
     /// The PVC is not supported.
     Refuse(&'static str),
     /// Update the PV's capacity. The directory itself needs no resize.
-    Grow(Box<PersistentVolume>),
+    ExpandVolume(Box<PersistentVolume>),
     /// Update the PVC's status with the new capacity.
-    Grown(Box<PersistentVolumeClaim>),
+    RecordExpansion(Box<PersistentVolumeClaim>),
 }
 
 /// The next step for a PV.
@@ -44,7 +44,7 @@ pub(super) enum VolumeStep {
     RequestRemoval(String),
     /// The directory is removed: delete the PV.
     Delete,
-    LetGo,
+    RemoveFinalizer,
 }
 
 /// The next step for a PVC. `volume` is its bound PV, and `node` its selected node.
@@ -92,7 +92,7 @@ pub(super) fn claim(
     let Some(selected) = annotation(&claim.metadata, volumes::SELECTED_NODE) else {
         return ClaimStep::Refuse("configuration error, no node was specified");
     };
-    let Some(node) = node else { return ClaimStep::Reselect(selected.to_owned()) };
+    let Some(node) = node else { return ClaimStep::ClearSelectedNode(selected.to_owned()) };
     // A new node publishes its base directory a little later, which requeues the PVC.
     let Some(directory) = local_path::directory(node) else { return ClaimStep::Nothing };
     ClaimStep::Provision(Box::new(new_volume(claim, class, node, node_path.unwrap_or(directory))))
@@ -169,20 +169,20 @@ fn grow(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {
     };
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let wanted = storage(requests);
-    let has = storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()));
+    let capacity = storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()));
     let reported = storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()));
-    if let Some(wanted) = wanted.clone().filter(|_| size(&wanted) > size(&has)) {
+    if let Some(wanted) = wanted.clone().filter(|_| size(&wanted) > size(&capacity)) {
         let mut larger = volume.clone();
         let spec = larger.spec.get_or_insert_default();
         spec.capacity.get_or_insert_default().insert("storage".to_owned(), wanted);
-        return ClaimStep::Grow(Box::new(larger));
+        return ClaimStep::ExpandVolume(Box::new(larger));
     }
-    match has.clone().filter(|_| reported.is_some() && size(&has) > size(&reported)) {
-        Some(has) => {
+    match capacity.clone().filter(|_| reported.is_some() && size(&capacity) > size(&reported)) {
+        Some(capacity) => {
             let mut grown = claim.clone();
             let status = grown.status.get_or_insert_default();
-            status.capacity.get_or_insert_default().insert("storage".to_owned(), has);
-            ClaimStep::Grown(Box::new(grown))
+            status.capacity.get_or_insert_default().insert("storage".to_owned(), capacity);
+            ClaimStep::RecordExpansion(Box::new(grown))
         }
         None => ClaimStep::Nothing,
     }
@@ -196,8 +196,9 @@ fn is_ours(volume: &PersistentVolume) -> bool {
 pub(super) fn leaves(volume: &PersistentVolume) -> Option<&str> {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let deleting = volume.metadata.deletion_timestamp.is_some();
-    let ends = (phase == "Released" && is_deleted_after_use(volume)) || (deleting && phase != "Bound");
-    annotation(&volume.metadata, NODE).filter(|_| is_ours(volume) && ends)
+    let is_reclaimed =
+        (phase == "Released" && is_deleted_after_use(volume)) || (deleting && phase != "Bound");
+    annotation(&volume.metadata, NODE).filter(|_| is_ours(volume) && is_reclaimed)
 }
 
 fn is_deleted_after_use(volume: &PersistentVolume) -> bool {
@@ -221,7 +222,7 @@ pub(super) fn volume(volume: &PersistentVolume, node: Option<&Node>) -> VolumeSt
     if volume.metadata.deletion_timestamp.is_none() {
         VolumeStep::Delete
     } else if volume.metadata.finalizers.iter().flatten().any(|one| one == FINALIZER) {
-        VolumeStep::LetGo
+        VolumeStep::RemoveFinalizer
     } else {
         VolumeStep::Nothing
     }

@@ -52,7 +52,11 @@ fn a_pvc_gets_a_directory_on_the_selected_node() {
     let term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0];
     assert_eq!(term["values"], json!(["host1"]));
 
-    assert_eq!(step(json!({}), json!({}), None), ClaimStep::Reselect("n1".to_owned()), "the node is gone");
+    assert_eq!(
+        step(json!({}), json!({}), None),
+        ClaimStep::ClearSelectedNode("n1".to_owned()),
+        "the node is gone"
+    );
     assert_eq!(step(json!({}), json!({}), Some(&node(json!({})))), ClaimStep::Nothing, "the node is new");
     let not_ours = json!({"volume.kubernetes.io/storage-provisioner": null});
     assert_eq!(step(json!({}), not_ours, Some(&ready)), ClaimStep::Nothing);
@@ -104,8 +108,12 @@ fn a_resize_only_updates_the_objects() {
             json!({"metadata": {"name": "v", "annotations": made}, "spec": {"capacity": {"storage": has}}}),
         );
         match plan::claim(&claim, None, Some(&volume), None) {
-            ClaimStep::Grow(volume) => format!("volume {}", json!(volume)["spec"]["capacity"]["storage"]),
-            ClaimStep::Grown(claim) => format!("claim {}", json!(claim)["status"]["capacity"]["storage"]),
+            ClaimStep::ExpandVolume(volume) => {
+                format!("volume {}", json!(volume)["spec"]["capacity"]["storage"])
+            }
+            ClaimStep::RecordExpansion(claim) => {
+                format!("claim {}", json!(claim)["status"]["capacity"]["storage"])
+            }
             other => format!("{other:?}"),
         }
     };
@@ -130,12 +138,12 @@ fn a_pv_is_deleted_after_its_directory() {
         ("Bound", "Delete", Value::Null, Some(&none), VolumeStep::Nothing),
         ("Bound", "Delete", deleted.clone(), Some(&none), VolumeStep::Nothing),
         ("Released", "Retain", Value::Null, Some(&none), VolumeStep::Nothing),
-        ("Released", "Retain", deleted.clone(), Some(&none), VolumeStep::LetGo),
+        ("Released", "Retain", deleted.clone(), Some(&none), VolumeStep::RemoveFinalizer),
         ("Released", "Delete", Value::Null, Some(&none), VolumeStep::RequestRemoval("n1".to_owned())),
         ("Released", "Delete", Value::Null, Some(&busy), VolumeStep::Nothing),
         ("Released", "Delete", Value::Null, Some(&requested), VolumeStep::Nothing),
         ("Released", "Delete", Value::Null, Some(&done), VolumeStep::Delete),
-        ("Released", "Delete", deleted, Some(&done), VolumeStep::LetGo),
+        ("Released", "Delete", deleted, Some(&done), VolumeStep::RemoveFinalizer),
         ("Released", "Delete", Value::Null, None, VolumeStep::Delete),
     ];
     for (phase, policy, since, node, want) in table {

@@ -26,7 +26,7 @@ use crate::api_errors::{is_method_not_allowed, is_not_found, message};
 use crate::informers::Informers;
 use crate::live;
 use crate::resources::{Discovered, Resources, discover};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::Content;
 
 /// The number of concurrent reconciles.
@@ -83,7 +83,8 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         seen: Arc::default(),
     };
     let caches: [&dyn Cache; 1] = [&informers.namespaces];
-    wiring::run(context, ("namespace", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "namespace", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -91,7 +91,22 @@ pub fn finalized(namespace: &Namespace) -> Namespace {
     finalized
 }
 
-type ConditionText = (&'static str, bool, &'static str, String);
+/// A condition's state. Each condition is true while something obstructs the deletion.
+struct ConditionState {
+    status: &'static str,
+    reason: &'static str,
+    message: String,
+}
+
+impl ConditionState {
+    fn clear(reason: &'static str, message: &str) -> Self {
+        Self { status: "False", reason, message: message.to_owned() }
+    }
+
+    fn obstructed(reason: &'static str, message: String) -> Self {
+        Self { status: "True", reason, message }
+    }
+}
 
 /// The conditions for a reconcile's result; `None` if they are up to date.
 pub fn conditions(
@@ -102,8 +117,7 @@ pub fn conditions(
     let status = namespace.status.clone().unwrap_or_default();
     let before = status.conditions.unwrap_or_default();
     let mut after = before.clone();
-    for (kind, set, reason, message) in condition_texts(content) {
-        let status = if set { "True" } else { "False" };
+    for (kind, ConditionState { status, reason, message }) in condition_texts(content) {
         let known = after.iter_mut().find(|condition| condition.type_ == kind);
         let same_status = known.as_ref().is_some_and(|known| known.status == status);
         let since =
@@ -123,48 +137,47 @@ pub fn conditions(
     (after != before || status.phase.as_deref() != Some("Terminating")).then_some(after)
 }
 
-fn condition_texts(content: &Content) -> [ConditionText; 5] {
+fn condition_texts(content: &Content) -> [(&'static str, ConditionState); 5] {
     let listed = |counts: &BTreeMap<String, usize>, word: &str| {
         let parts: Vec<String> =
             counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();
         parts.join(", ")
     };
     let discovery = match &content.discovery_failure {
-        None => (false, "ResourcesDiscovered", "All resources successfully discovered".to_owned()),
-        Some(failure) => (true, "DiscoveryFailed", failure.clone()),
+        None => ConditionState::clear("ResourcesDiscovered", "All resources successfully discovered"),
+        Some(failure) => ConditionState::obstructed("DiscoveryFailed", failure.clone()),
     };
     let deletion = match content.failures.as_slice() {
         [] => {
             let text = "All content successfully deleted, may be waiting on finalization";
-            (false, "ContentDeleted", text.to_owned())
+            ConditionState::clear("ContentDeleted", text)
         }
         failed => {
             let count = failed.len();
             let mut sorted = failed.to_vec();
             sorted.stable_sort();
             let all = sorted.join(", ");
-            (
-                true,
+            ConditionState::obstructed(
                 "ContentDeletionFailed",
                 format!("Failed to delete all resource types, {count} remaining: {all}"),
             )
         }
     };
     let remaining = if content.remaining.is_empty() {
-        (false, "ContentRemoved", "All content successfully removed".to_owned())
+        ConditionState::clear("ContentRemoved", "All content successfully removed")
     } else {
         let all = listed(&content.remaining, "has");
-        (true, "SomeResourcesRemain", format!("Some resources are remaining: {all}"))
+        ConditionState::obstructed("SomeResourcesRemain", format!("Some resources are remaining: {all}"))
     };
     let finalizers = if content.finalizers.is_empty() {
-        (false, "ContentHasNoFinalizers", "All content-preserving finalizers finished".to_owned())
+        ConditionState::clear("ContentHasNoFinalizers", "All content-preserving finalizers finished")
     } else {
         let all = listed(&content.finalizers, "in");
         let text = format!("Some content in the namespace has finalizers remaining: {all}");
-        (true, "SomeFinalizersRemain", text)
+        ConditionState::obstructed("SomeFinalizersRemain", text)
     };
     // Group versions of our own discovery are always well formed.
-    let parsing = (false, "ParsedGroupVersions", "All legacy kube types successfully parsed".to_owned());
+    let parsing = ConditionState::clear("ParsedGroupVersions", "All legacy kube types successfully parsed");
     [
         ("NamespaceDeletionDiscoveryFailure", discovery),
         ("NamespaceDeletionGroupVersionParsingFailure", parsing),
@@ -172,5 +185,4 @@ fn condition_texts(content: &Content) -> [ConditionText; 5] {
         ("NamespaceContentRemaining", remaining),
         ("NamespaceFinalizersRemaining", finalizers),
     ]
-    .map(|(kind, (set, reason, message))| (kind, set, reason, message))
 }

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 pub use plan::{Allocations, RangesError, check_apart};
 use plan::{Decision, ranges};
 
@@ -59,7 +59,8 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
     let follower = allocator.clone();
     informers.nodes.on_change(move |change| follower.changed(&change, &keys));
     let caches: [&dyn Cache; 1] = [&informers.nodes];
-    wiring::run(context, ("node-ipam", queue, WORKERS), &caches, allocator, wiring::call!(reconcile));
+    let workers = Workers { name: "node-ipam", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, allocator, wiring::call!(reconcile));
 }
 
 impl Allocator {

@@ -133,10 +133,10 @@ impl Allocations {
 
     /// Decides for a node. What was decided and perhaps not written is decided again.
     pub fn decide(&mut self, name: &str, node: &Node) -> Decision {
-        let has = ranges(node);
-        if !has.is_empty() {
+        let assigned = ranges(node);
+        if !assigned.is_empty() {
             self.see(name, node);
-            return match self.sharer(name, &has) {
+            return match self.sharer(name, &assigned) {
                 Some(other) => Decision::Overlap(other.to_owned()),
                 None => Decision::Settled,
             };
@@ -144,16 +144,16 @@ impl Allocations {
         if let Some(held) = self.held.get(name) {
             return Decision::Assign(held.clone());
         }
-        let mut given = Vec::new();
+        let mut allocated = Vec::new();
         for pool in &mut self.pools {
-            given.extend(pool.take());
+            allocated.extend(pool.take());
         }
-        if given.len() < self.pools.len() {
-            self.mark(&given, false);
+        if allocated.len() < self.pools.len() {
+            self.mark(&allocated, false);
             return Decision::Exhausted;
         }
-        self.held.insert(name.to_owned(), given.clone());
-        Decision::Assign(given)
+        self.held.insert(name.to_owned(), allocated.clone());
+        Decision::Assign(allocated)
     }
 
     fn sharer(&self, name: &str, ranges: &[Range]) -> Option<&str> {
@@ -164,7 +164,9 @@ impl Allocations {
 
     fn mark(&mut self, ranges: &[Range], taken: bool) {
         for pool in &mut self.pools {
-            ranges.iter().for_each(|range| pool.mark(range, taken));
+            for range in ranges.iter() {
+                pool.mark(range, taken);
+            }
         }
     }
 }

@@ -52,7 +52,7 @@ fn evictions(node: &Node) -> CounterSeries {
 struct Heartbeat {
     lease: Option<MicroTime>,
     status: Option<Time>,
-    at: Instant,
+    observed_at: Instant,
 }
 
 /// Keeps nodes' conditions and taints up to date.
@@ -62,9 +62,9 @@ pub struct Monitor {
     nodes: Informer<Node>,
     pods: Informer<PartialPod>,
     by_node: Index<PartialPod>,
-    seen: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
+    heartbeats: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
     /// Whether the last Lease request failed.
-    away: Arc<AtomicBool>,
+    api_unreachable: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
     /// With the shared client: the controller's own service account may not read Leases.
     leases: Api<Lease>,
@@ -83,8 +83,8 @@ impl Monitor {
             nodes: informers.nodes.clone(),
             pods: informers.pods.clone(),
             by_node: informers.pods_by_node.clone(),
-            seen: Arc::default(),
-            away: Arc::default(),
+            heartbeats: Arc::default(),
+            api_unreachable: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
             leases: Api::namespaced(informers.client.clone(), NODE_LEASES),
             policy: policy.clone(),
@@ -94,8 +94,8 @@ impl Monitor {
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn heartbeats(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
+        self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn zones(&self) -> MutexGuard<'_, Zones> {
@@ -110,12 +110,15 @@ impl Monitor {
             return;
         };
         let now = Instant::now();
-        let mut seen = self.seen();
-        let known =
-            seen.entry(name.to_owned()).or_insert_with(|| Heartbeat { lease: None, status: None, at: now });
+        let mut heartbeats = self.heartbeats();
+        let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
+            lease: None,
+            status: None,
+            observed_at: now,
+        });
         if known.lease.as_ref() != Some(&renewed) {
             known.lease = Some(renewed);
-            known.at = now;
+            known.observed_at = now;
         }
     }
 
@@ -123,21 +126,22 @@ impl Monitor {
     pub fn see_node(&self, name: &str, node: Option<&Node>) {
         match node {
             None => {
-                self.seen().remove(name);
+                self.heartbeats().remove(name);
             }
             Some(node) => {
+                // Creates the zone's series, so that it is exported before the first eviction.
                 evictions(node).add(0);
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
-                let mut seen = self.seen();
-                let known = seen.entry(name.to_owned()).or_insert_with(|| Heartbeat {
+                let mut heartbeats = self.heartbeats();
+                let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
                     lease: None,
                     status: None,
-                    at: now,
+                    observed_at: now,
                 });
                 if beat != known.status {
                     known.status = beat;
-                    known.at = now;
+                    known.observed_at = now;
                 }
             }
         }
@@ -175,13 +179,13 @@ impl Monitor {
 
     fn silence(&self, name: &str) -> Duration {
         let now = Instant::now();
-        self.seen().get(name).map_or(Duration::ZERO, |beat| now - beat.at)
+        self.heartbeats().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
     }
 
     fn silent(&self) -> BTreeSet<String> {
         let now = Instant::now();
-        let seen = self.seen();
-        let silent = seen.iter().filter(|(_, beat)| now - beat.at >= MISSED_AFTER);
+        let heartbeats = self.heartbeats();
+        let silent = heartbeats.iter().filter(|(_, beat)| now - beat.observed_at >= MISSED_AFTER);
         silent.map(|(name, _)| name.clone()).collect_btree()
     }
 
@@ -194,7 +198,7 @@ impl Monitor {
         if !self.written.ready(&name.to_owned(), self.nodes.revision()) {
             return Ok(Next::Done);
         }
-        if self.away.load(Ordering::Relaxed) && !self.read_lease(name).await? {
+        if self.api_unreachable.load(Ordering::Relaxed) && !self.read_lease(name).await? {
             return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
         }
         let api: Api<Node> = Api::all(self.context.client.clone());
@@ -247,8 +251,8 @@ impl Monitor {
             }
             // An unreadable Lease says nothing about its node, and nothing about the API server or other nodes.
             Err(kube::Error::Api(status)) if status.reason == "StorageReadError" => {
-                if let Some(seen) = self.seen().get_mut(name) {
-                    seen.at = Instant::now();
+                if let Some(heartbeat) = self.heartbeats().get_mut(name) {
+                    heartbeat.observed_at = Instant::now();
                 }
                 true
             }
@@ -260,11 +264,11 @@ impl Monitor {
                 false
             }
         };
-        let was_away = self.away.swap(!responded, Ordering::Relaxed);
-        if was_away || !responded {
+        let was_unreachable = self.api_unreachable.swap(!responded, Ordering::Relaxed);
+        if was_unreachable || !responded {
             let now = Instant::now();
-            for seen in self.seen().values_mut() {
-                seen.at = now;
+            for heartbeat in self.heartbeats().values_mut() {
+                heartbeat.observed_at = now;
             }
         }
         Ok(responded)

@@ -26,7 +26,7 @@ use pod_rules::status::{is_deleting, is_ready, node_name};
 use pod_rules::taints::tolerations;
 
 use crate::informers::Informers;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use eviction::Evictor;
 use health::Monitor;
 
@@ -43,7 +43,8 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     let monitor = Monitor::new(context, informers, &queue, policy);
     wake_monitor(informers, &monitor, &queue);
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
-    wiring::run(context, ("node-lifecycle", queue, WORKERS), &caches, monitor, wiring::call!(reconcile));
+    let workers = Workers { name: "node-lifecycle", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, monitor, wiring::call!(reconcile));
 }
 
 /// Starts the taint eviction controller.
@@ -52,7 +53,8 @@ pub fn start_taint_eviction(context: &Context, informers: &Informers) {
     wake_evictor(informers, &queue);
     let evictor = Evictor::new(context, informers);
     let caches: [&dyn Cache; 2] = [&informers.nodes, &informers.pods];
-    wiring::run(context, ("taint-eviction", queue, WORKERS), &caches, evictor, wiring::call!(reconcile));
+    let workers = Workers { name: "taint-eviction", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, evictor, wiring::call!(reconcile));
 }
 
 fn wake_monitor(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<String>) {

@@ -199,12 +199,12 @@ pub fn unreachable_condition(node: &Node) -> Option<&NodeCondition> {
 /// Whether a pod is still Ready on an unreachable node. That includes a terminating pod, which would otherwise stay a serving
 /// endpoint. One that became ready after the node's transition has a live kubelet, which would undo the change.
 pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
-    let Some(trouble) = unreachable_condition(node) else { return false };
+    let Some(unreachable) = unreachable_condition(node) else { return false };
     if !pod_is_ready(pod) {
         return false;
     }
     let pod_since = pod_condition(pod, "Ready").and_then(|condition| condition.last_transition_time.as_ref());
-    match (pod_since, &trouble.last_transition_time) {
+    match (pod_since, &unreachable.last_transition_time) {
         (Some(pod), Some(node)) => pod.0 <= node.0,
         _ => true,
     }

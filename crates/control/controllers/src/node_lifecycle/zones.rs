@@ -146,15 +146,22 @@ impl Zones {
             }
         }
         let all_failed = zones.values().all(|counts| counts.counted == counts.failed);
-        let mode = |Counts { counted, failed, .. }| match () {
-            () if counted == 0 => Mode::Normal,
-            () if all_failed => Mode::Lifted,
-            // A whole zone failed while others are healthy: evict at the normal rate.
-            () if counted == failed => Mode::Normal,
-            () if failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone => {
-                if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
+        let mode = |Counts { counted, failed, .. }| {
+            if counted == 0 {
+                return Mode::Normal;
             }
-            () => Mode::Normal,
+            if all_failed {
+                return Mode::Lifted;
+            }
+            // A whole zone failed while others are healthy: evict at the normal rate.
+            if counted == failed {
+                return Mode::Normal;
+            }
+            let is_unhealthy = failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone;
+            if !is_unhealthy {
+                return Mode::Normal;
+            }
+            if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
         };
         zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect_btree()
     }

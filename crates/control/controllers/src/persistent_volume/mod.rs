@@ -31,7 +31,7 @@ use pod_rules::{status, volumes};
 
 use crate::Informers;
 use crate::api_errors::is_not_found;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::{ClaimContext, Step, Write};
 
 /// A single worker: two PVCs reconciled at once could choose the same PV.
@@ -100,7 +100,8 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.storage_classes,
         &informers.pods,
     ];
-    wiring::run(context, ("persistentvolume", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "persistentvolume", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// The keys of the PVCs of a pod that has no node yet.
@@ -177,14 +178,14 @@ fn enqueue_claims(queue: &WorkQueue<Key>, claims: &Index<PersistentVolumeClaim>,
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> kube::Result<Next> {
-        let shown = async {
+        let writes_observed = async {
             self.claims.reached(self.claim_written.load(Ordering::Relaxed)).await;
             self.volumes.reached(self.volume_written.load(Ordering::Relaxed)).await;
         };
-        if tokio::time::timeout(CACHE_TIMEOUT, shown).await.is_err() {
+        if tokio::time::timeout(CACHE_TIMEOUT, writes_observed).await.is_err() {
             return Ok(Next::After(CACHE_TIMEOUT));
         }
-        let (about, step) = match key {
+        let (involved_object, step) = match key {
             Key::Claim(key) => match self.claims.get(key) {
                 Some(claim) => (reference(&*claim), self.claim_step(key, &claim).await?),
                 None => return Ok(Next::Done),
@@ -199,8 +200,8 @@ impl Controller {
         {
             return Ok(Next::Done);
         }
-        if let Some(note) = step.note {
-            self.events.event(&about, note.kind, note.reason, note.text);
+        if let Some(event) = step.event {
+            self.events.event(&involved_object, event.kind, event.reason, event.message);
         }
         Ok(Next::Done)
     }
@@ -244,19 +245,19 @@ impl Controller {
             return Ok(plan::volume(volume, None));
         };
         let key = claim_key(claim_ref);
-        let is_it = |claim: &PersistentVolumeClaim| claim.metadata.uid == claim_ref.uid;
-        let cached = self.claims.get(&key).filter(|claim| is_it(claim));
+        let has_uid = |claim: &PersistentVolumeClaim| claim.metadata.uid == claim_ref.uid;
+        let cached = self.claims.get(&key).filter(|claim| has_uid(claim));
         let claim = match cached {
             Some(claim) => Some(claim),
             // The PVC cache may be stale: read it live before releasing the PV.
             None => {
                 let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-                api.get_opt(&key.name).await?.filter(is_it).map(Arc::new)
+                api.get_opt(&key.name).await?.filter(has_uid).map(Arc::new)
             }
         };
         let mut step = plan::volume(volume, claim.as_deref());
-        if let Some((claim, note)) = claim.zip(step.claim_note.take()) {
-            self.events.event(&reference(&*claim), note.kind, note.reason, note.text);
+        if let Some((claim, event)) = claim.zip(step.claim_event.take()) {
+            self.events.event(&reference(&*claim), event.kind, event.reason, event.message);
         }
         Ok(step)
     }
@@ -289,7 +290,7 @@ enum Part {
     Status,
 }
 
-async fn put<K>(api: &Api<K>, object: &K, part: Part, seen: &AtomicU64) -> kube::Result<bool>
+async fn put<K>(api: &Api<K>, object: &K, part: Part, last_written: &AtomicU64) -> kube::Result<bool>
 where
     K: Object + serde::Serialize,
 {
@@ -302,7 +303,7 @@ where
     match written {
         Ok(object) => {
             let revision = object.meta().resource_version.as_deref().and_then(|text| text.parse().ok());
-            seen.fetch_max(revision.unwrap_or(0), Ordering::Relaxed);
+            last_written.fetch_max(revision.unwrap_or(0), Ordering::Relaxed);
             Ok(true)
         }
         Err(error) if is_not_found(&error) => Ok(false),

@@ -45,15 +45,15 @@ pub(super) enum Write {
 pub(super) struct Event {
     pub kind: EventType,
     pub reason: &'static str,
-    pub text: String,
+    pub message: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Step {
     pub write: Option<Write>,
-    pub note: Option<Event>,
+    pub event: Option<Event>,
     /// For a PV's step: an event about its PVC.
-    pub claim_note: Option<Event>,
+    pub claim_event: Option<Event>,
 }
 
 impl Step {
@@ -61,8 +61,8 @@ impl Step {
         Self { write: Some(write), ..Self::default() }
     }
 
-    fn report(kind: EventType, reason: &'static str, text: impl Into<String>) -> Self {
-        Self { note: Some(Event { kind, reason, text: text.into() }), ..Self::default() }
+    fn report(kind: EventType, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { event: Some(Event { kind, reason, message: message.into() }), ..Self::default() }
     }
 }
 
@@ -110,26 +110,26 @@ pub(super) fn claim(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -
 /// A claim that was bound stays with its volume, or has lost it.
 fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Step {
     if volumes::volume_name(claim).is_none() {
-        let why = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
-        return lost(claim, "ClaimLost", why);
+        let message = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
+        return lost(claim, "ClaimLost", message);
     }
     let Some(volume) = volume else {
-        let why = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
-        return lost(claim, "ClaimLost", why);
+        let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
+        return lost(claim, "ClaimLost", message);
     };
     // A completed binding is by UID: a `claimRef` without one reserves the volume for a future claim of that name.
     if is_unclaimed(volume) || claim_uid(volume) == claim.metadata.uid.as_deref() {
         return bind(claim, volume);
     }
-    let why = "Two claims are bound to the same volume, this one is bound incorrectly";
-    lost(claim, "ClaimMisbound", why)
+    let message = "Two claims are bound to the same volume, this one is bound incorrectly";
+    lost(claim, "ClaimMisbound", message)
 }
 
-fn lost(claim: &PersistentVolumeClaim, reason: &'static str, why: &str) -> Step {
+fn lost(claim: &PersistentVolumeClaim, reason: &'static str, message: &str) -> Step {
     if phase_of(claim) == "Lost" {
         return Step::default();
     }
-    Step { write: Some(without_volume(claim, "Lost")), ..Step::report(EventType::Warning, reason, why) }
+    Step { write: Some(without_volume(claim, "Lost")), ..Step::report(EventType::Warning, reason, message) }
 }
 
 /// Sets a phase in which the claim has no volume, and clears what its status had from one.
@@ -152,17 +152,17 @@ fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&Persiste
         return bind(claim, volume);
     }
     if !is_unclaimed(volume) {
-        let why = format!("volume {name:?} already bound to a different claim.");
-        return Step::report(EventType::Warning, "FailedBinding", why);
+        let message = format!("volume {name:?} already bound to a different claim.");
+        return Step::report(EventType::Warning, "FailedBinding", message);
     }
     let mismatch = match volume.metadata.deletion_timestamp {
         Some(_) => Some(format!("the volume is marked for deletion {name:?}")),
         None => volumes::mismatch(claim, volume).map(str::to_owned),
     };
     match mismatch {
-        Some(why) => {
-            let why = format!("Cannot bind to requested volume {name:?}: {why}");
-            Step::report(EventType::Warning, "VolumeMismatch", why)
+        Some(message) => {
+            let message = format!("Cannot bind to requested volume {name:?}: {message}");
+            Step::report(EventType::Warning, "VolumeMismatch", message)
         }
         None => bind(claim, volume),
     }
@@ -200,45 +200,47 @@ fn unbound(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
     if waits && annotation(&claim.metadata, volumes::SELECTED_NODE).is_none() {
         return match related.waiting {
             [] => {
-                let why = "waiting for first consumer to be created before binding";
-                Step::report(EventType::Normal, "WaitForFirstConsumer", why)
+                let message = "waiting for first consumer to be created before binding";
+                Step::report(EventType::Normal, "WaitForFirstConsumer", message)
             }
             [pod] => {
-                let why = format!("waiting for pod {pod} to be scheduled");
-                Step::report(EventType::Normal, "WaitForPodScheduled", why)
+                let message = format!("waiting for pod {pod} to be scheduled");
+                Step::report(EventType::Normal, "WaitForPodScheduled", message)
             }
             pods => {
-                let why = format!("waiting for pods {} to be scheduled", pods.join(","));
-                Step::report(EventType::Normal, "WaitForPodScheduled", why)
+                let message = format!("waiting for pods {} to be scheduled", pods.join(","));
+                Step::report(EventType::Normal, "WaitForPodScheduled", message)
             }
         };
     }
     if class.is_empty() {
-        let why = "no persistent volumes available for this claim and no storage class is set";
-        return Step::report(EventType::Normal, "FailedBinding", why);
+        let message = "no persistent volumes available for this claim and no storage class is set";
+        return Step::report(EventType::Normal, "FailedBinding", message);
     }
     provision(claim, class, related.class)
 }
 
 /// Annotates the PVC with its provisioner.
 fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageClass>) -> Step {
-    let failed = |why: String| Step::report(EventType::Warning, "ProvisioningFailed", why);
+    let failed = |message: String| Step::report(EventType::Warning, "ProvisioningFailed", message);
     let Some(class) = class else { return failed(format!("storageclass.storage.k8s.io {name:?} not found")) };
     let provisioner = class.provisioner.as_str();
     if provisioner.starts_with(IN_TREE_PREFIX) {
         return failed(format!("no volume plugin matched name: {provisioner}"));
     }
-    let why = format!(
+    let message = format!(
         "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the system \
          administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered."
     );
-    let reported = Step::report(EventType::Normal, "ExternalProvisioning", why);
+    let reported = Step::report(EventType::Normal, "ExternalProvisioning", message);
     let keys = [OLD_PROVISIONER, volumes::PROVISIONER];
     if keys.iter().all(|key| annotation(&claim.metadata, key) == Some(provisioner)) {
         return reported;
     }
     let mut changed = claim.clone();
-    keys.iter().for_each(|key| annotate(&mut changed.metadata, key, provisioner));
+    for key in keys.iter() {
+        annotate(&mut changed.metadata, key, provisioner);
+    }
     Step { write: Some(Write::Claim(Box::new(changed))), ..reported }
 }
 
@@ -314,13 +316,13 @@ fn volume_mode_mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume
     let claim_name = claim.metadata.name.as_deref().unwrap_or_default();
     let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
     let event = |subject: String| {
-        let text = format!("Cannot bind {subject} due to incompatible volumeMode.");
-        Some(Event { kind: EventType::Warning, reason: "VolumeMismatch", text })
+        let message = format!("Cannot bind {subject} due to incompatible volumeMode.");
+        Some(Event { kind: EventType::Warning, reason: "VolumeMismatch", message })
     };
     Step {
         write: None,
-        note: event(format!("PersistentVolume to requested PersistentVolumeClaim {claim_name:?}")),
-        claim_note: event(format!("PersistentVolume {volume_name:?} to requested PersistentVolumeClaim")),
+        event: event(format!("PersistentVolume to requested PersistentVolumeClaim {claim_name:?}")),
+        claim_event: event(format!("PersistentVolume {volume_name:?} to requested PersistentVolumeClaim")),
     }
 }
 
@@ -333,14 +335,14 @@ fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
     }
     let spec = changed.spec.get_or_insert_default();
     let promised = spec.claim_ref.take().filter(|_| !by_controller);
-    spec.claim_ref = promised.map(|held| ObjectReference { uid: None, ..held });
+    spec.claim_ref = promised.map(|claim_ref| ObjectReference { uid: None, ..claim_ref });
     changed
 }
 
 /// The PVC was deleted: the PV is retained, or deleted by its provisioner.
 fn released(volume: &PersistentVolume) -> Step {
-    let now = phase_of_volume(volume);
-    if now != "Released" && now != "Failed" {
+    let phase = phase_of_volume(volume);
+    if phase != "Released" && phase != "Failed" {
         return Step::write(in_phase(volume, "Released", None));
     }
     let is_annotated = |key| annotation(&volume.metadata, key).is_some_and(|value| !value.is_empty());
@@ -348,8 +350,8 @@ fn released(volume: &PersistentVolume) -> Step {
     let has_deleter =
         is_annotated(volumes::PROVISIONED_BY) || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    let (reason, why) = match policy(volume) {
-        _ if now == "Failed" || is_annotated(MIGRATED_TO) => return Step::default(),
+    let (reason, message) = match policy(volume) {
+        _ if phase == "Failed" || is_annotated(MIGRATED_TO) => return Step::default(),
         "Delete" if !has_deleter => {
             let what = "no deletable volume plugin matched";
             ("VolumeFailedDelete", format!("error getting deleter volume plugin for volume {name:?}: {what}"))
@@ -358,8 +360,8 @@ fn released(volume: &PersistentVolume) -> Step {
         _ => return Step::default(),
     };
     Step {
-        write: Some(in_phase(volume, "Failed", Some(why.clone()))),
-        ..Step::report(EventType::Warning, reason, why)
+        write: Some(in_phase(volume, "Failed", Some(message.clone()))),
+        ..Step::report(EventType::Warning, reason, message)
     }
 }
 

@@ -57,7 +57,7 @@ fn shown(step: &Step) -> (&'static str, &'static str) {
         Write::Volume(_) => "volume",
         Write::VolumeStatus(_) => "volume status",
     });
-    (write, step.note.as_ref().map_or("", |note| note.reason))
+    (write, step.event.as_ref().map_or("", |event| event.reason))
 }
 
 #[test]
@@ -177,7 +177,9 @@ fn a_volume_follows_its_claim() {
     ];
     for (overs, held_by, want) in table {
         let mut over = json!({"spec": {"claimRef": {"namespace": "n", "name": "c", "uid": "1"}}});
-        overs.iter().for_each(|more| merge(&mut over, more));
+        for more in overs.iter() {
+            merge(&mut over, more);
+        }
         let held_by = held_by.map(|over| claim(&over));
         assert_eq!(shown(&plan::volume(&volume(&over), held_by.as_ref())), want, "{over} {held_by:?}");
     }

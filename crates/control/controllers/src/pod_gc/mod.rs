@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use crate::api_errors::is_not_found;
 use crate::informers::Informers;
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -64,7 +64,7 @@ struct Collector {
     nodes: Informer<Node>,
     by_node: Index<PartialPod>,
     ended: Arc<Mutex<BTreeSet<plan::Ended>>>,
-    missing: Arc<Mutex<BTreeMap<String, Instant>>>,
+    missing_since: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 /// Starts the collector.
@@ -76,23 +76,18 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         by_node: informers.pods_by_node.clone(),
         threshold: tuning.terminated_pods,
         ended: Arc::default(),
-        missing: Arc::default(),
+        missing_since: Arc::default(),
     };
     let queue: WorkQueue<Key> = WorkQueue::with_max_backoff(MAX_BACKOFF);
-    let follower = collector.clone();
+    let observer = collector.clone();
     let keys = queue.clone();
-    informers.pods.on_change(move |change| follower.pod_changed(&change, &keys));
-    let follower = collector.clone();
+    informers.pods.on_change(move |change| observer.pod_changed(&change, &keys));
+    let observer = collector.clone();
     let keys = queue.clone();
-    informers.nodes.on_change(move |change| follower.node_changed(&change, &keys));
+    informers.nodes.on_change(move |change| observer.node_changed(&change, &keys));
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.nodes];
-    wiring::run(
-        context,
-        ("pod-garbage-collector", queue, WORKERS),
-        &caches,
-        collector,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "pod-garbage-collector", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, collector, wiring::call!(reconcile));
 }
 
 impl Collector {
@@ -126,8 +121,9 @@ impl Collector {
 
     fn node_changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<Key>) {
         let name = ObjectKey::of(&**change.latest()).name;
-        let out = |node: Option<&Arc<Node>>| node.is_some_and(|node| plan::is_out_of_service(node));
-        if out(change.new) && !out(change.old) {
+        let is_out_of_service =
+            |node: Option<&Arc<Node>>| node.is_some_and(|node| plan::is_out_of_service(node));
+        if is_out_of_service(change.new) && !is_out_of_service(change.old) {
             for pod in self.by_node.get(&name) {
                 queue.add(Key::Pod(ObjectKey::of(&*pod)));
             }
@@ -166,13 +162,13 @@ impl Collector {
     async fn node(&self, name: &str) -> kube::Result<Next> {
         let pods = self.by_node.get(name);
         if self.nodes.get(&ObjectKey::new("", name)).is_some() || pods.is_empty() {
-            self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.missing_since.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
             return Ok(Next::Done);
         }
         let now = Instant::now();
         let since = {
-            let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
-            *missing.entry(name.to_owned()).or_insert(now)
+            let mut missing_since = self.missing_since.lock().unwrap_or_else(PoisonError::into_inner);
+            *missing_since.entry(name.to_owned()).or_insert(now)
         };
         if now < since + QUARANTINE {
             return Ok(Next::After(since + QUARANTINE - now));
@@ -190,7 +186,7 @@ impl Collector {
             }
         }
         result?;
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
         Ok(Next::Done)
     }
 

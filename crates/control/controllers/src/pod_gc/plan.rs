@@ -11,7 +11,12 @@ use pod_rules::status::{is_deleting, is_terminal, node_name, phase};
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A terminal pod, in deletion order: evicted ones first, then by age.
-pub type Ended = (bool, Timestamp, ObjectKey);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ended {
+    not_evicted: bool,
+    created: Timestamp,
+    key: ObjectKey,
+}
 
 /// A pod's position in that order; `None` if it is not terminal, or already terminating.
 pub fn ended(pod: &PartialPod) -> Option<Ended> {
@@ -19,14 +24,14 @@ pub fn ended(pod: &PartialPod) -> Option<Ended> {
         return None;
     }
     let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
-    let kept = !(phase(pod) == "Failed" && reason == Some("Evicted"));
+    let not_evicted = !(phase(pod) == "Failed" && reason == Some("Evicted"));
     let created = pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
-    Some((kept, created, ObjectKey::of(pod)))
+    Some(Ended { not_evicted, created, key: ObjectKey::of(pod) })
 }
 
-/// The pods that are one too many.
+/// The pods beyond the threshold.
 pub fn too_many(ended: &BTreeSet<Ended>, threshold: usize) -> Vec<ObjectKey> {
-    ended.iter().take(ended.len().saturating_sub(threshold)).map(|(_, _, key)| key.clone()).collect()
+    ended.iter().take(ended.len().saturating_sub(threshold)).map(|pod| pod.key.clone()).collect()
 }
 
 /// Why a terminating pod is force-deleted.

@@ -27,7 +27,7 @@ use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::Expectations;
 use crate::indices::ByOwner;
 use crate::pod_control::{Error, Failure, PodControl};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, controller_ref};
 use plan::Scale;
 use set::Set;
@@ -53,22 +53,23 @@ struct Controller<K> {
 
 /// Starts the controller of ReplicaSets on tasks of the context.
 pub fn start(context: &Context, informers: &Informers) {
-    let sets = (&informers.replica_sets, &informers.replica_sets_by_owner);
-    start_kind::<ReplicaSet>(context, informers, sets, ("replicaset", "replicaset-controller"));
+    let sets = &informers.replica_sets;
+    let by_owner = &informers.replica_sets_by_owner;
+    start_kind::<ReplicaSet>(context, informers, sets, by_owner);
 }
 
 /// Starts the controller of ReplicationControllers on tasks of the context.
 pub fn start_replication(context: &Context, informers: &Informers) {
-    let sets = (&informers.replication_controllers, &informers.replication_controllers_by_owner);
-    let names = ("replicationcontroller", "replication-controller");
-    start_kind::<ReplicationController>(context, informers, sets, names);
+    let sets = &informers.replication_controllers;
+    let by_owner = &informers.replication_controllers_by_owner;
+    start_kind::<ReplicationController>(context, informers, sets, by_owner);
 }
 
 fn start_kind<K: Set>(
     context: &Context,
     informers: &Informers,
-    (sets, sets_by_owner): (&Informer<K>, &ByOwner<K>),
-    (name, component): (&'static str, &'static str),
+    sets: &Informer<K>,
+    sets_by_owner: &ByOwner<K>,
 ) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, sets);
@@ -80,13 +81,14 @@ fn start_kind<K: Set>(
         pods: informers.pods.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
         sets_by_owner: sets_by_owner.clone(),
-        control: PodControl::new(context, component),
+        control: PodControl::new(context, K::EVENT_SOURCE),
         set_writes: Expectations::default(),
         statuses: Batching::new(MAX_STATUS_DELAY),
         queue: queue.clone(),
     });
     let caches: [&dyn Cache; 2] = [sets, &informers.pods];
-    wiring::run(context, (name, queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: K::CONTROLLER_NAME, queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl<K: Set> Controller<K> {
@@ -102,15 +104,15 @@ impl<K: Set> Controller<K> {
         let pods_api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &pods_api, &selector.to_string(), uid).await?;
-        let seen = self.pods.revision();
+        let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
-        let alive = |uid: &str| {
+        let is_alive = |uid: &str| {
             pods.iter()
                 .any(|pod| pod.metadata.uid.as_deref() == Some(uid) && pod_rules::status::is_active(pod))
         };
-        if !self.control.writes.met(key, seen, alive)
-            || !self.set_writes.met(key, self.sets.revision(), |_| false)
+        if !self.control.writes.met(key, cache_revision, is_alive)
+            || !self.set_writes.are_writes_observed(key, self.sets.revision())
         {
             return Ok(AWAIT_CACHE);
         }
@@ -144,14 +146,14 @@ impl<K: Set> Controller<K> {
     }
 
     async fn scale(&self, key: &ObjectKey, set: &K, scale: Scale) -> Result<(), Failure> {
-        let about = reference(set);
+        let involved_object = reference(set);
         match scale {
             Scale::Nothing => Ok(()),
             Scale::Create(count) => {
                 let pod = plan::new_pod(&set.view(), controller_ref::owner_reference(set));
-                self.control.create_replicas(key, &about, &pod, count).await
+                self.control.create_replicas(key, &involved_object, &pod, count).await
             }
-            Scale::Delete(victims) => self.control.delete(key, &about, &victims).await,
+            Scale::Delete(victims) => self.control.delete(key, &involved_object, &victims).await,
         }
     }
 
@@ -172,7 +174,7 @@ impl<K: Set> Controller<K> {
             return Ok(Next::After(wait));
         }
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
-        self.set_writes.write_status(key, &api, &set.reported(status)).await?;
+        self.set_writes.write_status(key, &api, &set.with_status(status)).await?;
         Ok(Next::Done)
     }
 }

@@ -17,6 +17,10 @@ use crate::indices::Selector;
 pub(crate) trait Set:
     Object + Serialize + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
 {
+    const CONTROLLER_NAME: &'static str;
+    const EVENT_SOURCE: &'static str;
+
+    /// The object as a ReplicaSet, which is all that the planner knows.
     fn view(&self) -> Cow<'_, ReplicaSet>;
 
     fn selector(&self) -> Option<Selector<'_>>;
@@ -24,10 +28,12 @@ pub(crate) trait Set:
     /// Whether its status has `terminatingReplicas`.
     const COUNTS_TERMINATING: bool;
 
-    fn reported(&self, status: ReplicaSetStatus) -> Self;
+    fn with_status(&self, status: ReplicaSetStatus) -> Self;
 }
 
 impl Set for ReplicaSet {
+    const CONTROLLER_NAME: &'static str = "replicaset";
+    const EVENT_SOURCE: &'static str = "replicaset-controller";
     const COUNTS_TERMINATING: bool = true;
 
     fn selector(&self) -> Option<Selector<'_>> {
@@ -38,12 +44,14 @@ impl Set for ReplicaSet {
         Cow::Borrowed(self)
     }
 
-    fn reported(&self, status: ReplicaSetStatus) -> Self {
+    fn with_status(&self, status: ReplicaSetStatus) -> Self {
         Self { status: Some(status), ..self.clone() }
     }
 }
 
 impl Set for ReplicationController {
+    const CONTROLLER_NAME: &'static str = "replicationcontroller";
+    const EVENT_SOURCE: &'static str = "replication-controller";
     const COUNTS_TERMINATING: bool = false;
 
     fn selector(&self) -> Option<Selector<'_>> {
@@ -73,7 +81,7 @@ impl Set for ReplicationController {
         })
     }
 
-    fn reported(&self, status: ReplicaSetStatus) -> Self {
+    fn with_status(&self, status: ReplicaSetStatus) -> Self {
         let status = ReplicationControllerStatus {
             available_replicas: status.available_replicas,
             conditions: status.conditions.map(|all| all.into_iter().map(older).collect()),

@@ -22,7 +22,7 @@ use pod_rules::status;
 use serde_json::json;
 
 use crate::finalizers::{self, Step};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{ByOwner, Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 8;
@@ -65,7 +65,9 @@ pub fn start(context: &Context, informers: &Informers) {
         let is_gone =
             |old: &&Arc<PartialPod>| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid);
         for pod in change.old.filter(is_gone).into_iter().chain(change.new.filter(|pod| plan::is_done(pod))) {
-            resource_claims::names(pod).for_each(|name| claims.add(key_beside(pod, name)));
+            for name in resource_claims::names(pod) {
+                claims.add(key_beside(pod, name));
+            }
         }
     });
     wiring::enqueue_on_change(&claim_queue, &informers.resource_claims);
@@ -88,17 +90,12 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 3] =
         [&informers.pods, &informers.resource_claims, &informers.resource_claim_templates];
-    let workers = ("resourceclaim-pods", pod_queue, WORKERS);
+    let workers = Workers { name: "resourceclaim-pods", queue: pod_queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_pod));
-    wiring::run(
-        context,
-        ("resourceclaim", claim_queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move {
-            controller.sync_claim(&key).await.or_else(|error| finalizers::written::<()>(Err(error)))
-        },
-    );
+    let workers = Workers { name: "resourceclaim", queue: claim_queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, |controller, key| async move {
+        controller.sync_claim(&key).await.or_else(|error| finalizers::written::<()>(Err(error)))
+    });
 }
 
 /// Queues the pods that refer to an object which changed.
@@ -249,16 +246,18 @@ impl Controller {
         let mut remaining = Vec::new();
         let mut next = Next::Done;
         for consumer in resource_claims::consumers(&cached) {
-            let is_it = |pod: &PartialPod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
+            let is_consumer = |pod: &PartialPod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
             let pod = self.pods.get(&ObjectKey::new(key.namespace.as_str(), consumer.name.as_str()));
-            let is_needed = match pod.filter(|pod| is_it(pod)) {
+            let is_needed = match pod.filter(|pod| is_consumer(pod)) {
                 _ if !plan::is_pod(consumer) => true,
                 Some(pod) => !plan::is_done(&pod),
                 // The cache may be behind the scheduler's.
                 None => {
                     next = Next::After(RECHECK_INTERVAL);
                     let pods: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-                    pods.get_opt(&consumer.name).await?.is_some_and(|pod| is_it(&pod) && !plan::is_done(&pod))
+                    pods.get_opt(&consumer.name)
+                        .await?
+                        .is_some_and(|pod| is_consumer(&pod) && !plan::is_done(&pod))
                 }
             };
             if is_needed {

@@ -31,7 +31,7 @@ use serde_json::Value;
 
 use crate::resources::{Resources, WatchedKind};
 use crate::tuning::Tuning;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, batching, live};
 
 /// The number of concurrent reconciles.
@@ -78,7 +78,8 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
         &informers.persistent_volume_claims,
         resources,
     ];
-    wiring::run(context, ("resource-quota", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "resource-quota", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {

@@ -19,7 +19,7 @@ use kube::api::PostParams;
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
 use crate::informers::ROOT_CA;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::Action;
 
 /// The number of concurrent reconciles.
@@ -52,7 +52,8 @@ pub fn start(context: &Context, informers: &Informers, authority: &str) {
         authority: authority.into(),
     };
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.root_ca_config_maps];
-    wiring::run(context, ("root-ca", queue, WORKERS), &caches, publisher, wiring::call!(reconcile));
+    let workers = Workers { name: "root-ca", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, publisher, wiring::call!(reconcile));
 }
 
 impl Publisher {

@@ -16,7 +16,7 @@ use kube::api::PostParams;
 
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 2;
@@ -46,7 +46,8 @@ pub fn start(context: &Context, informers: &Informers) {
         accounts: informers.service_accounts.clone(),
     };
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.service_accounts];
-    wiring::run(context, ("service-account", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "service-account", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

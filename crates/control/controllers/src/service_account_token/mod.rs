@@ -24,7 +24,7 @@ use serde_json::json;
 
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::Action;
 pub(crate) use plan::{account, belongs_to};
 pub(crate) use signer::LEGACY_ISSUER;
@@ -74,16 +74,13 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
         let account = ObjectKey::of(&**change.latest());
         let of_account = |secret: &Arc<Secret>| plan::account(secret) == Some(account.name.as_str());
         let secrets = tokens.in_namespace(&account.namespace).into_iter().filter(of_account);
-        secrets.for_each(|secret| keys.add(ObjectKey::of(&*secret)));
+        for secret in secrets {
+            keys.add(ObjectKey::of(&*secret));
+        }
     });
     let caches: [&dyn Cache; 2] = [secrets, accounts];
-    wiring::run(
-        context,
-        ("service-account-token", queue, WORKERS),
-        &caches,
-        issuer,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "service-account-token", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, issuer, wiring::call!(reconcile));
 }
 
 impl Issuer {
@@ -126,7 +123,7 @@ impl Issuer {
             Action::Write(filled) => {
                 secrets.replace(&key.name, &PostParams::default(), &filled).await.map(drop)
             }
-            Action::Issue(mut filled, request) => {
+            Action::Issue { secret: mut filled, request } => {
                 let parameters = PostParams::default();
                 let token = match (&self.signer, &account) {
                     (Some(signer), Some(account)) => {

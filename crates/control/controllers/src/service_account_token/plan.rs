@@ -19,10 +19,10 @@ pub enum Action {
     Nothing,
     /// Its ServiceAccount was deleted, or replaced by another of the same name.
     Delete,
-    /// It has a token, and something beside that is not right.
+    /// It has a token, but its other entries or its annotations are out of date.
     Write(Box<Secret>),
-    /// It gets a token that is issued so, and all else.
-    Issue(Box<Secret>, Box<TokenRequest>),
+    /// It lacks a token: request one, and write it with the other entries.
+    Issue { secret: Box<Secret>, request: Box<TokenRequest> },
 }
 
 /// The account that a Secret names.
@@ -72,7 +72,7 @@ pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) 
         data.insert(NAMESPACE.to_owned(), ByteString(namespace.into_bytes()));
     }
     if data.get(TOKEN).is_none_or(|token| token.0.is_empty()) {
-        return Action::Issue(filled.into(), request(secret).into());
+        return Action::Issue { secret: filled.into(), request: request(secret).into() };
     }
     if filled == *secret { Action::Nothing } else { Action::Write(filled.into()) }
 }

@@ -27,7 +27,7 @@ fn account(uid: &str) -> ServiceAccount {
 #[test]
 fn a_secret_gets_a_token_that_is_bound_to_it() {
     let account = account("1");
-    let Action::Issue(mut filled, request) = plan(&secret(None), Some(&account), "PEM") else {
+    let Action::Issue { secret: mut filled, request } = plan(&secret(None), Some(&account), "PEM") else {
         panic!("it has no token")
     };
     let spec = request.spec.as_ref().expect("a specification");

@@ -21,7 +21,7 @@ use kube::api::PostParams;
 use crate::Informers;
 use crate::finalizers::{self, Step, written};
 use crate::resources::Resources;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 1;
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -52,10 +52,10 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         queue: queue.clone(),
     };
     let listener = controller.clone();
-    resources.on_kind(move |followed| {
-        if &*followed.name == ADDRESSES {
+    resources.on_kind(move |watched| {
+        if &*watched.name == ADDRESSES {
             let controller = listener.clone();
-            followed.objects.on_change(Box::new(move |change| {
+            watched.objects.on_change(Box::new(move |change| {
                 if change.new.is_none() {
                     controller.wake_leaving();
                 }
@@ -63,15 +63,18 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         }
     });
     let caches: [&dyn Cache; 2] = [&informers.service_cidrs, resources];
-    wiring::run(context, ("service-cidr", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "service-cidr", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {
     /// Queues the terminating ServiceCIDRs.
     fn wake_leaving(&self) {
         let ranges = self.ranges.list();
-        let leaving = ranges.iter().filter(|range| range.metadata.deletion_timestamp.is_some());
-        leaving.for_each(|range| self.queue.add(ObjectKey::of(&**range)));
+        let terminating = ranges.iter().filter(|range| range.metadata.deletion_timestamp.is_some());
+        for range in terminating {
+            self.queue.add(ObjectKey::of(&**range));
+        }
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
@@ -96,8 +99,8 @@ impl Controller {
                 return self.set_state(&range, plan::TERMINATING).await;
             }
             Some(deleted) => {
-                let rested = self.context.clock.now().duration_since(deleted.0);
-                let left = GRACE.saturating_sub(rested.try_into().unwrap_or_default());
+                let since_deletion = self.context.clock.now().duration_since(deleted.0);
+                let left = GRACE.saturating_sub(since_deletion.try_into().unwrap_or_default());
                 if !left.is_zero() {
                     return Ok(Next::After(left));
                 }
@@ -113,8 +116,7 @@ impl Controller {
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        let objects =
-            self.resources.get(ADDRESSES).map(|followed| followed.objects.list()).unwrap_or_default();
+        let objects = self.resources.get(ADDRESSES).map(|watched| watched.objects.list()).unwrap_or_default();
         objects.iter().filter_map(|object| plan::address(object.metadata())).collect()
     }
 

@@ -11,14 +11,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 
 /// The status, reason and message of the `Ready` condition.
-pub type State = (&'static str, &'static str, &'static str);
+#[derive(Clone, Copy)]
+pub struct State {
+    pub status: &'static str,
+    pub reason: &'static str,
+    pub message: &'static str,
+}
 
-pub const READY: State = ("True", "", "Kubernetes Service CIDR is ready");
-pub const TERMINATING: State = (
-    "False",
-    "Terminating",
-    "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
-);
+pub const READY: State = State { status: "True", reason: "", message: "Kubernetes Service CIDR is ready" };
+pub const TERMINATING: State = State {
+    status: "False",
+    reason: "Terminating",
+    message: "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
+};
 
 /// The address that an object stands for, if an API server gave it to a Service.
 pub fn address(metadata: &ObjectMeta) -> Option<IpAddr> {
@@ -52,22 +57,19 @@ pub fn is_needed(object: &ServiceCIDR, all: &[Arc<ServiceCIDR>], addresses: &[Ip
 }
 
 /// The status with this state; `None` if it is already set.
-pub fn status(
-    object: &ServiceCIDR,
-    (state, reason, message): State,
-    now: Timestamp,
-) -> Option<ServiceCIDRStatus> {
+pub fn status(object: &ServiceCIDR, state: State, now: Timestamp) -> Option<ServiceCIDRStatus> {
+    let State { status, reason, message } = state;
     let mut conditions =
         object.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let before = conditions.iter().position(|condition| condition.type_ == "Ready");
     let before = before.map(|at| conditions.remove(at));
-    let same = before.as_ref().filter(|before| before.status == state);
+    let same = before.as_ref().filter(|before| before.status == status);
     if same.is_some_and(|before| before.reason == reason && before.message == message) {
         return None;
     }
     conditions.push(Condition {
         type_: "Ready".to_owned(),
-        status: state.to_owned(),
+        status: status.to_owned(),
         reason: reason.to_owned(),
         message: message.to_owned(),
         observed_generation: None,

@@ -70,7 +70,7 @@ fn a_condition_is_written_only_when_it_changes() {
         let conditions =
             object.status.as_ref().and_then(|status| status.conditions.clone()).expect("conditions");
         assert_eq!(conditions.len(), 1);
-        assert_eq!((conditions[0].status.as_str(), conditions[0].last_transition_time.0), (state.0, at));
+        assert_eq!((conditions[0].status.as_str(), conditions[0].last_transition_time.0), (state.status, at));
         assert_eq!(plan::status(&object, state, later), None);
     }
 }

@@ -37,7 +37,7 @@ use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::revisions::{self, History, RevisionStore, Synced};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 use plan::{Action, Revisions};
 use retention::Replica;
@@ -108,7 +108,8 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.controller_revisions,
         &informers.persistent_volume_claims,
     ];
-    wiring::run(context, ("statefulset", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "statefulset", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// A pod may wait for its old PVC to be deleted, or to lose the owner that dooms it.
@@ -133,7 +134,9 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(set) = self.sets.get(key) else {
             let all = [&self.pod_writes, &self.set_writes, &self.claim_writes];
-            all.into_iter().for_each(|writes| writes.forget(key));
+            for writes in all {
+                writes.forget(key);
+            }
             self.revisions.forget(key);
             self.statuses.forget(key);
             return Ok(Next::Done);
@@ -145,10 +148,10 @@ impl Controller {
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.pod_writes.resolve(key, &api, &selector.to_string(), uid).await?;
-        let seen = self.pods.revision();
+        let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
-        if !self.is_fresh(key, seen, &pods) {
+        if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
         let claims = plan::claims(&set, &selector, &pods);
@@ -165,8 +168,9 @@ impl Controller {
             self.write_status(key, &set, plan.status).await?;
         }
         // A pod may have become available during the writes above.
-        let wait =
-            plan.wake.map(|at| Duration::try_from(at.duration_since(self.clock.now())).unwrap_or_default());
+        let wait = plan
+            .requeue_at
+            .map(|at| Duration::try_from(at.duration_since(self.clock.now())).unwrap_or_default());
         let next = wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After);
         let mut used: BTreeSet<String> =
             owned.iter().map(|pod| identity::revision(pod).to_owned()).collect_btree();
@@ -222,14 +226,14 @@ impl Controller {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
-    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
-        let alive = |uid: &str| {
+    fn is_fresh(&self, key: &ObjectKey, cache_revision: u64, pods: &[Arc<PartialPod>]) -> bool {
+        let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        self.pod_writes.met(key, seen, alive)
-            && self.set_writes.met(key, self.sets.revision(), |_| false)
+        self.pod_writes.met(key, cache_revision, is_alive)
+            && self.set_writes.are_writes_observed(key, self.sets.revision())
             && self.revisions.met(key)
-            && self.claim_writes.met(key, self.claims.revision(), |_| false)
+            && self.claim_writes.are_writes_observed(key, self.claims.revision())
     }
 
     /// Syncs the StatefulSet's revisions; `None` if that must be retried.
@@ -423,12 +427,12 @@ impl Controller {
         pod: &str,
         result: Result<(), Error>,
     ) -> Result<(), Error> {
-        let about = reference(set);
+        let involved_object = reference(set);
         let what = format!("{} Pod {pod} in StatefulSet {}", verb.to_ascii_lowercase(), identity::name(set));
         match &result {
             Ok(()) => {
                 self.events.event(
-                    &about,
+                    &involved_object,
                     EventType::Normal,
                     &format!("Successful{verb}"),
                     format!("{what} successful"),
@@ -436,7 +440,7 @@ impl Controller {
             }
             Err(error) => {
                 let note = format!("{what} failed error: {error}");
-                self.events.event(&about, EventType::Warning, &format!("Failed{verb}"), note);
+                self.events.event(&involved_object, EventType::Warning, &format!("Failed{verb}"), note);
             }
         }
         result

@@ -54,7 +54,7 @@ pub(crate) struct Plan {
     pub actions: Vec<Action>,
     pub status: StatefulSetStatus,
     /// When a pod that is ready becomes available.
-    pub wake: Option<Timestamp>,
+    pub requeue_at: Option<Timestamp>,
 }
 
 /// Whether the next stage of a reconcile may begin.
@@ -111,7 +111,7 @@ pub(crate) fn plan(
     }
     let snapshot = Snapshot { set, revisions, now, slots, condemned };
     let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { snapshot.actions() };
-    Plan { actions, status: snapshot.status(), wake: snapshot.next_available() }
+    Plan { actions, status: snapshot.status(), requeue_at: snapshot.next_available() }
 }
 
 /// Upstream handles the replicas of a parallel set in batches of 1, 2, 4 and so on. One that fails holds up the later batches,

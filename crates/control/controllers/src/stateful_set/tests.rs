@@ -194,7 +194,7 @@ fn the_status_is_reported() {
     assert_eq!(status.current_revision.as_deref(), Some("new"), "the update is complete");
     assert_eq!((status.current_replicas, status.updated_replicas), (Some(3), Some(3)));
     let slow = planned(&set(&json!({"minReadySeconds": 10})), "0");
-    assert_eq!(slow.wake, Some(now() + SignedDuration::from_secs(5)));
+    assert_eq!(slow.requeue_at, Some(now() + SignedDuration::from_secs(5)));
     assert_eq!((slow.status.ready_replicas, slow.status.available_replicas), (Some(1), Some(0)));
 }
 

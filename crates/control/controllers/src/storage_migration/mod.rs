@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::api_errors::{is_conflict, is_not_found, is_object_not_found, message};
 use crate::resources::{Discovered, Resources, discover};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use plan::{Outcome, Phase};
 
 /// The number of concurrent migrations.
@@ -38,21 +38,16 @@ struct Controller {
 pub fn start(context: &Context, resources: &Resources) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
-    resources.on_kind(move |followed| {
-        if &*followed.name == MIGRATIONS {
+    resources.on_kind(move |watched| {
+        if &*watched.name == MIGRATIONS {
             let keys = keys.clone();
-            followed.objects.on_change(Box::new(move |change| keys.add(change.latest().key().name)));
+            watched.objects.on_change(Box::new(move |change| keys.add(change.latest().key().name)));
         }
     });
     let controller = Controller { context: context.clone() };
     let caches: [&dyn Cache; 0] = [];
-    wiring::run(
-        context,
-        ("storage-migration", queue, WORKERS),
-        &caches,
-        controller,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "storage-migration", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {
@@ -61,13 +56,13 @@ impl Controller {
         if plan::is_done(&migration) {
             return Ok(Next::Done);
         }
-        let found = discover(&self.context.client).await?;
+        let discovery = discover(&self.context.client).await?;
         let (group, plural) = plan::wanted(&migration);
-        let wanted = found.kinds.iter().find(|kind| kind.api.group == group && kind.api.plural == plural);
+        let wanted = discovery.kinds.iter().find(|kind| kind.api.group == group && kind.api.plural == plural);
         let outcome = match wanted {
             Some(kind) if kind.supports(&["list", "patch"]) => self.migrate(&migration, kind).await?,
             // The resource may exist behind an aggregated API server that is down.
-            None if found.is_incomplete_for(group) => return Ok(Next::After(plan::RECHECK_INTERVAL)),
+            None if discovery.is_incomplete_for(group) => return Ok(Next::After(plan::RECHECK_INTERVAL)),
             _ => match plan::may_appear(&migration, self.context.clock.now()) {
                 Some(wait) => return Ok(Next::After(wait)),
                 None => Outcome::Failed("resource not found".to_owned()),
@@ -76,7 +71,7 @@ impl Controller {
         let phase = match outcome {
             Outcome::Gone => return Ok(Next::Done),
             Outcome::Complete => Phase::Succeeded,
-            Outcome::Failed(why) => Phase::Failed(why),
+            Outcome::Failed(message) => Phase::Failed(message),
         };
         self.write_status(name, &phase, None).await
     }
@@ -133,8 +128,8 @@ impl Controller {
                 None => break,
             }
         }
-        let still = self.migrations().get_opt(name).await?;
-        let same = still.is_some_and(|still| still.metadata.uid == migration.metadata.uid);
+        let current = self.migrations().get_opt(name).await?;
+        let same = current.is_some_and(|current| current.metadata.uid == migration.metadata.uid);
         Ok(if same { Outcome::Complete } else { Outcome::Gone })
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
@@ -30,47 +31,44 @@ pub enum Phase {
     Failed(String),
 }
 
-impl Phase {
-    fn words(&self) -> (&'static str, &'static str, &str) {
-        match self {
-            Phase::Running => ("Running", "StorageVersionMigrationInProgress", ""),
-            Phase::Succeeded => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
-            Phase::Failed(why) => ("Failed", "StorageVersionMigrationFailed", why),
-        }
-    }
-}
-
-/// Whether it has come to its end.
+/// Whether it has succeeded or failed.
 pub fn is_done(migration: &DynamicObject) -> bool {
-    let conditions = migration.data["status"]["conditions"].as_array().into_iter().flatten();
-    let mut ends = conditions.filter(|c| c["type"] == "Succeeded" || c["type"] == "Failed");
-    ends.any(|condition| condition["status"] == "True")
+    let conditions = migration.data["status"]["conditions"].array_or_empty().iter();
+    let mut terminal =
+        conditions.filter(|condition| condition["type"] == "Succeeded" || condition["type"] == "Failed");
+    terminal.any(|condition| condition["status"] == "True")
 }
 
 /// The group and the plural of what is to be written.
 pub fn wanted(migration: &DynamicObject) -> (&str, &str) {
     let resource = &migration.data["spec"]["resource"];
-    (resource["group"].as_str().unwrap_or(""), resource["resource"].as_str().unwrap_or(""))
+    (resource.str_field("group"), resource.str_field("resource"))
 }
 
 /// The delay before checking again for a missing resource; `None` if the migration no longer waits for it.
 pub fn may_appear(migration: &DynamicObject, now: Timestamp) -> Option<Duration> {
-    let made = migration.metadata.creation_timestamp.as_ref()?.0;
-    (now.duration_since(made) < GRACE).then_some(RECHECK_INTERVAL)
+    let created = migration.metadata.creation_timestamp.as_ref()?.0;
+    (now.duration_since(created) < GRACE).then_some(RECHECK_INTERVAL)
 }
 
-/// The conditions of a migration of which this has become true: it alone, of those that are a migrator's.
+/// The conditions of a migration that has entered `phase`. A final phase makes `Running` false.
 pub fn conditions(migration: &DynamicObject, phase: &Phase, now: Timestamp) -> Vec<Value> {
-    let (kind, reason, why) = phase.words();
-    let known = migration.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let (kind, reason, message) = match phase {
+        Phase::Running => ("Running", "StorageVersionMigrationInProgress", ""),
+        Phase::Succeeded => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
+        Phase::Failed(message) => ("Failed", "StorageVersionMigrationFailed", message.as_str()),
+    };
+    let known = migration.data["status"]["conditions"].array_or_empty();
     let mut all: Vec<Value> = known.iter().filter(|condition| condition["type"] != kind).cloned().collect();
     let stamp = Value::from(api_machinery::clock::rfc3339(now));
-    for condition in all.iter_mut().filter(|c| c["type"] == "Running" && c["status"] == "True") {
+    for condition in
+        all.iter_mut().filter(|condition| condition["type"] == "Running" && condition["status"] == "True")
+    {
         condition["status"] = "False".into();
         condition["lastTransitionTime"] = stamp.clone();
     }
     let same = known.iter().find(|condition| condition["type"] == kind && condition["status"] == "True");
     let since = same.map_or(stamp, |condition| condition["lastTransitionTime"].clone());
-    all.push(json!({"type": kind, "status": "True", "reason": reason, "message": why, "lastTransitionTime": since}));
+    all.push(json!({"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": since}));
     all
 }

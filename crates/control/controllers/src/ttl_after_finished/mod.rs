@@ -17,7 +17,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, job};
 
 const WORKERS: usize = 2;
@@ -38,8 +38,8 @@ pub fn start(context: &Context, informers: &Informers) {
         jobs: informers.jobs.clone(),
     });
     let caches: [&dyn Cache; 1] = [&informers.jobs];
-    let work = ("ttl-after-finished", queue, WORKERS);
-    wiring::run(context, work, &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "ttl-after-finished", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// When a Job is to be deleted; `None` if it is not over, stays, or is being deleted already.

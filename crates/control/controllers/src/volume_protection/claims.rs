@@ -14,7 +14,7 @@ use super::{WORKERS, plan};
 use crate::Informers;
 use crate::finalizers::{self, Step, written};
 use crate::indices::protected_pvcs;
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 /// How long to wait for the pod cache to reach the PVC's deletion before listing pods live.
 const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -40,7 +40,9 @@ pub fn start(context: &Context, informers: &Informers) {
                 && protected_pvcs(new) == protected_pvcs(old)
         });
         if !same {
-            protected_pvcs(old).into_iter().for_each(|claim| keys.add(claim));
+            for claim in protected_pvcs(old) {
+                keys.add(claim);
+            }
         }
     });
     let controller = Controller {
@@ -50,7 +52,8 @@ pub fn start(context: &Context, informers: &Informers) {
         by_claim: informers.pods_by_claim.clone(),
     };
     let caches: [&dyn Cache; 2] = [&informers.persistent_volume_claims, &informers.pods];
-    wiring::run(context, ("claim-protection", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "claim-protection", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

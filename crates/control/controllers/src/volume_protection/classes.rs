@@ -14,7 +14,7 @@ use kube::api::PostParams;
 use super::{WORKERS, plan};
 use crate::Informers;
 use crate::finalizers::{self, Step, written};
-use crate::wiring::{self, Cache};
+use crate::wiring::{self, Cache, Workers};
 
 #[derive(Clone)]
 struct Controller {
@@ -49,14 +49,17 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.persistent_volumes,
         &informers.persistent_volume_claims,
     ];
-    wiring::run(context, ("class-protection", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    let workers = Workers { name: "class-protection", queue, count: WORKERS };
+    wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 /// Queues the classes that an object no longer refers to.
 fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
     let old = old.unwrap_or_default();
     let new = new.unwrap_or_default();
-    old.difference(&new).for_each(|name| queue.add(ObjectKey::new("", name.clone())));
+    for name in old.difference(&new) {
+        queue.add(ObjectKey::new("", name.clone()));
+    }
 }
 
 impl Controller {

@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::PostParams;
 
 use super::{WORKERS, plan};
+use crate::Informers;
 use crate::finalizers::{self, Step, written};
-use crate::{Informers, wiring};
+use crate::wiring::{self, Workers};
 
 #[derive(Clone)]
 struct Controller {
@@ -23,13 +24,8 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::enqueue_on_change(&queue, &informers.persistent_volumes);
     let controller =
         Controller { client: context.client.clone(), volumes: informers.persistent_volumes.clone() };
-    wiring::run(
-        context,
-        ("volume-protection", queue, WORKERS),
-        &[&informers.persistent_volumes],
-        controller,
-        wiring::call!(reconcile),
-    );
+    let workers = Workers { name: "volume-protection", queue, count: WORKERS };
+    wiring::run(context, workers, &[&informers.persistent_volumes], controller, wiring::call!(reconcile));
 }
 
 impl Controller {

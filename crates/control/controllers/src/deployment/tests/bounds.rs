@@ -46,8 +46,10 @@ fn shares_are_proportional() {
     ];
     for (replicas, surge, shares, expected) in table {
         let bounds = Bounds { replicas, surge, unavailable: 0, rolling: true };
-        let shares: Vec<Share> =
-            shares.iter().map(|&(size, most_before)| Share { size, most_before }).collect();
+        let shares: Vec<Share> = shares
+            .iter()
+            .map(|&(size, previous_max_replicas)| Share { size, previous_max_replicas })
+            .collect();
         assert_eq!(proportional(bounds, &shares), expected, "{bounds:?} {shares:?}");
     }
 }
@@ -61,7 +63,7 @@ fn shares_add_up() {
         let bounds = Bounds { replicas, surge, unavailable: 0, rolling: true };
         for (a, b, c) in (1..5).flat_map(|a| (1..=a).flat_map(move |b| (1..=b).map(move |c| (a, b, c)))) {
             let old = [a, b, c];
-            let shares = old.map(|size| Share { size, most_before: before });
+            let shares = old.map(|size| Share { size, previous_max_replicas: before });
             let new = proportional(bounds, &shares);
             let allowed = if replicas == 0 { 0 } else { bounds.most() };
             let why = format!("{bounds:?} {shares:?} -> {new:?}");

@@ -76,7 +76,7 @@ fn an_interrupted_plan_is_resumed() {
                     plan.updates.clear();
                 }
                 if cut < 2 {
-                    plan.forget.clear();
+                    plan.delete.clear();
                 }
             }
             cluster.carry_out(plan);
@@ -84,7 +84,7 @@ fn an_interrupted_plan_is_resumed() {
                 cluster.deployment.status = status;
                 cluster.deployment.metadata.annotations = annotations;
             }
-            cluster.follow(super::super::world::size);
+            cluster.follow(super::super::working_sets::size);
         }
         assert_eq!(cluster.sizes(), [0, 3], "cut {cut}");
         assert_eq!(cluster.reason("Progressing"), "NewReplicaSetAvailable", "cut {cut}");
@@ -120,7 +120,7 @@ fn the_revision_history_limit_applies() {
     assert_eq!(revisions, [4, 5]);
     cluster.change(json!({"spec": {"revisionHistoryLimit": 0}}));
     cluster.sets[0].status.as_mut().expect("a status").replicas = 1;
-    assert_eq!(cluster.plan(now()).forget.len(), 0, "a set with pods is kept");
+    assert_eq!(cluster.plan(now()).delete.len(), 0, "a set with pods is kept");
     cluster.settle(now());
     assert_eq!(cluster.sets.len(), 1);
 }
@@ -221,7 +221,7 @@ fn the_progress_deadline_is_reported() {
     cluster.step(later(10));
     assert_eq!(cluster.reason("Progressing"), "ReplicaSetUpdated", "one more pod of the new version");
     let waiting = cluster.plan(later(20));
-    assert_eq!(waiting.wake, Some(later(10 + 60 + 1)));
+    assert_eq!(waiting.requeue_at, Some(later(10 + 60 + 1)));
     assert!(!writes(&cluster.deployment, &waiting), "nothing to write while it waits");
     cluster.step(later(71));
     let name = cluster.sets[1].metadata.name.clone().expect("named");
@@ -230,14 +230,14 @@ fn the_progress_deadline_is_reported() {
         cluster.condition("Progressing"),
         ("False".to_owned(), "ProgressDeadlineExceeded".to_owned(), late)
     );
-    assert_eq!(cluster.plan(later(72)).wake, None);
+    assert_eq!(cluster.plan(later(72)).requeue_at, None);
     assert_eq!(cluster.reason("Available"), "MinimumReplicasAvailable", "the old ones serve");
     cluster.settle(later(80));
     assert_eq!(cluster.reason("Progressing"), "NewReplicaSetAvailable", "late is better than never");
     let mut patient = Cluster::settled(deployment(json!({"spec": {"progressDeadlineSeconds": i32::MAX}})));
     assert_eq!(patient.reason("Progressing"), "", "no deadline, no condition");
     patient.change(version("2"));
-    assert_eq!(patient.plan(now()).wake, None);
+    assert_eq!(patient.plan(now()).requeue_at, None);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_deployment_that_is_deleted_moves_nothing() {
     cluster
         .change(json!({"metadata": {"deletionTimestamp": "2026-03-01T12:00:00Z"}, "spec": {"replicas": 9}}));
     let plan = cluster.plan(now());
-    assert!(plan.create.is_none() && plan.updates.is_empty() && plan.forget.is_empty());
+    assert!(plan.create.is_none() && plan.updates.is_empty() && plan.delete.is_empty());
 }
 
 #[test]

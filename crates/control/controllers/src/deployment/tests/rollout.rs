@@ -6,7 +6,7 @@ use api_machinery::entropy::Entropy;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::json;
 
-use super::super::world::size;
+use super::super::working_sets::size;
 use super::{Cluster, deployment, now, version};
 
 #[derive(Clone, Copy, Debug, Default)]

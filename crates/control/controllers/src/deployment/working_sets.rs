@@ -140,8 +140,8 @@ impl<'a> WorkingSets<'a> {
         let known = revision::of(&set.metadata) == revision::of(&self.deployment.metadata);
         let reported = self.conditions.get(status::PROGRESSING);
         let reported = reported.and_then(|condition| condition.message.as_deref());
-        let about_it = reported.is_some_and(|message| known || message.contains(&format!("{name:?}")));
-        if !about_it {
+        let is_reported = reported.is_some_and(|message| known || message.contains(&format!("{name:?}")));
+        if !is_reported {
             let message = format!("Found new replica set {name:?}");
             self.conditions.set(status::PROGRESSING, "True", status::SET_FOUND, message);
         }
@@ -150,16 +150,16 @@ impl<'a> WorkingSets<'a> {
     /// The new ReplicaSet's size: the desired replicas, as far as `maxSurge` allows. An old set's pods count until its
     /// status shows them removed, so the limit is never exceeded, even briefly.
     pub(crate) fn new_size(&self, new: usize) -> i32 {
-        let now = size(&self.sets[new]);
+        let current = size(&self.sets[new]);
         if !self.bounds.rolling {
             return self.bounds.replicas;
         }
         if self.old().any(|index| !is_observed(&self.sets[index])) {
-            return now;
+            return current;
         }
-        let there: i32 = self.sets.iter().map(pods).sum();
-        let headroom = self.bounds.most().saturating_sub(there).max(0);
-        now + headroom.min(self.bounds.replicas - now).max(0)
+        let existing_pods: i32 = self.sets.iter().map(pods).sum();
+        let headroom = self.bounds.most().saturating_sub(existing_pods).max(0);
+        current + headroom.min(self.bounds.replicas - current).max(0)
     }
 
     pub(crate) fn is_scaling(&self) -> bool {
@@ -206,7 +206,7 @@ impl<'a> WorkingSets<'a> {
             let set = &self.sets[*index];
             Share {
                 size: size(set),
-                most_before: revision::most(set).filter(|most| *most > 0).unwrap_or(reported),
+                previous_max_replicas: revision::most(set).filter(|most| *most > 0).unwrap_or(reported),
             }
         };
         let shares: Vec<Share> = active.iter().map(share).collect();

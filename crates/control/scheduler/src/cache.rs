@@ -32,14 +32,14 @@ pub struct ScheduledPod {
     /// Whether the binding is still unconfirmed.
     pub assumed: bool,
     /// Its requests and constraints.
-    pub usage: PodInfo,
+    pub info: PodInfo,
 }
 
 /// All nodes, the pods on them, and the objects that filters read.
 #[derive(Debug, Default)]
 pub struct SchedulerCache {
-    index: BTreeMap<String, usize>,
-    vacant: Vec<usize>,
+    slots_by_name: BTreeMap<String, usize>,
+    vacant_slots: Vec<usize>,
     names: Vec<String>,
     nodes: Vec<Option<Arc<Node>>>,
     present: usize,
@@ -91,7 +91,7 @@ impl SchedulerCache {
 
     /// The slot of a name.
     pub fn slot(&self, name: &str) -> Option<usize> {
-        self.index.get(name).copied()
+        self.slots_by_name.get(name).copied()
     }
 
     /// The images of nodes.
@@ -208,25 +208,25 @@ impl SchedulerCache {
 
     /// Looks up a bound or assumed pod.
     pub fn placement(&self, key: &ObjectKey) -> Option<Placement<'_>> {
-        self.pods.get(key).map(|placed| Placement { uid: &placed.uid, assumed: placed.assumed })
+        self.pods.get(key).map(|pod| Placement { uid: &pod.uid, assumed: pod.assumed })
     }
 
     /// The requests and constraints of a bound or assumed pod.
     pub fn usage(&self, key: &ObjectKey) -> Option<&PodInfo> {
-        self.pods.get(key).map(|placed| &placed.usage)
+        self.pods.get(key).map(|pod| &pod.info)
     }
 
     /// As [`SchedulerCache::usage`], if that pod has this UID and is on this node.
     pub(crate) fn usage_on(&self, key: &ObjectKey, uid: &str, node: &str) -> Option<&PodInfo> {
-        let placed = self.pods.get(key)?;
-        (placed.uid == uid && self.names[placed.slot] == node).then_some(&placed.usage)
+        let pod = self.pods.get(key)?;
+        (pod.uid == uid && self.names[pod.slot] == node).then_some(&pod.info)
     }
 
     fn slot_for(&mut self, name: &str) -> usize {
-        if let Some(slot) = self.index.get(name) {
+        if let Some(slot) = self.slots_by_name.get(name) {
             return *slot;
         }
-        let slot = self.vacant.pop().unwrap_or(self.nodes.len());
+        let slot = self.vacant_slots.pop().unwrap_or(self.nodes.len());
         let slots = self.nodes.len().max(slot + 1);
         self.nodes.resize(slots, None);
         self.names.resize(slots, String::new());
@@ -235,16 +235,16 @@ impl SchedulerCache {
         self.pods_on.resize(slots, BTreeSet::new());
         self.resources.grow(slots);
         name.clone_into(&mut self.names[slot]);
-        self.index.insert(name.to_owned(), slot);
+        self.slots_by_name.insert(name.to_owned(), slot);
         slot
     }
 
     /// Frees a slot that has neither a node nor pods.
     fn vacate(&mut self, slot: usize) {
         if self.nodes[slot].is_none() && self.resources.pod_count.requested[slot] == 0 {
-            self.index.remove(&self.names[slot]);
+            self.slots_by_name.remove(&self.names[slot]);
             self.names[slot].clear();
-            self.vacant.push(slot);
+            self.vacant_slots.push(slot);
         }
     }
 
@@ -285,7 +285,7 @@ impl SchedulerCache {
         key: &ObjectKey,
         uid: &str,
         node: &str,
-        mut usage: PodInfo,
+        mut info: PodInfo,
         assumed: bool,
     ) -> Option<usize> {
         if let Some(known) = self.pods.get_mut(key)
@@ -294,29 +294,29 @@ impl SchedulerCache {
         {
             // Only preemption reads these, so no count or index changes with them.
             known.assumed = assumed;
-            known.usage.started = usage.started;
-            known.usage.is_preempted = usage.is_preempted;
-            if known.usage == usage {
+            known.info.started = info.started;
+            known.info.is_preempted = info.is_preempted;
+            if known.info == info {
                 return None;
             }
         }
-        let left = self.remove_pod(key);
+        let freed_slot = self.remove_pod(key);
         let slot = self.slot_for(node);
-        self.pod_index.share(&mut usage.identity, &mut usage.constraints);
-        self.count(slot, &usage, 1);
-        self.ports[slot].extend(usage.ports.iter().cloned());
+        self.pod_index.share(&mut info.identity, &mut info.constraints);
+        self.count(slot, &info, 1);
+        self.ports[slot].extend(info.ports.iter().cloned());
         let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
-        self.pods.insert(key, Box::new(ScheduledPod { uid: uid.to_owned(), slot, assumed, usage }));
-        left
+        self.pods.insert(key, Box::new(ScheduledPod { uid: uid.to_owned(), slot, assumed, info }));
+        freed_slot
     }
 
     /// Removes a pod that was deleted, finished or failed to bind. Returns the slot where capacity was freed.
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<usize> {
-        let ScheduledPod { slot, usage, .. } = *self.pods.remove(key)?;
+        let ScheduledPod { slot, info, .. } = *self.pods.remove(key)?;
         self.pods_on[slot].remove(key);
-        self.count(slot, &usage, -1);
-        for port in &usage.ports {
+        self.count(slot, &info, -1);
+        for port in &info.ports {
             let ports = &mut self.ports[slot];
             if let Some(at) = ports.iter().position(|taken| taken == port) {
                 ports.swap_remove(at);
@@ -327,12 +327,12 @@ impl SchedulerCache {
     }
 
     /// Adds (`sign` 1) or subtracts (-1) a pod.
-    fn count(&mut self, slot: usize, usage: &PodInfo, sign: i64) {
+    fn count(&mut self, slot: usize, info: &PodInfo, sign: i64) {
         self.fits.forget(slot);
-        self.volumes.count(&usage.claims, sign);
-        self.pod_index.count(slot, &usage.identity, usage.constraints.as_ref(), sign);
-        self.resources.count(slot, usage, sign);
-        self.priorities[slot].count(usage, sign);
+        self.volumes.count(&info.claims, sign);
+        self.pod_index.count(slot, &info.identity, info.constraints.as_ref(), sign);
+        self.resources.count(slot, info, sign);
+        self.priorities[slot].count(info, sign);
     }
 }
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use api_machinery::selector::{LabelSelector as Compiled, Operator, Requirement};
+use api_machinery::selector::{LabelSelector as CompiledSelector, Operator, Requirement};
 use k8s_openapi::api::core::v1::{PodAffinityTerm, TopologySpreadConstraint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pod_rules::labels::{self, Labels};
@@ -54,20 +54,20 @@ pub const ANY_NAMESPACE: &str = "";
 #[derive(Debug)]
 pub struct AffinityTerm {
     /// A canonical form of the other fields, by which terms are compared.
-    text: String,
+    canonical: String,
     /// The namespaces by name.
     namespaces: Vec<String>,
     /// More namespaces, by their labels.
-    namespace_selector: Compiled,
+    namespace_selector: CompiledSelector,
     /// `labelSelector`, with `matchLabelKeys` and `mismatchLabelKeys`.
-    pub selector: Compiled,
+    pub selector: CompiledSelector,
     /// `topologyKey`.
     pub topology: String,
 }
 
 impl PartialEq for AffinityTerm {
     fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
+        self.canonical == other.canonical
     }
 }
 
@@ -81,7 +81,7 @@ impl PartialOrd for AffinityTerm {
 
 impl Ord for AffinityTerm {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.text.cmp(&other.text)
+        self.canonical.cmp(&other.canonical)
     }
 }
 
@@ -101,13 +101,13 @@ impl AffinityTerm {
         }
         let namespace_selector = compile(term.namespace_selector.as_ref());
         let nothing = [namespace_selector.is_nothing(), selector.is_nothing()];
-        let text = format!(
+        let canonical = format!(
             "{};{selector};{namespace_selector};{nothing:?};{}",
             namespaces.join(","),
             term.topology_key
         );
         Arc::new(AffinityTerm {
-            text,
+            canonical,
             namespaces,
             namespace_selector,
             selector,
@@ -126,15 +126,15 @@ impl AffinityTerm {
 
     /// Whether the term matches a pod whose namespace has these labels.
     pub fn matches_pod(&self, pod: &PodIdentity, namespace: Option<&Labels>) -> bool {
-        let here =
+        let in_namespace =
             self.namespaces.contains(&pod.namespace) || labels::matches(&self.namespace_selector, namespace);
-        here && labels::matches(&self.selector, Some(&pod.labels))
+        in_namespace && labels::matches(&self.selector, Some(&pod.labels))
     }
 }
 
 /// The API server rejects invalid selectors. One that is stored anyway selects nothing.
-fn compile(selector: Option<&LabelSelector>) -> Compiled {
-    labels::compile(selector).unwrap_or_else(|_| Compiled::nothing())
+fn compile(selector: Option<&LabelSelector>) -> CompiledSelector {
+    labels::compile(selector).unwrap_or_else(|_| CompiledSelector::nothing())
 }
 
 /// The requirements for `matchLabelKeys` or `mismatchLabelKeys`.
@@ -149,7 +149,7 @@ pub struct Peers<'a> {
     /// Their namespace.
     pub namespace: &'a str,
     /// Their labels.
-    pub selector: Cow<'a, Compiled>,
+    pub selector: Cow<'a, CompiledSelector>,
     /// The UID of their controller, if they must share one.
     pub owner: Option<&'a str>,
 }
@@ -185,7 +185,7 @@ pub struct Spread {
     /// Whether a node may lack the other constraints' topology labels. True for the system defaults.
     pub lenient: bool,
     /// `labelSelector`, with `matchLabelKeys`; `None` for a profile's default constraint.
-    pub selector: Option<Compiled>,
+    pub selector: Option<CompiledSelector>,
 }
 
 impl Spread {
@@ -269,23 +269,23 @@ fn terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
         let required = affinity_terms.required_during_scheduling_ignored_during_execution.iter().flatten();
         constraints.affinity_terms = required.map(term).collect();
         let preferred = affinity_terms.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        constraints
-            .preferred_terms
-            .extend(preferred.map(|one| (term(&one.pod_affinity_term), i64::from(one.weight))));
+        constraints.preferred_terms.extend(
+            preferred.map(|weighted| (term(&weighted.pod_affinity_term), i64::from(weighted.weight))),
+        );
     }
     if let Some(anti_affinity) = &affinity.pod_anti_affinity {
         let required = anti_affinity.required_during_scheduling_ignored_during_execution.iter().flatten();
         constraints.anti_affinity = required.map(term).collect();
         let preferred = anti_affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        constraints
-            .preferred_terms
-            .extend(preferred.map(|one| (term(&one.pod_affinity_term), -i64::from(one.weight))));
+        constraints.preferred_terms.extend(
+            preferred.map(|weighted| (term(&weighted.pod_affinity_term), -i64::from(weighted.weight))),
+        );
     }
     constraints
 }
 
 fn spreads(spec: &PartialPodSpec, identity: &PodIdentity, required: bool) -> Vec<Spread> {
     let constraints = spec.topology_spread_constraints.iter().flatten();
-    let wanted = constraints.filter(|one| Spread::is_required(one) == required);
-    wanted.map(|one| Spread::of(one, identity)).collect()
+    let wanted = constraints.filter(|constraint| Spread::is_required(constraint) == required);
+    wanted.map(|constraint| Spread::of(constraint, identity)).collect()
 }

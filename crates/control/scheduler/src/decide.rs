@@ -67,7 +67,7 @@ pub fn decide_with(
 /// the rest: those that the pod prefers, or the fullest when nodes are packed.
 fn nodes_to_score(cache: &SchedulerCache, pending: &PendingPod, inter_pod: &InterPodState<'_>) -> usize {
     let profile = &pending.profile;
-    let prefers = pending.preferring || profile.added_affinity.is_some() || inter_pod.is_attracted();
+    let prefers = pending.has_node_preference || profile.added_affinity.is_some() || inter_pod.is_attracted();
     match profile.percentage_to_score {
         // An error about its devices on one node keeps the pod off all.
         _ if pending.claims_devices => cache.slots(),
@@ -90,7 +90,9 @@ pub fn search(
         }
         feasible
     };
-    if let Some(names) = pending.named.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity)) {
+    if let Some(names) =
+        pending.node_names.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity))
+    {
         let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect_btree();
         return feasible_among(&mut slots.into_iter());
     }
@@ -109,10 +111,12 @@ pub fn search(
 /// The nodes that cannot run a pod and why, even if others can.
 pub fn refusals(cache: &SchedulerCache, pending: &PendingPod) -> Vec<(usize, Reject)> {
     let inter_pod = InterPodState::of(cache, pending);
-    let mut refused = Vec::new();
-    feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |slot, reject| refused.push((slot, reject)));
-    refused.stable_sort_by_key(|(slot, _)| *slot);
-    refused
+    let mut rejections = Vec::new();
+    feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |slot, reject| {
+        rejections.push((slot, reject))
+    });
+    rejections.stable_sort_by_key(|(slot, _)| *slot);
+    rejections
 }
 
 impl FitError {
@@ -131,7 +135,7 @@ impl FitError {
         }
         let filters = match self.nodes.first() {
             // The reason is the same for all nodes.
-            Some((_, Reject::PreFilter(why))) => why.clone(),
+            Some((_, Reject::PreFilter(reason))) => reason.clone(),
             _ => {
                 let reasons = self.nodes.iter().flat_map(|(_, reject)| reject.reasons(pending));
                 histogram(reasons.map(std::borrow::Cow::into_owned))
@@ -141,17 +145,14 @@ impl FitError {
         let mut message = format!("0/{total} nodes are available: {filters}.");
         let has_claims = pending.claims_devices && !matches!(self.nodes[0], (_, Reject::PreFilter(_)));
         let claims = if has_claims { "still not schedulable" } else { "no new claims to deallocate" };
-        message.push_str(&match preemption {
-            Preemption::Victims(..) => return message,
-            Preemption::Off => format!(" {claims}"),
-            Preemption::NotEligible(_) | Preemption::Hopeless(_) => format!(" {claims}, preemption: "),
-        });
         match preemption {
-            Preemption::Victims(..) | Preemption::Off => {}
-            Preemption::NotEligible(why) => message.push_str(why),
+            Preemption::Victims { .. } => {}
+            Preemption::Off => message.push_str(&format!(" {claims}")),
+            Preemption::NotEligible(reason) => message.push_str(&format!(" {claims}, preemption: {reason}")),
             Preemption::Hopeless(outcomes) => {
                 let outcomes = histogram(outcomes.iter().cloned());
-                message.push_str(&format!("0/{total} nodes are available: {outcomes}."));
+                message
+                    .push_str(&format!(" {claims}, preemption: 0/{total} nodes are available: {outcomes}."));
             }
         }
         message

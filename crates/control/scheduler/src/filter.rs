@@ -22,7 +22,7 @@ pub fn first_reject(
     first
 }
 
-/// Returns the feasible slots. For each other node, calls `refused` with the first filter that rejected it.
+/// Returns the feasible slots. For each other node, calls `on_reject` with the first filter that rejected it.
 ///
 /// Runs filter by filter instead of node by node: most filters do not apply to most pods, which is then checked once.
 pub fn feasible_nodes(
@@ -30,24 +30,24 @@ pub fn feasible_nodes(
     slots: impl IntoIterator<Item = usize>,
     pending: &PendingPod,
     inter_pod: &InterPodState<'_>,
-    refused: impl FnMut(usize, Reject),
+    on_reject: impl FnMut(usize, Reject),
 ) -> Vec<usize> {
-    let mut chain = FilterChain { left: Vec::from_iter(slots), refused };
-    chain.left.retain(|slot| cache.node(*slot).is_some());
+    let mut chain = FilterChain { feasible: Vec::from_iter(slots), on_reject };
+    chain.feasible.retain(|slot| cache.node(*slot).is_some());
     let has_filter = |filter| pending.profile.has_filter(filter);
-    if has_filter(Plugin::NodeAffinity) && pending.named.as_ref().is_some_and(Vec::is_empty) {
+    if has_filter(Plugin::NodeAffinity) && pending.node_names.as_ref().is_some_and(Vec::is_empty) {
         chain.pass(|_| Some(Reject::PreFilter("pod affinity terms conflict".to_owned())));
     }
-    if let Some(why) = cache.volumes().refusal(pending) {
-        chain.pass(|_| Some(Reject::PreFilter(why.clone())));
+    if let Some(reason) = cache.volumes().refusal(pending) {
+        chain.pass(|_| Some(Reject::PreFilter(reason.clone())));
     }
     if pending.claims_devices
-        && let Some(why) = cache.dra.refusal(&pending.pod)
+        && let Some(reason) = cache.dra.refusal(&pending.pod)
     {
-        chain.pass(|_| Some(Reject::PreFilter(why.clone())));
+        chain.pass(|_| Some(Reject::PreFilter(reason.clone())));
     }
     chain.pass(cache.node_match(pending, |node| node.reject.clone()));
-    let ports = &pending.usage.ports;
+    let ports = &pending.info.ports;
     if !ports.is_empty() && has_filter(Plugin::NodePorts) {
         chain.pass(|slot| ports::conflict(ports, cache.ports(slot)).then_some(Reject::Ports));
     }
@@ -56,17 +56,16 @@ pub fn feasible_nodes(
             cache.fit(pending, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
         );
     }
-    if !pending.usage.disks.is_empty() && has_filter(Plugin::VolumeRestrictions) {
+    if !pending.info.disks.is_empty() && has_filter(Plugin::VolumeRestrictions) {
         chain.pass(|slot| {
-            let mut in_use = cache.pods_on(slot).flat_map(|(_, pod)| pod.usage.disks.iter());
-            let is_taken =
-                in_use.any(|used| pending.usage.disks.iter().any(|disk| disk.conflicts_with(used)));
+            let mut in_use = cache.pods_on(slot).flat_map(|(_, pod)| pod.info.disks.iter());
+            let is_taken = in_use.any(|used| pending.info.disks.iter().any(|disk| disk.conflicts_with(used)));
             is_taken.then_some(Reject::Volumes(Conflict::Disk))
         });
     }
-    if !pending.usage.claims.is_empty() {
+    if !pending.info.claims.is_empty() {
         chain.pass(|slot| {
-            let on_node = cache.pods_on(slot).flat_map(|(_, pod)| pod.usage.claims.iter());
+            let on_node = cache.pods_on(slot).flat_map(|(_, pod)| pod.info.claims.iter());
             cache.volumes().conflict(pending, cache.node(slot)?, on_node).map(Reject::Volumes)
         });
     }
@@ -78,24 +77,29 @@ pub fn feasible_nodes(
     }
     if pending.claims_devices {
         let shortfall = |slot: usize| cache.dra.shortfall(&pending.pod, cache.node(slot)?);
+        // A selector that fails on one node rejects all of them, so that the mistake is noticed.
         let error = chain
-            .left
+            .feasible
             .iter()
             .filter_map(|slot| shortfall(*slot))
-            .find(|one| matches!(one, Shortfall::Error(_)));
+            .find(|shortfall| matches!(shortfall, Shortfall::Error(_)));
         chain.pass(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
     }
-    chain.left
+    chain.feasible
 }
 
 /// The slots that no filter has rejected so far.
 struct FilterChain<F> {
-    left: Vec<usize>,
-    refused: F,
+    feasible: Vec<usize>,
+    on_reject: F,
 }
 
 impl<F: FnMut(usize, Reject)> FilterChain<F> {
     fn pass(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
-        self.left.retain(|slot| filter(*slot).map(|reject| (self.refused)(*slot, reject)).is_none());
+        self.feasible.retain(|slot| {
+            let Some(reject) = filter(*slot) else { return true };
+            (self.on_reject)(*slot, reject);
+            false
+        });
     }
 }

@@ -26,14 +26,19 @@ pub struct Fit {
 #[derive(Debug, PartialEq)]
 pub struct FitKey {
     requests: Resources,
-    counted: (i64, i64),
+    nonzero_cpu: i64,
+    nonzero_memory: i64,
 }
 
 impl FitKey {
     /// Extracts them.
     pub fn by(pending: &PendingPod) -> FitKey {
-        let usage = &pending.usage;
-        FitKey { requests: usage.requests.clone(), counted: (usage.counted_cpu, usage.counted_memory) }
+        let info = &pending.info;
+        FitKey {
+            requests: info.requests.clone(),
+            nonzero_cpu: info.nonzero_cpu,
+            nonzero_memory: info.nonzero_memory,
+        }
     }
 }
 
@@ -63,7 +68,7 @@ pub struct Shortage {
     /// Extended resources, by their position in the pod's requests.
     pub extended: Vec<usize>,
     /// Whether a request exceeds the node's allocatable, so preemption cannot help.
-    pub hopeless: bool,
+    pub exceeds_allocatable: bool,
 }
 
 impl Shortage {
@@ -74,12 +79,12 @@ impl Shortage {
         pending: &PendingPod,
         freed: &PodTotals,
     ) -> Shortage {
-        let requests = &pending.usage.requests;
-        let mut hopeless = false;
+        let requests = &pending.info.requests;
+        let mut exceeds_allocatable = false;
         let mut lacks = |column: Option<&Column>, amount: i64, freed: i64| {
             let free = column.map_or(0, |column| column.free(slot));
             let is_short = amount > 0 && amount > free.saturating_add(freed);
-            hopeless |= is_short && amount > column.map_or(0, |column| column.allocatable[slot]);
+            exceeds_allocatable |= is_short && amount > column.map_or(0, |column| column.allocatable[slot]);
             is_short
         };
         let cpu = lacks(Some(&resources.cpu), requests.milli_cpu, freed.requests.milli_cpu);
@@ -94,7 +99,7 @@ impl Shortage {
             }
         }
         let pods = resources.pod_count.free(slot).saturating_add(freed.pods) < 1;
-        Shortage { pods, cpu, memory, ephemeral, extended, hopeless }
+        Shortage { pods, cpu, memory, ephemeral, extended, exceeds_allocatable }
     }
 
     /// Upstream's message for each resource.
@@ -106,7 +111,7 @@ impl Shortage {
             (self.ephemeral, "Insufficient ephemeral-storage"),
         ];
         let fixed = fixed.into_iter().filter(|(short, _)| *short).map(|(_, text)| Cow::Borrowed(text));
-        let names = pending.usage.requests.extended.keys().enumerate();
+        let names = pending.info.requests.extended.keys().enumerate();
         let others = names.filter(|(position, _)| self.extended.contains(position));
         fixed.chain(others.map(|(_, name)| Cow::Owned(format!("Insufficient {name}")))).collect()
     }
@@ -124,16 +129,18 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    /// The allocatable amount of a resource, and the requested amount including the pod. `counted` applies the default
+    /// The allocatable amount of a resource, and the requested amount including the pod. `with_defaults` applies the default
     /// CPU and memory requests. `None` if the resource is not scored.
-    fn taken(&self, resource: &str, counted: bool) -> Option<(i64, i64)> {
+    fn taken(&self, resource: &str, with_defaults: bool) -> Option<(i64, i64)> {
         let resources = self.resources;
         let slot = self.slot;
-        let usage = &self.pending.usage;
-        let requests = &usage.requests;
+        let info = &self.pending.info;
+        let requests = &info.requests;
         let (column, taken, requested) = match resource {
-            "cpu" if counted => (&resources.cpu, resources.counted_cpu[slot], usage.counted_cpu),
-            "memory" if counted => (&resources.memory, resources.counted_memory[slot], usage.counted_memory),
+            "cpu" if with_defaults => (&resources.cpu, resources.nonzero_cpu[slot], info.nonzero_cpu),
+            "memory" if with_defaults => {
+                (&resources.memory, resources.nonzero_memory[slot], info.nonzero_memory)
+            }
             "cpu" => (&resources.cpu, resources.cpu.requested[slot], requests.milli_cpu),
             "memory" => (&resources.memory, resources.memory.requested[slot], requests.memory),
             "ephemeral-storage" => {
@@ -145,23 +152,23 @@ impl Evaluation<'_> {
                 (column, column.requested[slot], requested)
             }
         };
-        let all = column.allocatable[slot];
-        (all > 0).then(|| (all, taken.saturating_add(requested)))
+        let allocatable = column.allocatable[slot];
+        (allocatable > 0).then(|| (allocatable, taken.saturating_add(requested)))
     }
 
     fn allocation(&self) -> i64 {
         let profile = &self.pending.profile;
-        let points = |all: i64, taken: i64| match &profile.strategy {
-            Strategy::LeastAllocated => (MILLION - fraction(taken, all)) * MAX_SCORE / MILLION,
-            Strategy::MostAllocated => fraction(taken, all) * MAX_SCORE / MILLION,
-            Strategy::Ratio(shape) => along(shape, fraction(taken, all) * 100 / MILLION),
+        let points = |allocatable: i64, taken: i64| match &profile.strategy {
+            Strategy::LeastAllocated => (MILLION - fraction(taken, allocatable)) * MAX_SCORE / MILLION,
+            Strategy::MostAllocated => fraction(taken, allocatable) * MAX_SCORE / MILLION,
+            Strategy::Ratio(shape) => along(shape, fraction(taken, allocatable) * 100 / MILLION),
         };
         let is_ratio = matches!(profile.strategy, Strategy::Ratio(_));
         let mut sum = 0;
         let mut weights = 0;
         for scored in &profile.resources {
-            let Some((all, taken)) = self.taken(&scored.resource, true) else { continue };
-            let points = points(all, taken);
+            let Some((allocatable, taken)) = self.taken(&scored.resource, true) else { continue };
+            let points = points(allocatable, taken);
             // RequestedToCapacityRatio alone leaves resources without points out of the mean, and rounds it.
             if points > 0 || !is_ratio {
                 sum += scored.weight * points;
@@ -175,7 +182,8 @@ impl Evaluation<'_> {
     fn balance(&self) -> i64 {
         let balanced = &self.pending.profile.balanced;
         let taken = balanced.iter().filter_map(|resource| self.taken(resource, false));
-        (MILLION - deviation(taken.map(|(all, taken)| fraction(taken, all)))) * MAX_SCORE / MILLION
+        (MILLION - deviation(taken.map(|(allocatable, taken)| fraction(taken, allocatable)))) * MAX_SCORE
+            / MILLION
     }
 }
 

@@ -41,10 +41,10 @@ fn listed(node: Option<&Node>) -> &[ContainerImage] {
 
 impl Images {
     /// Adds, updates or removes a node.
-    pub fn change(&mut self, slot: usize, before: Option<&Node>, now: Option<&Node>) {
+    pub fn change(&mut self, slot: usize, before: Option<&Node>, after: Option<&Node>) {
         let before = listed(before);
-        let now = listed(now);
-        if before == now {
+        let after = listed(after);
+        if before == after {
             return;
         }
         for name in before.iter().flat_map(|image| image.names.iter().flatten()) {
@@ -55,7 +55,7 @@ impl Images {
                 }
             }
         }
-        for image in now {
+        for image in after {
             for name in image.names.iter().flatten() {
                 let known = self.0.entry(name.clone()).or_default();
                 known.size = image.size_bytes.unwrap_or(0);
@@ -72,15 +72,15 @@ impl Images {
             return None;
         }
         let nodes = i64::try_from(nodes.max(1)).unwrap_or(i64::MAX);
-        let worth = |image: &Image| {
-            let having = i64::try_from(image.slots.len()).unwrap_or(i64::MAX);
-            image.size.saturating_mul(having) / nodes
+        let scaled_size = |image: &Image| {
+            let nodes_with_image = i64::try_from(image.slots.len()).unwrap_or(i64::MAX);
+            image.size.saturating_mul(nodes_with_image) / nodes
         };
-        let most = MAX_BYTES_PER_CONTAINER * i64::try_from(images.len()).unwrap_or(1);
+        let max_bytes = MAX_BYTES_PER_CONTAINER * i64::try_from(images.len()).unwrap_or(1);
         let points = |slot: &usize| {
             let sum: i64 =
-                known.iter().filter(|image| image.slots.contains(slot)).map(|image| worth(image)).sum();
-            100 * (sum.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES)
+                known.iter().filter(|image| image.slots.contains(slot)).map(|image| scaled_size(image)).sum();
+            100 * (sum.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES)
         };
         Some(slots.iter().map(points).collect())
     }

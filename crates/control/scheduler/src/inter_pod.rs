@@ -9,7 +9,7 @@ use crate::cache::SchedulerCache;
 use crate::constraints::{AffinityTerm, Peers, PodIdentity, Spread};
 use crate::pod_info::PendingPod;
 use crate::reject::PodConflict;
-use crate::topology_index::{PodCounts, TermRole, Topology};
+use crate::topology_index::{ExistingTerm, PodCounts, TermRole, Topology};
 
 /// Pod counts by topology domain.
 struct DomainCounts<'a> {
@@ -40,9 +40,9 @@ struct SpreadState<'a> {
     spread: &'a Spread,
     pods: DomainCounts<'a>,
     /// The pod count of the emptiest domain. Only computed for a hard constraint.
-    least: i64,
+    min_count: i64,
     /// 1 if the pod matches its own selector.
-    own: i64,
+    self_match: i64,
 }
 
 /// The pre-filter and pre-score state of both plugins for one pod.
@@ -50,9 +50,9 @@ struct SpreadState<'a> {
 pub struct InterPodState<'a> {
     affinity_terms: Vec<DomainCounts<'a>>,
     /// No pod matches the affinity terms yet, but the pod itself does: it may be the first of its group.
-    first: bool,
+    is_first_of_group: bool,
     anti_affinity: Vec<DomainCounts<'a>>,
-    others: Vec<DomainCounts<'a>>,
+    existing_anti_affinity: Vec<DomainCounts<'a>>,
     spread: Vec<SpreadState<'a>>,
     preferred_terms: Vec<DomainCounts<'a>>,
     soft_spread: Vec<SpreadState<'a>>,
@@ -63,7 +63,7 @@ pub struct InterPodState<'a> {
 impl<'a> InterPodState<'a> {
     /// Counts the matching pods. Call [`SchedulerCache::learn`] first.
     pub fn of(cache: &'a SchedulerCache, pending: &'a PendingPod) -> Self {
-        let existing = existing_terms(cache, &pending.usage.identity);
+        let existing = existing_terms(cache, &pending.info.identity);
         let mut inter_pod = Self::of_required(cache, pending, &existing);
         inter_pod.count_preferred(cache, pending, &existing);
         inter_pod.soft_spread = SpreadState::all_of(cache, pending, pending.soft_spreads());
@@ -72,7 +72,7 @@ impl<'a> InterPodState<'a> {
 
     /// As [`InterPodState::of`], without what only scoring reads.
     pub(crate) fn for_filters(cache: &'a SchedulerCache, pending: &'a PendingPod) -> Self {
-        Self::of_required(cache, pending, &existing_terms(cache, &pending.usage.identity))
+        Self::of_required(cache, pending, &existing_terms(cache, &pending.info.identity))
     }
 
     fn of_required(
@@ -82,15 +82,17 @@ impl<'a> InterPodState<'a> {
     ) -> Self {
         let spread = SpreadState::all_of(cache, pending, pending.hard_spreads());
         let mut inter_pod = Self { spread, ..Self::default() };
-        for (term, _, slots) in existing.iter().filter(|(_, role, _)| *role == TermRole::AntiAffinity) {
-            inter_pod.others.extend(sum(cache, &term.topology, [(*slots, 1)]));
+        for ExistingTerm { term, slots, .. } in
+            existing.iter().filter(|existing| existing.role == TermRole::AntiAffinity)
+        {
+            inter_pod.existing_anti_affinity.extend(sum(cache, &term.topology, [(*slots, 1)]));
         }
-        let Some(constraints) = pending.usage.constraints.as_deref() else { return inter_pod };
+        let Some(constraints) = pending.info.constraints.as_deref() else { return inter_pod };
         for term in &constraints.anti_affinity {
             let pods = matching_pods(cache, term).into_iter().map(|slots| (slots, 1));
             inter_pod.anti_affinity.extend(sum(cache, &term.topology, pods));
         }
-        inter_pod.count_affinity(cache, &constraints.affinity_terms, &pending.usage.identity);
+        inter_pod.count_affinity(cache, &constraints.affinity_terms, &pending.info.identity);
         inter_pod
     }
 
@@ -100,15 +102,17 @@ impl<'a> InterPodState<'a> {
         pending: &PendingPod,
         existing: &[ExistingTerm<'_>],
     ) {
-        let own_terms = pending.usage.constraints.as_deref().map_or(&[][..], |own| &own.preferred_terms);
+        let own_terms = pending.info.constraints.as_deref().map_or(&[][..], |own| &own.preferred_terms);
         // Despite its name, the setting only skips the scoring of pods that have no preference themselves.
         if pending.profile.ignores_preferred && own_terms.is_empty() {
             return;
         }
-        for &(term, role, slots) in existing {
+        for &ExistingTerm { term, role, slots } in existing {
             match role {
                 TermRole::AntiAffinity => {}
-                TermRole::Affinity => self.prefer(cache, term, vec![slots], pending.profile.hard_affinity),
+                TermRole::Affinity => {
+                    self.prefer(cache, term, vec![slots], pending.profile.hard_affinity_weight)
+                }
                 TermRole::Preferred(weight) => self.prefer(cache, term, vec![slots], weight),
             }
         }
@@ -154,8 +158,9 @@ impl<'a> InterPodState<'a> {
             .iter()
             .filter_map(|term| sum(cache, &term.topology, matching.iter().copied()))
             .collect();
-        let no_match = self.affinity_terms.iter().all(|one| one.counts.iter().all(|count| *count == 0));
-        self.first = no_match && wanted(own);
+        let no_match =
+            self.affinity_terms.iter().all(|domains| domains.counts.iter().all(|count| *count == 0));
+        self.is_first_of_group = no_match && wanted(own);
     }
 
     /// Whether the pod has hard spread constraints.
@@ -165,7 +170,9 @@ impl<'a> InterPodState<'a> {
 
     /// Whether required affinity or anti-affinity applies, the pod's own or that of scheduled pods.
     pub fn has_affinity(&self) -> bool {
-        !(self.affinity_terms.is_empty() && self.anti_affinity.is_empty() && self.others.is_empty())
+        !(self.affinity_terms.is_empty()
+            && self.anti_affinity.is_empty()
+            && self.existing_anti_affinity.is_empty())
     }
 
     /// The spread constraint that rejects a node.
@@ -183,13 +190,15 @@ impl<'a> InterPodState<'a> {
     /// The affinity rule that rejects a node, in the order of upstream's messages.
     pub fn against_affinity(&self, slot: usize) -> Option<PodConflict> {
         // A node without the topology label never matches, not even for the first pod of a group.
-        let unmatched = |one: &DomainCounts<'_>| one.at(slot).is_none_or(|count| count == 0 && !self.first);
-        let some = |one: &DomainCounts<'_>| one.at(slot).is_some_and(|count| count > 0);
+        let unmatched = |domains: &DomainCounts<'_>| {
+            domains.at(slot).is_none_or(|count| count == 0 && !self.is_first_of_group)
+        };
+        let has_match = |domains: &DomainCounts<'_>| domains.at(slot).is_some_and(|count| count > 0);
         if self.affinity_terms.iter().any(unmatched) {
             Some(PodConflict::Affinity)
-        } else if self.anti_affinity.iter().any(some) {
+        } else if self.anti_affinity.iter().any(has_match) {
             Some(PodConflict::AntiAffinity)
-        } else if self.others.iter().any(some) {
+        } else if self.existing_anti_affinity.iter().any(has_match) {
             Some(PodConflict::ExistingAntiAffinity)
         } else {
             None
@@ -199,7 +208,7 @@ impl<'a> InterPodState<'a> {
     /// The sum of preferred affinity weights for a node; `None` without preferred terms.
     pub fn affinity_score(&self, slot: usize) -> Option<i64> {
         (!self.preferred_terms.is_empty())
-            .then(|| self.preferred_terms.iter().filter_map(|one| one.at(slot)).sum())
+            .then(|| self.preferred_terms.iter().filter_map(|domains| domains.at(slot)).sum())
     }
 
     /// The raw spread score of each feasible node, lower being better, or `None` for a node that lacks a required
@@ -222,14 +231,11 @@ impl<'a> InterPodState<'a> {
     }
 }
 
-/// A term of scheduled pods, how it acts, and where those pods are.
-type ExistingTerm<'a> = (&'a AffinityTerm, TermRole, &'a PodCounts);
-
 /// The terms of scheduled pods that match a pod.
 fn existing_terms<'a>(cache: &'a SchedulerCache, pod: &PodIdentity) -> Vec<ExistingTerm<'a>> {
     let namespace = cache.pod_index().namespace(&pod.namespace);
     let mut terms = cache.pod_index().candidate_terms(pod);
-    terms.retain(|(term, ..)| term.matches_pod(pod, namespace));
+    terms.retain(|existing| existing.term.matches_pod(pod, namespace));
     terms
 }
 
@@ -247,7 +253,9 @@ fn sum<'a, 's>(
     pods: impl IntoIterator<Item = (&'s PodCounts, i64)>,
 ) -> Option<DomainCounts<'a>> {
     let mut sum = DomainCounts::new(cache.pod_index().topology(label)?);
-    pods.into_iter().for_each(|(slots, weight)| sum.add(slots, weight));
+    for (slots, weight) in pods {
+        sum.add(slots, weight);
+    }
     Some(sum)
 }
 
@@ -255,7 +263,7 @@ impl<'a> SpreadState<'a> {
     /// The states of those constraints that apply to the pod.
     fn all_of(cache: &'a SchedulerCache, pending: &PendingPod, all: &'a [Spread]) -> Vec<Self> {
         let state = |spread| {
-            let peers = cache.pod_index().peers(spread, &pending.usage.identity)?;
+            let peers = cache.pod_index().peers(spread, &pending.info.identity)?;
             Self::of(cache, pending, all, spread, &peers)
         };
         all.iter().filter_map(state).collect()
@@ -271,11 +279,13 @@ impl<'a> SpreadState<'a> {
     ) -> Option<Self> {
         let pod_index = cache.pod_index();
         let topology = pod_index.topology(&spread.topology)?;
-        let others = all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
-        let others: Vec<&Topology> = others.filter_map(|other| pod_index.topology(&other.topology)).collect();
-        let restricted = spread.honors_taints || pending.selective;
+        let other_topologies =
+            all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
+        let other_topologies: Vec<&Topology> =
+            other_topologies.filter_map(|other| pod_index.topology(&other.topology)).collect();
+        let restricted = spread.honors_taints || pending.has_node_constraints;
         let is_eligible = |slot: usize| {
-            others.iter().all(|other| other.value(slot).is_some())
+            other_topologies.iter().all(|other| other.value(slot).is_some())
                 && (!restricted || cache.node(slot).is_some_and(|node| counts(spread, pending, node)))
         };
         let mut pods = DomainCounts::new(topology);
@@ -285,19 +295,19 @@ impl<'a> SpreadState<'a> {
                 pods.counts[value] += count;
             }
         }
-        let least = if spread.is_hard {
+        let min_count = if spread.is_hard {
             let eligible =
                 topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)));
             global_minimum(eligible.map(|(value, _)| pods.counts[value]), spread.min_domains)
         } else {
             0
         };
-        let own = i64::from(peers.contains(&pending.usage.identity));
-        Some(Self { spread, pods, least, own })
+        let self_match = i64::from(peers.contains(&pending.info.identity));
+        Some(Self { spread, pods, min_count, self_match })
     }
 
     fn too_many(&self, value: usize) -> bool {
-        self.pods.counts[value] + self.own - self.least > self.spread.max_skew
+        self.pods.counts[value] + self.self_match - self.min_count > self.spread.max_skew
     }
 
     /// The weight of a pod in thousandths, by the number of domains among the scored nodes: with few (zones) a pod weighs
@@ -323,21 +333,22 @@ impl<'a> SpreadState<'a> {
 /// The smallest of the domains' pod counts, or zero if there are fewer than `min_domains`.
 fn global_minimum(counts: impl Iterator<Item = i64>, min_domains: usize) -> i64 {
     let mut domains = 0;
-    let mut least = i64::MAX;
+    let mut min_count = i64::MAX;
     for count in counts {
         if count == 0 {
             return 0;
         }
         domains += 1;
-        least = least.min(count);
+        min_count = min_count.min(count);
     }
-    if domains < min_domains.max(1) { 0 } else { least }
+    if domains < min_domains.max(1) { 0 } else { min_count }
 }
 
 /// Whether a node passes the constraint's inclusion policies.
 fn counts(spread: &Spread, pending: &PendingPod, node: &Node) -> bool {
-    let allowed =
-        !spread.honors_affinity || !pending.selective || affinity::matches_required(&pending.pod, node);
+    let allowed = !spread.honors_affinity
+        || !pending.has_node_constraints
+        || affinity::matches_required(&pending.pod, node);
     let found = || node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
     allowed && (!spread.honors_taints || taints::untolerated(&pending.pod, found(), &hard).is_none())

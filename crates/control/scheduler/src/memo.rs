@@ -11,27 +11,35 @@ use crate::profile::Profile;
 /// The results `T` for the last pod, keyed by the inputs `A` that come from the pod.
 #[derive(Debug)]
 pub struct NodeMemo<A, T> {
-    about: Option<(Arc<PartialPod>, Arc<Profile>, A)>,
+    subject: Option<Subject<A>>,
     slots: Vec<OnceLock<T>>,
+}
+
+/// The pod that a memo's results are for.
+#[derive(Debug)]
+struct Subject<A> {
+    pod: Arc<PartialPod>,
+    profile: Arc<Profile>,
+    key: A,
 }
 
 impl<A, T> Default for NodeMemo<A, T> {
     fn default() -> Self {
-        Self { about: None, slots: Vec::new() }
+        Self { subject: None, slots: Vec::new() }
     }
 }
 
 impl<A: PartialEq, T> NodeMemo<A, T> {
     /// Makes it the memo of a pod. The results of the last one stay if its inputs were the same.
     pub fn learn(&mut self, pending: &PendingPod, key: A, slots: usize) {
-        let same = self
-            .about
+        let has_same_inputs = self
+            .subject
             .as_ref()
-            .is_some_and(|(_, profile, known)| Arc::ptr_eq(profile, &pending.profile) && *known == key);
-        if !same {
+            .is_some_and(|last| Arc::ptr_eq(&last.profile, &pending.profile) && last.key == key);
+        if !has_same_inputs {
             self.slots.clear();
         }
-        self.about = Some((pending.pod.clone(), pending.profile.clone(), key));
+        self.subject = Some(Subject { pod: pending.pod.clone(), profile: pending.profile.clone(), key });
         self.slots.resize_with(slots, OnceLock::new);
     }
 
@@ -44,10 +52,10 @@ impl<A: PartialEq, T> NodeMemo<A, T> {
 
     /// The memoized results: empty unless this is the pod last passed to [`Self::learn`].
     pub fn about(&self, pending: &PendingPod) -> MemoView<'_, T> {
-        let learned = self.about.as_ref().is_some_and(|(pod, profile, _)| {
+        let is_current = self.subject.as_ref().is_some_and(|Subject { pod, profile, .. }| {
             Arc::ptr_eq(pod, &pending.pod) && Arc::ptr_eq(profile, &pending.profile)
         });
-        MemoView(if learned { &self.slots } else { &[] })
+        MemoView(if is_current { &self.slots } else { &[] })
     }
 }
 

@@ -20,16 +20,16 @@ pub(crate) struct Movements {
 
 impl Movements {
     /// Notes a pod that was added, or its state after a change.
-    pub(crate) fn arrived(&mut self, usage: &PodInfo) {
-        if self.pods.len() < MAX_MOVED && self.pods.last() != Some(&usage.identity) {
-            self.pods.push(usage.identity.clone());
+    pub(crate) fn arrived(&mut self, info: &PodInfo) {
+        if self.pods.len() < MAX_MOVED && self.pods.last() != Some(&info.identity) {
+            self.pods.push(info.identity.clone());
         }
     }
 
     /// Notes a pod that was removed, or its state before a change.
-    pub(crate) fn departed(&mut self, usage: &PodInfo) {
-        self.arrived(usage);
-        if let Some(constraints) = &usage.constraints
+    pub(crate) fn departed(&mut self, info: &PodInfo) {
+        self.arrived(info);
+        if let Some(constraints) = &info.constraints
             && !constraints.anti_affinity.is_empty()
             && self.lifted.len() < MAX_MOVED
             && self.lifted.last() != Some(constraints)
@@ -50,21 +50,21 @@ impl Movements {
     /// Whether the changes may have changed the result of the inter-pod filters for a pod.
     pub(crate) fn concern(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
         (pending.is_relational() && self.concern_own_constraints(pending, index))
-            || self.concern_anti_affinity_of_others(&pending.usage.identity, index)
+            || self.concern_anti_affinity_of_others(&pending.info.identity, index)
     }
 
     fn concern_own_constraints(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
         if self.topology_changed || self.pods.len() >= MAX_MOVED {
             return true;
         }
-        let constraints = pending.usage.constraints.iter();
+        let constraints = pending.info.constraints.iter();
         let mut terms = constraints.flat_map(|own| own.affinity_terms.iter().chain(&own.anti_affinity));
         if terms
             .any(|term| self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace(&pod.namespace))))
         {
             return true;
         }
-        let own = &pending.usage.identity;
+        let own = &pending.info.identity;
         let mut counted = pending.hard_spreads().iter().filter_map(|spread| index.peers(spread, own));
         counted.any(|peers| self.pods.iter().any(|pod| peers.contains(pod)))
     }
@@ -79,6 +79,6 @@ impl Movements {
         }
         // The terms are not matched: the change may be that one no longer selects the pod's namespace.
         self.topology_changed
-            && index.candidate_terms(own).iter().any(|(_, role, _)| *role == TermRole::AntiAffinity)
+            && index.candidate_terms(own).iter().any(|existing| existing.role == TermRole::AntiAffinity)
     }
 }

@@ -24,12 +24,12 @@ pub struct NodeMatch {
 impl NodeMatch {
     /// Evaluates a pod on a node.
     pub fn of(node: &Node, pending: &PendingPod) -> NodeMatch {
-        let found = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+        let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         let added = pending.profile.added_affinity.as_ref();
-        let own = if pending.preferring { affinity::preference(&pending.pod, node) } else { 0 };
+        let own = if pending.has_node_preference { affinity::preference(&pending.pod, node) } else { 0 };
         NodeMatch {
             reject: node_reject(node, pending),
-            soft_taints: if found.is_empty() { 0 } else { pending.soft_taints(found) },
+            soft_taints: if node_taints.is_empty() { 0 } else { pending.soft_taints(node_taints) },
             preference: own + added.map_or(0, |added| affinity::preferred(added, node)),
         }
     }
@@ -59,18 +59,18 @@ impl MatchKey {
 pub fn node_reject(node: &Node, pending: &PendingPod) -> Option<Reject> {
     let has_filter = |filter| pending.profile.has_filter(filter);
     let name = node.metadata.name.as_deref().unwrap_or("");
-    let named = pending.named.as_ref().is_none_or(|names| names.iter().any(|named| named == name));
+    let named = pending.node_names.as_ref().is_none_or(|names| names.iter().any(|named| named == name));
     if !named && has_filter(Plugin::NodeAffinity) {
         return Some(Reject::NotNamed);
     }
     let spec = node.spec.as_ref();
-    let closed = spec.is_some_and(|spec| spec.unschedulable == Some(true));
-    if closed && has_filter(Plugin::NodeUnschedulable) && !tolerates_cordon(pending) {
+    let is_cordoned = spec.is_some_and(|spec| spec.unschedulable == Some(true));
+    if is_cordoned && has_filter(Plugin::NodeUnschedulable) && !tolerates_cordon(pending) {
         return Some(Reject::Unschedulable);
     }
-    let found = spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let node_taints = spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
-    let tainted = !found.is_empty() && taints::untolerated(&pending.pod, found, &hard).is_some();
+    let tainted = !node_taints.is_empty() && taints::untolerated(&pending.pod, node_taints, &hard).is_some();
     if tainted && has_filter(Plugin::TaintToleration) {
         return Some(Reject::Taint);
     }
@@ -80,7 +80,8 @@ pub fn node_reject(node: &Node, pending: &PendingPod) -> Option<Reject> {
     if !pending.profile.allows(node) {
         return Some(Reject::Enforced);
     }
-    (pending.selective && !affinity::matches_required(&pending.pod, node)).then_some(Reject::Affinity)
+    (pending.has_node_constraints && !affinity::matches_required(&pending.pod, node))
+        .then_some(Reject::Affinity)
 }
 
 /// Pods that tolerate the unschedulable taint, such as DaemonSet pods, may run on a cordoned node.

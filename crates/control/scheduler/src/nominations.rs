@@ -71,7 +71,7 @@ impl Nominations {
     /// The nominees of a node that a pod has to leave capacity for.
     fn ahead_of(&self, pending: &PendingPod, node: &str) -> Vec<(&ObjectKey, &PendingPod)> {
         let is_ahead = |nominee: &PendingPod| {
-            nominee.uid() != pending.uid() && nominee.usage.priority >= pending.usage.priority
+            nominee.uid() != pending.uid() && nominee.info.priority >= pending.info.priority
         };
         self.on_node(node).filter(|(_, nominee)| is_ahead(nominee)).collect()
     }
@@ -80,7 +80,7 @@ impl Nominations {
     pub(crate) fn reserved_from(&self, pending: &PendingPod, node: &str) -> PodTotals {
         let mut reserved = PodTotals::default();
         for (_, nominee) in self.ahead_of(pending, node) {
-            reserved.count(&nominee.usage, 1);
+            reserved.count(&nominee.info, 1);
         }
         reserved
     }
@@ -123,7 +123,7 @@ impl Nominations {
         }
         let node = cache.name(slot).to_owned();
         for (key, nominee) in &nominees {
-            cache.place(key, nominee.uid(), &node, nominee.usage.clone(), true);
+            cache.place(key, nominee.uid(), &node, nominee.info.clone(), true);
         }
         // The nominees' anti-affinity may use further topology keys.
         cache.learn_topologies(pending);

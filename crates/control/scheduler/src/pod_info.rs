@@ -41,9 +41,9 @@ pub struct PodInfo {
     /// Resource requests.
     pub requests: Resources,
     /// Millicores used for scoring, with a default for containers without a request.
-    pub counted_cpu: i64,
+    pub nonzero_cpu: i64,
     /// Bytes of memory used for scoring, with the same kind of default.
-    pub counted_memory: i64,
+    pub nonzero_memory: i64,
     /// Host ports.
     pub ports: Vec<HostPort>,
     /// Priority.
@@ -67,12 +67,12 @@ pub struct PodInfo {
 impl PodInfo {
     /// Computes it from a pod.
     pub fn of(pod: &PartialPod) -> PodInfo {
-        let counted = resources::nonzero_requests(pod);
+        let nonzero = resources::nonzero_requests(pod);
         let identity = PodIdentity::of(pod);
         PodInfo {
             requests: resources::requests(pod),
-            counted_cpu: counted.milli_cpu,
-            counted_memory: counted.memory,
+            nonzero_cpu: nonzero.milli_cpu,
+            nonzero_memory: nonzero.memory,
             ports: host_ports(pod),
             priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
@@ -142,13 +142,13 @@ pub struct PendingPod {
     /// Its scheduler profile.
     pub profile: Arc<Profile>,
     /// Its requests and constraints.
-    pub usage: PodInfo,
+    pub info: PodInfo,
     /// The only nodes that can match, if the pod names them.
-    pub named: Option<Vec<String>>,
+    pub node_names: Option<Vec<String>>,
     /// Whether it has a node selector or node affinity.
-    pub selective: bool,
+    pub has_node_constraints: bool,
     /// Whether it has preferred node affinity.
-    pub preferring: bool,
+    pub has_node_preference: bool,
     /// Whether it has ResourceClaims, and its profile allocates them.
     pub claims_devices: bool,
     /// Its images.
@@ -158,21 +158,21 @@ pub struct PendingPod {
 impl PendingPod {
     /// Prepares a pod for scheduling.
     pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> PendingPod {
-        let named = named_nodes(&pod);
+        let node_names = named_nodes(&pod);
         let spec = pod.spec.as_ref();
-        let selective = spec.is_some_and(|spec| {
+        let has_node_constraints = spec.is_some_and(|spec| {
             spec.node_selector.as_ref().is_some_and(|selector| !selector.is_empty())
                 || spec.affinity.as_ref().is_some_and(|affinity| affinity.node_affinity.is_some())
         });
-        let preferring = affinity::has_preference(&pod);
+        let has_node_preference = affinity::has_preference(&pod);
         let claims = spec.and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
         let claims_devices = !claims.is_empty() && profile.has_filter(Plugin::DynamicResources);
         let images = images::of(&pod);
         PendingPod {
-            usage: PodInfo::of(&pod),
-            named,
-            selective,
-            preferring,
+            info: PodInfo::of(&pod),
+            node_names,
+            has_node_constraints,
+            has_node_preference,
             claims_devices,
             images,
             profile,
@@ -187,7 +187,7 @@ impl PendingPod {
 
     /// Whether it has required inter-pod affinity, anti-affinity or spread constraints.
     pub fn is_relational(&self) -> bool {
-        let constraints = self.usage.constraints.as_deref();
+        let constraints = self.info.constraints.as_deref();
         constraints.is_some_and(|constraints| {
             !(constraints.affinity_terms.is_empty() && constraints.anti_affinity.is_empty())
         }) || !self.hard_spreads().is_empty()
@@ -195,7 +195,7 @@ impl PendingPod {
 
     /// Its constraints, if they include topology spread. Any such constraint replaces all of the profile's defaults.
     fn own_spreads(&self) -> Option<&PodConstraints> {
-        let constraints = self.usage.constraints.as_deref();
+        let constraints = self.info.constraints.as_deref();
         constraints.filter(|own| !(own.spread.is_empty() && own.soft_spread.is_empty()))
     }
 
@@ -211,7 +211,7 @@ impl PendingPod {
 
     /// The topology keys of its constraints.
     pub fn topologies(&self) -> Vec<&str> {
-        let terms = self.usage.constraints.iter().flat_map(|own| own.terms());
+        let terms = self.info.constraints.iter().flat_map(|own| own.terms());
         let spreads =
             self.hard_spreads().iter().chain(self.soft_spreads()).map(|spread| spread.topology.as_str());
         terms.map(|term| term.topology.as_str()).chain(spreads).collect()
@@ -231,8 +231,8 @@ impl PendingPod {
     }
 
     /// The number of `PreferNoSchedule` taints that the pod does not tolerate.
-    pub fn soft_taints(&self, found: &[k8s_openapi::api::core::v1::Taint]) -> i64 {
-        let untolerated = found.iter().filter(|taint| {
+    pub fn soft_taints(&self, node_taints: &[k8s_openapi::api::core::v1::Taint]) -> i64 {
+        let untolerated = node_taints.iter().filter(|taint| {
             taint.effect == taints::PREFER_NO_SCHEDULE
                 && !taints::tolerations(&self.pod)
                     .iter()

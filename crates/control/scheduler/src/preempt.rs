@@ -30,7 +30,7 @@ pub struct Budget {
     /// `status.disruptionsAllowed`.
     pub allowed: i32,
     /// The names in `status.disruptedPods`, which are already counted.
-    pub leaving: Vec<String>,
+    pub disrupted_pods: Vec<String>,
 }
 
 /// All budgets, by their namespace and name.
@@ -54,30 +54,35 @@ pub enum Preemption {
     NotEligible(&'static str),
     /// Preemption helps on no node; upstream's message for each.
     Hopeless(Vec<String>),
-    /// The slot of the chosen node, and the pods to preempt there.
-    Victims(usize, Vec<Victim>),
+    /// Preemption makes a node feasible.
+    Victims {
+        /// The chosen node.
+        slot: usize,
+        /// The pods to preempt there.
+        victims: Vec<Victim>,
+    },
 }
 
 /// A lower-priority pod that could be preempted.
 struct PotentialVictim {
     victim: Victim,
-    usage: PodInfo,
+    info: PodInfo,
     assumed: bool,
 }
 
 impl PotentialVictim {
     /// A pod that has not started counts as the youngest.
     fn start_time(&self) -> Timestamp {
-        self.usage.started.unwrap_or(Timestamp::MAX)
+        self.info.started.unwrap_or(Timestamp::MAX)
     }
 
     /// Sorts the highest priority first, then the pod that has run longest.
     fn importance(&self) -> impl Ord + use<> {
-        (Reverse(self.usage.priority), self.start_time(), self.usage.created)
+        (Reverse(self.info.priority), self.start_time(), self.info.created)
     }
 
     fn restore(&self, cache: &mut SchedulerCache, node: &str) {
-        cache.place(&self.victim.key, &self.victim.uid, node, self.usage.clone(), self.assumed);
+        cache.place(&self.victim.key, &self.victim.uid, node, self.info.clone(), self.assumed);
     }
 }
 
@@ -135,9 +140,11 @@ pub fn attempt(
         }
         let dry_run = DryRun { cache: &mut *cache, slot: *slot, pending, nominations };
         match dry_run.select_victims(reject, budgets) {
-            Ok(found) => {
+            Ok(candidate) => {
                 candidates += 1;
-                best = best.filter(|best| best.cost <= found.cost).or(Some(found));
+                if best.as_ref().is_none_or(|best| candidate.cost < best.cost) {
+                    best = Some(candidate);
+                }
             }
             Err(reject) => failures.extend(reject.reasons(pending).into_iter().map(Cow::into_owned)),
         }
@@ -147,7 +154,7 @@ pub fn attempt(
         }
     }
     match best {
-        Some(best) => Preemption::Victims(best.slot, best.victims),
+        Some(best) => Preemption::Victims { slot: best.slot, victims: best.victims },
         None => Preemption::Hopeless(failures),
     }
 }
@@ -172,12 +179,12 @@ fn never_preempts(pending: &PendingPod) -> bool {
 }
 
 fn has_lower_priority_pods(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> bool {
-    cache.lowest_priority(slot).is_some_and(|lowest| lowest < pending.usage.priority)
+    cache.lowest_priority(slot).is_some_and(|lowest| lowest < pending.info.priority)
 }
 
 /// Pods that terminate for another reason do not count: they may never finish, and may not free enough.
 fn has_terminating_victims(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> bool {
-    cache.pods_on(slot).any(|(_, pod)| pod.usage.is_preempted && pod.usage.priority < pending.usage.priority)
+    cache.pods_on(slot).any(|(_, pod)| pod.info.is_preempted && pod.info.priority < pending.info.priority)
 }
 
 /// The resources that the pod lacks on a node even without any lower-priority pod.
@@ -187,7 +194,7 @@ fn remaining_shortage(
     slot: usize,
     pending: &PendingPod,
 ) -> Option<Shortage> {
-    let lower = cache.pods_below(slot, pending.usage.priority);
+    let lower = cache.pods_below(slot, pending.info.priority);
     let reserved = nominations.reserved_from(pending, cache.name(slot));
     cache.shortage_after(slot, pending, lower, &reserved)
 }
@@ -212,10 +219,10 @@ impl DryRun<'_> {
         let mut lower: Vec<PotentialVictim> = self
             .cache
             .pods_on(self.slot)
-            .filter(|(_, pod)| pod.usage.priority < self.pending.usage.priority)
+            .filter(|(_, pod)| pod.info.priority < self.pending.info.priority)
             .map(|(key, pod)| PotentialVictim {
                 victim: Victim { key: key.clone(), uid: pod.uid.clone() },
-                usage: pod.usage.clone(),
+                info: pod.info.clone(),
                 assumed: pod.assumed,
             })
             .collect();
@@ -261,9 +268,9 @@ impl DryRun<'_> {
         let most_important = victims.first();
         let cost = Cost {
             budget_violations,
-            highest_priority: most_important.map_or(i32::MIN, |pod| pod.usage.priority),
+            highest_priority: most_important.map_or(i32::MIN, |pod| pod.info.priority),
             // Offset by the lowest possible priority, so that negative priorities do not make more victims cheaper.
-            priority_sum: victims.iter().map(|pod| i64::from(pod.usage.priority) - i64::from(i32::MIN)).sum(),
+            priority_sum: victims.iter().map(|pod| i64::from(pod.info.priority) - i64::from(i32::MIN)).sum(),
             victims: victims.len(),
             earliest_start: Reverse(most_important.map_or(Timestamp::MAX, |pod| pod.start_time())),
         };
@@ -282,7 +289,7 @@ fn charge_budgets<'a>(
     pod: &PotentialVictim,
 ) -> bool {
     let ObjectKey { namespace, name } = &pod.victim.key;
-    let pod_labels = &pod.usage.identity.labels;
+    let pod_labels = &pod.info.identity.labels;
     let in_namespace =
         budgets.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == *namespace);
     let mut is_exceeded = false;
@@ -291,7 +298,7 @@ fn charge_budgets<'a>(
         let protects = !budget.selector.requirements().is_empty()
             && !pod_labels.is_empty()
             && labels::matches(&budget.selector, Some(pod_labels));
-        if protects && !budget.leaving.contains(name) {
+        if protects && !budget.disrupted_pods.contains(name) {
             let evictions = charged.entry(key).or_default();
             *evictions += 1;
             is_exceeded |= *evictions > budget.allowed;

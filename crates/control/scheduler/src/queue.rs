@@ -29,7 +29,14 @@ pub enum QueueingHint {
     Fits,
 }
 
-type Rank = (Reverse<i32>, Timestamp, u64);
+/// The order of active pods: the lowest is scheduled first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: Reverse<i32>,
+    created: Timestamp,
+    /// Makes ranks unique: many pods are created in the same second.
+    arrival: u64,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubQueue {
@@ -38,14 +45,14 @@ enum SubQueue {
     /// Until this time at the latest.
     Unschedulable(Instant),
     /// In flight, with the strongest hint since it was taken.
-    Taken(QueueingHint),
+    InFlight(QueueingHint),
 }
 
 #[derive(Debug)]
 struct Entry {
     pending: Arc<PendingPod>,
     rank: Rank,
-    place: SubQueue,
+    sub_queue: SubQueue,
     queued: Instant,
     attempts: u32,
     attempted: Option<Instant>,
@@ -57,9 +64,9 @@ struct Entry {
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     /// After the first attempt. It doubles with each further one.
-    pub first: Duration,
+    pub initial: Duration,
     /// The maximum.
-    pub last: Duration,
+    pub max: Duration,
     /// An unschedulable pod is retried after this time even without an event.
     pub unschedulable: Duration,
 }
@@ -67,8 +74,8 @@ pub struct Backoff {
 impl Default for Backoff {
     fn default() -> Self {
         Self {
-            first: Duration::from_secs(1),
-            last: Duration::from_secs(10),
+            initial: Duration::from_secs(1),
+            max: Duration::from_secs(10),
             unschedulable: Duration::from_secs(300),
         }
     }
@@ -78,7 +85,7 @@ impl Backoff {
     /// When a pod's backoff expires.
     fn ends(self, entry: &Entry, now: Instant) -> Instant {
         let doublings = entry.attempts.saturating_sub(1).min(16);
-        let delay = transport::retry::Backoff::new(self.first, self.last).delay(doublings);
+        let delay = transport::retry::Backoff::new(self.initial, self.max).delay(doublings);
         entry.attempted.map_or(now, |attempted| attempted + delay)
     }
 }
@@ -92,17 +99,17 @@ pub struct Queue {
     backoff: BTreeSet<(Instant, ObjectKey)>,
     unschedulable: BTreeSet<(Instant, ObjectKey)>,
     /// Pods in backoff that fit a node when they were requeued.
-    early: BTreeMap<Rank, ObjectKey>,
+    fitting_in_backoff: BTreeMap<Rank, ObjectKey>,
     /// Taken pods that an event may help: not those that are being bound.
-    taken: BTreeSet<ObjectKey>,
+    in_flight: BTreeSet<ObjectKey>,
     arrivals: u64,
-    times: Backoff,
+    backoff_policy: Backoff,
 }
 
 impl Queue {
     /// An empty queue.
-    pub fn new(times: Backoff) -> Queue {
-        Queue { times, ..Queue::default() }
+    pub fn new(backoff_policy: Backoff) -> Queue {
+        Queue { backoff_policy, ..Queue::default() }
     }
 
     /// Adds or updates a pod, and retries it if the update may help.
@@ -115,18 +122,18 @@ impl Queue {
         }
         let Some(entry) = self.pods.get_mut(&key) else { return };
         let changed = entry.pending.differs(&pending.pod);
-        let priority = Reverse(pending.usage.priority);
+        let priority = Reverse(pending.info.priority);
         entry.pending = pending;
         if changed {
-            let place = entry.place;
+            let sub_queue = entry.sub_queue;
             let old = entry.rank;
-            entry.rank.0 = priority;
+            entry.rank.priority = priority;
             let rank = entry.rank;
-            if place == SubQueue::Active {
+            if sub_queue == SubQueue::Active {
                 self.active.remove(&old);
                 self.active.insert(rank, key.clone());
             }
-            self.early.remove(&old);
+            self.fitting_in_backoff.remove(&old);
             self.wake_one(&key, now, QueueingHint::Fits);
         }
     }
@@ -136,12 +143,12 @@ impl Queue {
         self.arrivals += 1;
         let created =
             pending.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        let rank = (Reverse(pending.usage.priority), created, self.arrivals);
+        let rank = Rank { priority: Reverse(pending.info.priority), created, arrival: self.arrivals };
         self.active.insert(rank, key.clone());
         let entry = Entry {
             pending,
             rank,
-            place: SubQueue::Active,
+            sub_queue: SubQueue::Active,
             queued: now,
             attempts: 0,
             attempted: None,
@@ -161,28 +168,28 @@ impl Queue {
     /// Removes a pod from its sub-queue.
     fn leave(&mut self, key: &ObjectKey) {
         let Some(entry) = self.pods.get(key) else { return };
-        match entry.place {
+        match entry.sub_queue {
             SubQueue::Active => {
                 self.active.remove(&entry.rank);
             }
             SubQueue::Backoff(due) => {
                 self.backoff.remove(&(due, key.clone()));
-                self.early.remove(&entry.rank);
+                self.fitting_in_backoff.remove(&entry.rank);
             }
             SubQueue::Unschedulable(due) => {
                 self.unschedulable.remove(&(due, key.clone()));
             }
-            SubQueue::Taken(_) => {
-                self.taken.remove(key);
+            SubQueue::InFlight(_) => {
+                self.in_flight.remove(key);
             }
         }
     }
 
-    fn enter(&mut self, key: &ObjectKey, place: SubQueue) {
+    fn enter(&mut self, key: &ObjectKey, sub_queue: SubQueue) {
         self.leave(key);
         let Some(entry) = self.pods.get_mut(key) else { return };
-        entry.place = place;
-        match place {
+        entry.sub_queue = sub_queue;
+        match sub_queue {
             SubQueue::Active => {
                 self.active.insert(entry.rank, key.clone());
             }
@@ -192,21 +199,21 @@ impl Queue {
             SubQueue::Unschedulable(due) => {
                 self.unschedulable.insert((due, key.clone()));
             }
-            SubQueue::Taken(_) => {
-                self.taken.insert(key.clone());
+            SubQueue::InFlight(_) => {
+                self.in_flight.insert(key.clone());
             }
         }
     }
 
     /// Moves a pod to a sub-queue in which it waits, and counts the `event` that caused that.
-    fn requeue(&mut self, key: &ObjectKey, place: SubQueue, event: &str) {
-        let queue = match place {
+    fn requeue(&mut self, key: &ObjectKey, sub_queue: SubQueue, event: &str) {
+        let queue = match sub_queue {
             SubQueue::Backoff(_) => "backoff",
             SubQueue::Unschedulable(_) => "unschedulable",
-            SubQueue::Active | SubQueue::Taken(_) => "active",
+            SubQueue::Active | SubQueue::InFlight(_) => "active",
         };
         INCOMING_PODS.with([event, queue]).inc();
-        self.enter(key, place);
+        self.enter(key, sub_queue);
     }
 
     /// When a pod entered the queue, and how often it has been taken.
@@ -231,7 +238,7 @@ impl Queue {
         now: Instant,
         mut fits: impl FnMut(&PendingPod) -> bool,
     ) -> Option<(ObjectKey, Arc<PendingPod>)> {
-        while let Some((_, key)) = self.early.pop_first() {
+        while let Some((_, key)) = self.fitting_in_backoff.pop_first() {
             if self.pods.get(&key).is_some_and(|entry| fits(&entry.pending)) {
                 return self.take_one(key, now);
             }
@@ -240,7 +247,7 @@ impl Queue {
     }
 
     fn take_one(&mut self, key: ObjectKey, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
-        self.enter(&key, SubQueue::Taken(QueueingHint::None));
+        self.enter(&key, SubQueue::InFlight(QueueingHint::None));
         let entry = self.pods.get_mut(&key)?;
         entry.attempts += 1;
         entry.attempted = Some(now);
@@ -250,25 +257,27 @@ impl Queue {
 
     /// Notes that a taken pod has a node, so that events no longer concern it.
     pub(crate) fn assumed(&mut self, key: &ObjectKey) {
-        self.taken.remove(key);
+        self.in_flight.remove(key);
     }
 
     /// Marks a taken pod as unschedulable.
     pub fn refused(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(Entry { place: SubQueue::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
-        match help {
+        let Some(Entry { sub_queue: SubQueue::InFlight(hint), attempted, .. }) = self.pods.get(key) else {
+            return;
+        };
+        match hint {
             QueueingHint::None => {
-                let due = attempted.unwrap_or(now) + self.times.unschedulable;
+                let due = attempted.unwrap_or(now) + self.backoff_policy.unschedulable;
                 self.requeue(key, SubQueue::Unschedulable(due), ATTEMPT_FAILURE);
             }
-            help => self.back_off(key, now, *help, ATTEMPT_FAILURE),
+            hint => self.back_off(key, now, *hint, ATTEMPT_FAILURE),
         }
     }
 
     /// Retries a taken pod after its backoff.
     pub fn failed(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.pods.get_mut(key) else { return };
-        if matches!(entry.place, SubQueue::Taken(_)) {
+        if matches!(entry.sub_queue, SubQueue::InFlight(_)) {
             entry.failed = true;
             // The backoff begins now, or an attempt that was slow to fail would have none.
             entry.attempted = Some(now);
@@ -277,43 +286,44 @@ impl Queue {
     }
 
     /// Makes a pod active, after any remaining backoff.
-    fn back_off(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint, event: &str) {
+    fn back_off(&mut self, key: &ObjectKey, now: Instant, hint: QueueingHint, event: &str) {
         let Some(entry) = self.pods.get(key) else { return };
-        let due = self.times.ends(entry, now);
+        let due = self.backoff_policy.ends(entry, now);
         let rank = entry.rank;
         if due <= now {
             return self.requeue(key, SubQueue::Active, event);
         }
         self.requeue(key, SubQueue::Backoff(due), event);
-        if help == QueueingHint::Fits {
-            self.early.insert(rank, key.clone());
+        if hint == QueueingHint::Fits {
+            self.fitting_in_backoff.insert(rank, key.clone());
         }
     }
 
     /// Requeues one pod for an event that may help it.
-    pub(crate) fn wake_one(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
+    pub(crate) fn wake_one(&mut self, key: &ObjectKey, now: Instant, hint: QueueingHint) {
         let Some(entry) = self.pods.get_mut(key) else { return };
-        match &mut entry.place {
-            SubQueue::Taken(known) => *known = help.max(*known),
-            SubQueue::Unschedulable(_) => self.back_off(key, now, help, "ClusterEvent"),
-            SubQueue::Backoff(_) if help == QueueingHint::Fits && !entry.failed => {
-                self.early.insert(entry.rank, key.clone());
+        match &mut entry.sub_queue {
+            SubQueue::InFlight(known) => *known = hint.max(*known),
+            SubQueue::Unschedulable(_) => self.back_off(key, now, hint, "ClusterEvent"),
+            SubQueue::Backoff(_) if hint == QueueingHint::Fits && !entry.failed => {
+                self.fitting_in_backoff.insert(entry.rank, key.clone());
             }
             SubQueue::Backoff(_) | SubQueue::Active => {}
         }
     }
 
     /// Requeues every unschedulable pod that an event may help.
-    pub fn wake(&mut self, now: Instant, helps: impl Fn(&PendingPod) -> QueueingHint) {
-        let waiting = self.unschedulable.iter().chain(&self.backoff).map(|(_, key)| key).chain(&self.taken);
+    pub fn wake(&mut self, now: Instant, hint_for: impl Fn(&PendingPod) -> QueueingHint) {
+        let waiting =
+            self.unschedulable.iter().chain(&self.backoff).map(|(_, key)| key).chain(&self.in_flight);
         let helped: Vec<(ObjectKey, QueueingHint)> = waiting
             .filter_map(|key| {
-                let help = helps(&self.pods.get(key)?.pending);
-                (help != QueueingHint::None).then(|| (key.clone(), help))
+                let hint = hint_for(&self.pods.get(key)?.pending);
+                (hint != QueueingHint::None).then(|| (key.clone(), hint))
             })
             .collect();
-        for (key, help) in helped {
-            self.wake_one(&key, now, help);
+        for (key, hint) in helped {
+            self.wake_one(&key, now, hint);
         }
     }
 

@@ -73,11 +73,11 @@ impl Reject {
     pub fn depends_on_pods(&self) -> bool {
         match self {
             Reject::Ports => true,
-            Reject::Resources(shortage) => !shortage.hopeless,
+            Reject::Resources(shortage) => !shortage.exceeds_allocatable,
             Reject::Volumes(conflict) => {
                 matches!(conflict, Conflict::Disk | Conflict::Exclusive | Conflict::Limit)
             }
-            Reject::Pods(against) => !matches!(against, PodConflict::SpreadLabel | PodConflict::Affinity),
+            Reject::Pods(conflict) => !matches!(conflict, PodConflict::SpreadLabel | PodConflict::Affinity),
             Reject::PreFilter(_)
             | Reject::NotNamed
             | Reject::Unschedulable
@@ -91,7 +91,7 @@ impl Reject {
     /// Upstream's messages: one per insufficient resource, otherwise one.
     pub fn reasons<'a>(&self, pending: &'a PendingPod) -> Vec<Cow<'a, str>> {
         let text = match self {
-            Reject::PreFilter(why) => return vec![Cow::Owned(why.clone())],
+            Reject::PreFilter(reason) => return vec![Cow::Owned(reason.clone())],
             Reject::NotNamed => "node(s) didn't satisfy plugin(s) [NodeAffinity]",
             Reject::Unschedulable => "node(s) were unschedulable",
             Reject::Taint => "node(s) had untolerated taint(s)",

@@ -19,9 +19,13 @@ impl Collector for PodResources {
 
 fn write(pods: &[Arc<PartialPod>], page: &mut Page) {
     page.family("kube_pod_resource_limit", Kind::Gauge, "[STABLE] The effective limits of a pod.");
-    pods.iter().for_each(|pod| add(page, pod, &limits(pod)));
+    for pod in pods.iter() {
+        add(page, pod, &limits(pod));
+    }
     page.family("kube_pod_resource_request", Kind::Gauge, "[STABLE] The effective requests of a pod.");
-    pods.iter().for_each(|pod| add(page, pod, &amounts(resources::requests(&**pod))));
+    for pod in pods.iter() {
+        add(page, pod, &amounts(resources::requests(&**pod)));
+    }
 }
 
 /// The amounts that are not zero, in cores, bytes or units.

@@ -18,12 +18,12 @@ pub struct PodTotals {
 
 impl PodTotals {
     /// Adds (`sign` 1) or subtracts (-1) a pod.
-    pub(crate) fn count(&mut self, usage: &PodInfo, sign: i64) {
+    pub(crate) fn count(&mut self, info: &PodInfo, sign: i64) {
         self.pods += sign;
         if sign > 0 {
-            self.requests.add(&usage.requests);
+            self.requests.add(&info.requests);
         } else {
-            self.requests.subtract(&usage.requests);
+            self.requests.subtract(&info.requests);
             // Users choose the names, which must not pile up.
             self.requests.extended.retain(|_, amount| *amount != 0);
         }
@@ -36,14 +36,14 @@ pub(crate) struct PriorityLevels(Vec<(i32, PodTotals)>);
 
 impl PriorityLevels {
     /// Adds (`sign` 1) or subtracts (-1) a pod.
-    pub fn count(&mut self, usage: &PodInfo, sign: i64) {
-        let position = self.0.partition_point(|(priority, _)| *priority < usage.priority);
-        if self.0.get(position).is_none_or(|(priority, _)| *priority != usage.priority) {
+    pub fn count(&mut self, info: &PodInfo, sign: i64) {
+        let position = self.0.partition_point(|(priority, _)| *priority < info.priority);
+        if self.0.get(position).is_none_or(|(priority, _)| *priority != info.priority) {
             self.0.reserve_exact(1);
-            self.0.insert(position, (usage.priority, PodTotals::default()));
+            self.0.insert(position, (info.priority, PodTotals::default()));
         }
         let (_, totals) = &mut self.0[position];
-        totals.count(usage, sign);
+        totals.count(info, sign);
         if totals.pods == 0 {
             self.0.remove(position);
         }
@@ -99,15 +99,15 @@ pub struct NodeResources {
     /// Pod capacity and pod count.
     pub pod_count: Column,
     /// Requested CPU for scoring, with defaults for containers without a request.
-    pub counted_cpu: Vec<i64>,
+    pub nonzero_cpu: Vec<i64>,
     /// The same for memory.
-    pub counted_memory: Vec<i64>,
+    pub nonzero_memory: Vec<i64>,
 }
 
 impl NodeResources {
     pub(crate) fn grow(&mut self, slots: usize) {
-        self.counted_cpu.resize(slots, 0);
-        self.counted_memory.resize(slots, 0);
+        self.nonzero_cpu.resize(slots, 0);
+        self.nonzero_memory.resize(slots, 0);
         for column in [&mut self.cpu, &mut self.memory, &mut self.ephemeral, &mut self.pod_count] {
             column.grow(slots);
         }
@@ -132,15 +132,15 @@ impl NodeResources {
     }
 
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
-    pub(crate) fn count(&mut self, slot: usize, usage: &PodInfo, sign: i64) {
+    pub(crate) fn count(&mut self, slot: usize, info: &PodInfo, sign: i64) {
         let add = |total: &mut i64, amount: i64| *total = total.saturating_add(amount.saturating_mul(sign));
         add(&mut self.pod_count.requested[slot], 1);
-        add(&mut self.cpu.requested[slot], usage.requests.milli_cpu);
-        add(&mut self.memory.requested[slot], usage.requests.memory);
-        add(&mut self.ephemeral.requested[slot], usage.requests.ephemeral_storage);
-        add(&mut self.counted_cpu[slot], usage.counted_cpu);
-        add(&mut self.counted_memory[slot], usage.counted_memory);
-        for (resource, amount) in usage.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
+        add(&mut self.cpu.requested[slot], info.requests.milli_cpu);
+        add(&mut self.memory.requested[slot], info.requests.memory);
+        add(&mut self.ephemeral.requested[slot], info.requests.ephemeral_storage);
+        add(&mut self.nonzero_cpu[slot], info.nonzero_cpu);
+        add(&mut self.nonzero_memory[slot], info.nonzero_memory);
+        for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
             add(&mut self.extended_column(resource).requested[slot], *amount);
             if sign < 0 {
                 self.forget_unused(resource, slot);
@@ -149,7 +149,7 @@ impl NodeResources {
     }
 
     fn extended_column(&mut self, resource: &str) -> &mut Column {
-        let slots = self.counted_cpu.len();
+        let slots = self.nonzero_cpu.len();
         let column = self.extended.entry(resource.to_owned()).or_default();
         column.grow(slots);
         column

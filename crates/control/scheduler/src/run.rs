@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api_client::api::Object;
+use api_client::api::{Object, Pack};
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
@@ -64,7 +64,10 @@ enum Outcome {
         reserved: Reserved,
     },
     /// An unschedulable pod gave up this ResourceClaim, or failed to.
-    Released(ObjectKey, Result<(), dra::Error>),
+    Released {
+        claim: ObjectKey,
+        result: Result<(), dra::Error>,
+    },
     /// The PVCs of a pod are bound.
     Prepared {
         key: ObjectKey,
@@ -112,16 +115,26 @@ impl Dirty {
     }
 }
 
+fn watch_all<K: Object<DynamicType = ()>>(context: &Context) -> Informer<K> {
+    let api = Api::all(context.client.clone());
+    Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default())
+}
+
+fn watch_packed<K: Pack<DynamicType = ()>>(context: &Context, selection: Selection) -> Informer<K> {
+    let api = Api::all(context.client.clone());
+    Informer::start_packed(&context.tasks, context.shutdown.clone(), api, selection)
+}
+
 fn mark_changed<K: Object>(
     dirty: &Arc<Dirty>,
     objects: &Informer<K>,
-    note: fn(&mut Keys, ObjectKey) -> bool,
+    insert_key: fn(&mut Keys, ObjectKey) -> bool,
 ) {
     let dirty = dirty.clone();
     objects.on_change(move |change: Change<'_, K>| {
         let key = ObjectKey::of(&**change.latest());
         dirty.mark(|keys| {
-            note(keys, key);
+            insert_key(keys, key);
         });
     });
 }
@@ -130,7 +143,9 @@ fn mark_changed<K: Object>(
 /// at a time: the caller does the leader election.
 pub async fn run(context: Context, settings: Settings) {
     let shutdown = context.shutdown.clone();
-    settings.profiles.iter().for_each(|profile| metrics::create_series(&profile.name));
+    for profile in settings.profiles.iter() {
+        metrics::create_series(&profile.name);
+    }
     let mut runner = Runner::start(context, settings);
     let resources: Arc<dyn Collector> = Arc::new(PodResources(runner.pods.clone()));
     POD_RESOURCES.add_collector(Arc::downgrade(&resources));
@@ -164,29 +179,14 @@ struct Runner {
 impl Runner {
     fn start(context: Context, settings: Settings) -> Runner {
         let dirty: Arc<Dirty> = Arc::default();
-        let client = &context.client;
-        let shutdown = &context.shutdown;
-        let nodes: Informer<Node> =
-            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let nodes: Informer<Node> = watch_all(&context);
         // Finished pods use no node resources.
-        let alive = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
-        let selection = Selection { fields: Some(alive), labels: None };
-        let pods: Informer<PartialPod> =
-            Informer::start_packed(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
-        let namespaces: Informer<Namespace> =
-            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let budgets: Informer<PodDisruptionBudget> = Informer::start_packed(
-            &context.tasks,
-            shutdown.clone(),
-            Api::all(client.clone()),
-            Selection::default(),
-        );
-        let services: Informer<Service> = Informer::start_packed(
-            &context.tasks,
-            shutdown.clone(),
-            Api::all(client.clone()),
-            Selection::default(),
-        );
+        let not_terminal = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
+        let selection = Selection { fields: Some(not_terminal), labels: None };
+        let pods: Informer<PartialPod> = watch_packed(&context, selection);
+        let namespaces: Informer<Namespace> = watch_all(&context);
+        let budgets: Informer<PodDisruptionBudget> = watch_packed(&context, Selection::default());
+        let services: Informer<Service> = watch_packed(&context, Selection::default());
         mark_changed(&dirty, &services, |keys, service| keys.services.insert(service));
         mark_changed(&dirty, &nodes, |keys, node| keys.nodes.insert(node.name));
         mark_changed(&dirty, &namespaces, |keys, namespace| keys.namespaces.insert(namespace.name));
@@ -247,7 +247,10 @@ impl Runner {
             }
             let now = Instant::now();
             self.scheduler.wake(now);
-            let cycles = (0..CYCLES_PER_YIELD).take_while(|_| self.decide(now)).count();
+            let mut cycles = 0;
+            while cycles < CYCLES_PER_YIELD && self.decide(now) {
+                cycles += 1;
+            }
             metrics::set_pending(self.scheduler.pending_counts());
             match cycles {
                 0 => self.wait().await,
@@ -336,6 +339,8 @@ impl Runner {
         }
     }
 
+    /// Starts the requests of an action. A binding has up to three stages: ResourceClaims, PVCs and then the pod. The
+    /// outcome of each starts the next.
     fn act(&mut self, action: Action) {
         match action {
             Action::Bind { key, pending, node, volumes, claims } if !claims.is_empty() => {
@@ -401,7 +406,8 @@ impl Runner {
             let writer = self.claim_writer.clone();
             let pod = report.pending.pod.clone();
             self.requests.spawn_boxed(async move {
-                Outcome::Released(ObjectKey::of(&*claim), writer.release(&pod, &claim).await)
+                let result = writer.release(&pod, &claim).await;
+                Outcome::Released { claim: ObjectKey::of(&*claim), result }
             });
         }
         if report.write.is_some() {
@@ -420,9 +426,9 @@ impl Runner {
     }
 
     /// Records an event about a pod, from the profile of the pending pod.
-    fn event(&self, requested: &PendingPod, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
-        if let Some(recorder) = self.recorders.get(&requested.profile.name) {
-            recorder.event(&reference(about), kind, reason, text);
+    fn event(&self, pending: &PendingPod, regarding: &PartialPod, kind: EventType, reason: &str, text: &str) {
+        if let Some(recorder) = self.recorders.get(&pending.profile.name) {
+            recorder.event(&reference(regarding), kind, reason, text);
         }
     }
 
@@ -431,15 +437,15 @@ impl Runner {
     fn preempt(&mut self, report: Report, victims: Vec<Victim>, node: &str) {
         self.publish(&report);
         let note = format!("Preempted by pod {} on node {node}", report.pending.uid());
-        let mut there = Vec::new();
+        let mut victim_pods = Vec::new();
         for victim in victims {
             let pod = self.pods.get(&victim.key);
             if let Some(pod) = pod.filter(|pod| pod.metadata.uid.as_deref() == Some(&*victim.uid)) {
                 self.event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
-                there.push(pod);
+                victim_pods.push(pod);
             }
         }
-        self.write_and_evict(report, there);
+        self.write_and_evict(report, victim_pods);
     }
 
     fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>) {
@@ -450,10 +456,10 @@ impl Runner {
         self.requests.spawn_boxed(async move {
             let all = async {
                 let outcome = match written {
-                    None => Reported::Known,
+                    None => Reported::Unchanged,
                     Some((condition, write)) => {
                         let version = write_condition(client.clone(), &report, &write, &condition).await?;
-                        Reported::Written(condition, version)
+                        Reported::Written { condition, version }
                     }
                 };
                 for victim in &victims {
@@ -529,8 +535,8 @@ impl Runner {
             Ok(Outcome::Reserved { key, pending, node, volumes, reserved }) => {
                 self.reserved(key, pending, node, volumes, reserved)
             }
-            Ok(Outcome::Released(_, Ok(()))) => {}
-            Ok(Outcome::Released(claim, Err(error))) => {
+            Ok(Outcome::Released { result: Ok(()), .. }) => {}
+            Ok(Outcome::Released { claim, result: Err(error) }) => {
                 tracing::warn!(%claim, %error, "failed to release ResourceClaim");
                 self.scheduler.dra_mut().retry_pods_of(&claim);
             }
@@ -541,13 +547,13 @@ impl Runner {
                 self.event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
             }
             Ok(Outcome::Bind { key, pending, node, result: Err(error) }) => {
-                let why = worth_reporting(&error);
-                match why {
+                let message = worth_reporting(&error);
+                match message {
                     Some(_) => tracing::warn!(pod = %key, %node, %error, "failed to bind pod; retrying"),
                     None => tracing::info!(pod = %key, %node, %error, "binding conflicted; retrying"),
                 }
-                self.scheduler.volumes_mut().forget(&pending.usage.claims);
-                let report = self.scheduler.bind_failed(&key, pending.uid(), why, now);
+                self.scheduler.volumes_mut().forget(&pending.info.claims);
+                let report = self.scheduler.bind_failed(&key, pending.uid(), message, now);
                 if let Some(report) = report {
                     self.report(report);
                 }
@@ -586,8 +592,8 @@ fn worth_reporting(error: &BindError) -> Option<String> {
     }
 }
 
-fn rejected(why: &str) -> String {
-    format!("binding rejected: running Bind plugin \"DefaultBinder\": {why}")
+fn rejected(message: &str) -> String {
+    format!("binding rejected: running Bind plugin \"DefaultBinder\": {message}")
 }
 
 async fn bind(client: kube::Client, key: &ObjectKey, pending: &PendingPod, node: &str) -> kube::Result<()> {
@@ -647,25 +653,31 @@ async fn write_condition(
 }
 
 /// Sets a victim's `DisruptionTarget` condition and deletes it. A pod that is already deleted or replaced is a success.
-async fn evict(client: kube::Client, victim: &PartialPod, by: &str, now: &Time) -> kube::Result<()> {
+async fn evict(
+    client: kube::Client,
+    victim: &PartialPod,
+    scheduler_name: &str,
+    now: &Time,
+) -> kube::Result<()> {
     let key = ObjectKey::of(victim);
     let uid = &victim.metadata.uid;
     let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
-    let gone =
+    let is_gone =
         |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
     let condition = json!({
         "type": "DisruptionTarget", "status": "True", "reason": PREEMPTION_REASON, "lastTransitionTime": now,
         "observedGeneration": victim.metadata.generation,
-        "message": format!("{by}: preempting to accommodate a higher priority pod"),
+        "message": format!("{scheduler_name}: preempting to accommodate a higher priority pod"),
     });
     let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}}));
     match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
-        Err(error) if gone(&error) => return Ok(()),
-        reported => drop(reported?),
+        Err(error) if is_gone(&error) => return Ok(()),
+        Err(error) => return Err(error),
+        Ok(_) => {}
     }
     let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
     match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
-        Err(error) if gone(&error) => Ok(()),
+        Err(error) if is_gone(&error) => Ok(()),
         deleted => deleted,
     }
 }
@@ -676,6 +688,6 @@ fn budget_of(budget: &PodDisruptionBudget) -> Option<Budget> {
     Some(Budget {
         selector: labels::compile(budget.spec.as_ref()?.selector.as_ref()).ok()?,
         allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or(0),
-        leaving: disrupted.into_keys().collect(),
+        disrupted_pods: disrupted.into_keys().collect(),
     })
 }

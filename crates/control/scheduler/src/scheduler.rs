@@ -98,10 +98,15 @@ pub struct Write {
 /// The result of writing a condition.
 #[derive(Clone, Debug)]
 pub enum Reported {
-    /// Written, giving this resourceVersion of the pod.
-    Written(PodCondition, Option<String>),
+    /// The pod has it now.
+    Written {
+        /// The `PodScheduled` condition.
+        condition: PodCondition,
+        /// The pod's resourceVersion after the write.
+        version: Option<String>,
+    },
     /// The pod already had it.
-    Known,
+    Unchanged,
     /// The write, or the deletion of a victim, failed: retry.
     Failed,
 }
@@ -211,8 +216,9 @@ impl Scheduler {
     fn profile_of(&self, pod: &PartialPod) -> Option<&Arc<Profile>> {
         let spec = pod.spec.as_ref()?;
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
-        let waits = !gated && !status::is_deleting(pod);
-        let profile = self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| waits);
+        let is_schedulable = !gated && !status::is_deleting(pod);
+        let profile =
+            self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| is_schedulable);
         // As with a scheduling gate nothing is reported: the resource claim controller is about to update the pod.
         profile.filter(|profile| {
             !(profile.has_filter(Plugin::DynamicResources) && dra::awaits_generated_claim(pod))
@@ -246,35 +252,35 @@ impl Scheduler {
     /// Offers the capacity that a nomination reserved to the waiting pods.
     fn release_reserved(&mut self, nomination: Option<Nomination>) {
         let Some(Nomination { node, pending }) = nomination else { return };
-        self.changes.movements.departed(&pending.usage);
+        self.changes.movements.departed(&pending.info);
         self.capacity_freed(self.cache.slot(&node));
     }
 
-    fn place(&mut self, key: &ObjectKey, uid: &str, node: &str, usage: PodInfo, assumed: bool) {
+    fn place(&mut self, key: &ObjectKey, uid: &str, node: &str, info: PodInfo, assumed: bool) {
         match self.cache.usage_on(key, uid, node) {
             // Most updates, such as the start of a pod, help no other pod.
             Some(before) => {
-                if before.identity != usage.identity {
+                if before.identity != info.identity {
                     self.changes.movements.departed(before);
-                    self.changes.movements.arrived(&usage);
+                    self.changes.movements.arrived(&info);
                 }
-                if usage.has_shrunk_from(before) {
+                if info.has_shrunk_from(before) {
                     self.capacity_freed(self.cache.slot(node));
                 }
             }
             None => {
                 self.leave_node(key);
-                self.changes.movements.arrived(&usage);
+                self.changes.movements.arrived(&info);
             }
         }
-        self.cache.place(key, uid, node, usage, assumed);
+        self.cache.place(key, uid, node, info, assumed);
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
-        let Some(usage) = self.cache.usage(key) else { return };
-        self.changes.movements.departed(usage);
-        let left = self.cache.remove_pod(key);
-        self.capacity_freed(left);
+        let Some(info) = self.cache.usage(key) else { return };
+        self.changes.movements.departed(info);
+        let freed_slot = self.cache.remove_pod(key);
+        self.capacity_freed(freed_slot);
     }
 
     fn capacity_freed(&mut self, slot: Option<usize>) {
@@ -372,9 +378,9 @@ impl Scheduler {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
                 Some(self.assume(key, pending, slot))
             }
-            Decision::Refuse(refusal) => {
-                let attempt = self.post_filter(&pending, &refusal);
-                Some(self.refuse(key, pending, &refusal, attempt, now))
+            Decision::Refuse(fit_error) => {
+                let attempt = self.post_filter(&pending, &fit_error);
+                Some(self.refuse(key, pending, &fit_error, attempt, now))
             }
         }
     }
@@ -382,7 +388,7 @@ impl Scheduler {
     /// Assumes a pod on its node, with its volumes and devices.
     fn assume(&mut self, key: ObjectKey, pending: Arc<PendingPod>, slot: usize) -> Action {
         let node = self.cache.name(slot).to_owned();
-        let started = (!pending.usage.claims.is_empty()).then(Instant::now);
+        let started = (!pending.info.claims.is_empty()).then(Instant::now);
         // The filter made the same choice, and nothing has changed since.
         let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
         let volumes = chosen.and_then(Result::ok).unwrap_or_default();
@@ -392,7 +398,7 @@ impl Scheduler {
         }
         let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
         let claims = target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
-        self.place(&key, pending.uid(), &node, pending.usage.clone(), true);
+        self.place(&key, pending.uid(), &node, pending.info.clone(), true);
         let nomination = self.nominations.remove(&key);
         self.release_reserved(nomination.filter(|nomination| nomination.node != node));
         self.queue.assumed(&key);
@@ -414,13 +420,13 @@ impl Scheduler {
     }
 
     /// Looks for pods to preempt.
-    fn post_filter(&mut self, pending: &PendingPod, refusal: &FitError) -> Preemption {
+    fn post_filter(&mut self, pending: &PendingPod, fit_error: &FitError) -> Preemption {
         let started = Instant::now();
         let attempt =
-            preempt::attempt(&mut self.cache, pending, &refusal.nodes, &self.budgets, &self.nominations);
+            preempt::attempt(&mut self.cache, pending, &fit_error.nodes, &self.budgets, &self.nominations);
         let status = match &attempt {
             Preemption::Off => return attempt,
-            Preemption::Victims(_, victims) => {
+            Preemption::Victims { victims, .. } => {
                 PREEMPTION_VICTIMS.with([]).observe(victims.len() as f64);
                 "Success"
             }
@@ -433,7 +439,7 @@ impl Scheduler {
 
     /// Takes a node from its nominees of lower priority. Their next attempt rewrites their status.
     fn displace_nominees(&mut self, node: &str, priority: i32) {
-        let lower = self.nominations.on_node(node).filter(|(_, nominee)| nominee.usage.priority < priority);
+        let lower = self.nominations.on_node(node).filter(|(_, nominee)| nominee.info.priority < priority);
         let lower: Vec<ObjectKey> = lower.map(|(key, _)| key.clone()).collect();
         for key in lower {
             self.clear_nomination(&key);
@@ -445,21 +451,21 @@ impl Scheduler {
         &mut self,
         key: ObjectKey,
         pending: Arc<PendingPod>,
-        refusal: &FitError,
+        fit_error: &FitError,
         attempt: Preemption,
         now: Instant,
     ) -> Action {
-        let (reason, message) = match refusal.shortfalls().next() {
-            Some(Shortfall::Error(error)) if !matches!(attempt, Preemption::Victims(..)) => {
+        let (reason, message) = match fit_error.shortfalls().next() {
+            Some(Shortfall::Error(error)) if !matches!(attempt, Preemption::Victims { .. }) => {
                 ("SchedulerError", format!("running \"DynamicResources\" filter plugin: {error}"))
             }
-            _ => ("Unschedulable", refusal.message(&pending, &attempt)),
+            _ => ("Unschedulable", fit_error.message(&pending, &attempt)),
         };
         let mut report = self.report(key, pending, reason, message);
         match attempt {
-            Preemption::Victims(slot, victims) => {
+            Preemption::Victims { slot, victims } => {
                 let node = self.cache.name(slot).to_owned();
-                self.displace_nominees(&node, report.pending.usage.priority);
+                self.displace_nominees(&node, report.pending.info.priority);
                 self.set_nomination(&report.key, &node, report.pending.clone());
                 self.nominate(&mut report, &node);
                 return Action::Preempt { report, victims, node };
@@ -472,7 +478,7 @@ impl Scheduler {
                 self.nominate(&mut report, "");
             }
         }
-        report.release = refusal.shortfalls().find_map(|shortfall| match shortfall {
+        report.release = fit_error.shortfalls().find_map(|shortfall| match shortfall {
             Shortfall::Unavailable(claim) => self.cache.dra.releasable(&report.pending.pod, claim),
             _ => None,
         });
@@ -531,20 +537,20 @@ impl Scheduler {
         }
     }
 
-    /// Records a failed or unconfirmed binding: forgets the assumed pod and retries it later. With `why`, returns a
+    /// Records a failed or unconfirmed binding: forgets the assumed pod and retries it later. With `message`, returns a
     /// report.
     pub fn bind_failed(
         &mut self,
         key: &ObjectKey,
         uid: &str,
-        why: Option<String>,
+        message: Option<String>,
         now: Instant,
     ) -> Option<Report> {
         if self.cache.placement(key) == Some(Placement { uid, assumed: true }) {
             self.leave_node(key);
         }
         let pending = self.queue.pending(key).filter(|pending| pending.uid() == uid)?.clone();
-        let mut report = why.map(|why| self.report(key.clone(), pending, "SchedulerError", why));
+        let mut report = message.map(|message| self.report(key.clone(), pending, "SchedulerError", message));
         if let Some(report) = &mut report {
             // The nomination ended when the pod was assumed.
             self.nominate(report, "");
@@ -564,7 +570,7 @@ impl Scheduler {
             return;
         }
         match outcome {
-            Reported::Written(condition, version) => {
+            Reported::Written { condition, version } => {
                 self.written.insert(key.clone(), Written { uid: uid.to_owned(), version, condition });
                 if report.reason == "Unschedulable" {
                     self.queue.refused(key, now);
@@ -572,7 +578,7 @@ impl Scheduler {
                     self.queue.failed(key, now);
                 }
             }
-            Reported::Known => self.queue.refused(key, now),
+            Reported::Unchanged => self.queue.refused(key, now),
             Reported::Failed => self.queue.failed(key, now),
         }
     }

@@ -47,8 +47,8 @@ pub fn best(
             *total += weight * points;
         }
     }
-    let Some(most) = totals.iter().max() else { return Vec::new() };
-    feasible.iter().zip(&totals).filter(|(_, total)| *total == most).map(|(slot, _)| *slot).collect()
+    let Some(highest) = totals.iter().max() else { return Vec::new() };
+    feasible.iter().zip(&totals).filter(|(_, total)| *total == highest).map(|(slot, _)| *slot).collect()
 }
 
 impl ScoreInput<'_> {
@@ -61,46 +61,46 @@ impl ScoreInput<'_> {
 fn taints(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     let soft = input.each(cache.node_match(pending, |node| node.soft_taints));
-    let most = soft.iter().copied().max().filter(|most| *most > 0)?;
-    Some(soft.into_iter().map(|soft| MAX_SCORE - soft * MAX_SCORE / most).collect())
+    let highest = soft.iter().copied().max().filter(|highest| *highest > 0)?;
+    Some(soft.into_iter().map(|soft| MAX_SCORE - soft * MAX_SCORE / highest).collect())
 }
 
 /// Preferred node affinity, the pod's and the profile's.
 fn preference(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
-    if !pending.preferring && pending.profile.added_affinity.is_none() {
+    if !pending.has_node_preference && pending.profile.added_affinity.is_none() {
         return None;
     }
     let preferred = input.each(cache.node_match(pending, |node| node.preference));
-    let most = preferred.iter().copied().max().filter(|most| *most > 0)?;
-    Some(preferred.into_iter().map(|preferred| preferred * MAX_SCORE / most).collect())
+    let highest = preferred.iter().copied().max().filter(|highest| *highest > 0)?;
+    Some(preferred.into_iter().map(|preferred| preferred * MAX_SCORE / highest).collect())
 }
 
 /// The emptiest domain gets the full score, others proportionally less, and nodes without the topology labels zero.
 fn spread_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
-    let spread_score = input.inter_pod.spread_scores(input.feasible)?;
-    let most = spread_score.iter().flatten().copied().max()?;
-    let least = spread_score.iter().flatten().copied().min()?;
-    let points = |spread_score: i64| {
-        if most > 0 { MAX_SCORE * (most + least - spread_score) / most } else { MAX_SCORE }
-    };
-    Some(spread_score.into_iter().map(|spread_score| spread_score.map_or(0, points)).collect())
+    let raw_scores = input.inter_pod.spread_scores(input.feasible)?;
+    let highest = raw_scores.iter().flatten().copied().max()?;
+    let lowest = raw_scores.iter().flatten().copied().min()?;
+    let points =
+        |raw: i64| if highest > 0 { MAX_SCORE * (highest + lowest - raw) / highest } else { MAX_SCORE };
+    Some(raw_scores.into_iter().map(|raw| raw.map_or(0, points)).collect())
 }
 
 /// Preferred inter-pod affinity, normalized between the lowest and the highest sum.
 fn affinity_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let inter_pod = input.inter_pod;
-    let affinity_score: Option<Vec<i64>> =
-        input.feasible.iter().map(|slot| inter_pod.affinity_score(*slot)).collect();
-    let affinity_score = affinity_score?;
-    let least = affinity_score.iter().copied().min()?;
-    let most = affinity_score.iter().copied().max()?;
-    (most > least).then(|| {
-        affinity_score
-            .iter()
-            .map(|affinity_score| (affinity_score - least) * MAX_SCORE / (most - least))
-            .collect()
-    })
+    let sums: Option<Vec<i64>> = input.feasible.iter().map(|slot| inter_pod.affinity_score(*slot)).collect();
+    normalize_scores(&sums?)
+}
+
+/// Scales raw scores so that the lowest is zero and the highest is the full score; `None` if all are equal.
+fn normalize_scores(raw_scores: &[i64]) -> Option<Vec<i64>> {
+    let lowest = raw_scores.iter().copied().min()?;
+    let highest = raw_scores.iter().copied().max()?;
+    if highest == lowest {
+        return None;
+    }
+    Some(raw_scores.iter().map(|raw| (raw - lowest) * MAX_SCORE / (highest - lowest)).collect())
 }
 
 /// The profile's resource scoring strategy.
@@ -113,7 +113,7 @@ fn allocation(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
 /// all such pods would go to the same node.
 fn balance(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
-    let requests = &pending.usage.requests;
+    let requests = &pending.info.requests;
     let is_requested = |resource: &String| match resource.as_str() {
         "cpu" => requests.milli_cpu != 0,
         "memory" => requests.memory != 0,
@@ -139,7 +139,5 @@ fn subrequests(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
         let preference = cache.node(slot).map_or(0, |node| cache.dra.preference(&pending.pod, node));
         i64::try_from(preference).unwrap_or(0)
     });
-    let least = preferred.iter().copied().min()?;
-    let most = preferred.iter().copied().max()?;
-    (most > least).then(|| preferred.iter().map(|one| (one - least) * MAX_SCORE / (most - least)).collect())
+    normalize_scores(&preferred)
 }

@@ -72,7 +72,21 @@ pub enum TermRole {
     Preferred(i64),
 }
 
-type TermKey = (Arc<AffinityTerm>, TermRole);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TermKey {
+    term: Arc<AffinityTerm>,
+    role: TermRole,
+}
+
+/// A term that scheduled pods have.
+pub struct ExistingTerm<'a> {
+    /// The pods that it selects.
+    pub term: &'a AffinityTerm,
+    /// How it acts on them.
+    pub role: TermRole,
+    /// Where the pods are that have it.
+    pub slots: &'a PodCounts,
+}
 
 /// The scheduled pods of one identity.
 #[derive(Debug)]
@@ -203,21 +217,21 @@ impl PodTopologyIndex {
         }
         let Some(constraints) = constraints else { return };
         for term in &constraints.affinity_terms {
-            self.count_term((term.clone(), TermRole::Affinity), slot, sign);
+            self.count_term(term, TermRole::Affinity, slot, sign);
         }
         for term in &constraints.anti_affinity {
-            self.count_term((term.clone(), TermRole::AntiAffinity), slot, sign);
+            self.count_term(term, TermRole::AntiAffinity, slot, sign);
         }
         for (term, weight) in &constraints.preferred_terms {
-            self.count_term((term.clone(), TermRole::Preferred(*weight)), slot, sign);
+            self.count_term(term, TermRole::Preferred(*weight), slot, sign);
         }
     }
 
-    fn count_term(&mut self, key: TermKey, slot: usize, sign: i64) {
-        let term = &key.0;
+    fn count_term(&mut self, term: &Arc<AffinityTerm>, role: TermRole, slot: usize, sign: i64) {
+        let key = TermKey { term: term.clone(), role };
         match self.terms.entry(key.clone()) {
-            Entry::Vacant(place) => {
-                place.insert(vec![(slot, sign)]);
+            Entry::Vacant(entry) => {
+                entry.insert(vec![(slot, sign)]);
                 self.terms_by_selector.insert(term_values(term), &key);
                 *self.term_topologies.entry(term.topology.clone()).or_default() += 1;
             }
@@ -320,13 +334,16 @@ impl PodTopologyIndex {
     }
 
     /// A superset of the terms of scheduled pods that match a pod, and where those pods are.
-    pub fn candidate_terms(&self, pod: &PodIdentity) -> Vec<(&AffinityTerm, TermRole, &PodCounts)> {
+    pub fn candidate_terms(&self, pod: &PodIdentity) -> Vec<ExistingTerm<'_>> {
         let exists = |value: &str| self.terms_by_selector.count(value) > 0;
         let values = [pod.namespace.as_str(), ANY_NAMESPACE]
             .map(|scope| labels::lookup_values(scope, Some(&pod.labels), &exists))
             .concat();
         let keys = self.terms_by_selector.any_of(&values).into_iter();
-        keys.filter_map(|key| Some((&*key.0, key.1, self.terms.get(key)?))).collect()
+        keys.filter_map(|key| {
+            Some(ExistingTerm { term: &key.term, role: key.role, slots: self.terms.get(key)? })
+        })
+        .collect()
     }
 
     /// The labels of a namespace.

@@ -226,7 +226,7 @@ fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reje
         Reject::Resources(shortage) => {
             let short: Vec<String> = short(cache, slots, pending).into_iter().collect();
             let short = if short.is_empty() { reject.reasons(pending).join(", ") } else { short.join("; ") };
-            let fix = if shortage.hopeless {
+            let fix = if shortage.exceeds_allocatable {
                 "Lower the requests, or add a larger node."
             } else {
                 "Lower the requests, delete other pods, or add a node."
@@ -275,7 +275,7 @@ type FormatAmount<'a> = &'a dyn Fn(i64) -> String;
 
 /// The resources that all these nodes lack, each with the request and the largest free amount.
 fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
-    let requests = &pending.usage.requests;
+    let requests = &pending.info.requests;
     let most = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
     let milli = |amount: i64| format!("{}m", amount.max(0));
     let plain = |amount: i64| amount.max(0).to_string();

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pod_rules::resource_claims::covers_request;
 use small_code::CollectBTree;
 
-use super::pools::PublishedDevice;
+use super::pools::{NodeSelection, PublishedDevice};
 use super::requests::{Alternative, Requests, device_claim};
 use super::search::Selection;
 
@@ -21,13 +21,16 @@ pub(super) fn build(
     node: &str,
 ) -> AllocationResult {
     let own = selections.iter().filter(|selection| requests.requests[selection.request].claim == claim);
-    let own: Vec<(&Alternative, &Selection)> =
-        own.map(|one| (&requests.requests[one.request].alternatives[one.alternative], one)).collect();
+    let own: Vec<(&Alternative, &Selection)> = own
+        .map(|selection| {
+            (&requests.requests[selection.request].alternatives[selection.alternative], selection)
+        })
+        .collect();
     let mut alternatives: Vec<&Alternative> = own.iter().map(|(alternative, _)| *alternative).collect();
     alternatives.dedup_by(|a, b| a.name == b.name);
     let mut config = class_config(&alternatives);
-    config.extend(claim_config(&requests.claims[claim].1, &alternatives));
-    let object = &requests.claims[claim].1;
+    config.extend(claim_config(&requests.claims[claim].object, &alternatives));
+    let object = &requests.claims[claim].object;
     let results = own.iter().map(|(alternative, selection)| result(object, alternative, selection)).collect();
     AllocationResult {
         devices: Some(DeviceAllocationResult { config: non_empty(config), results: non_empty(results) }),
@@ -118,7 +121,7 @@ fn claim_config(claim: &ResourceClaim, alternatives: &[&Alternative]) -> Vec<Dev
 fn node_selector<'a>(devices: impl Iterator<Item = &'a PublishedDevice>, node: &str) -> Option<NodeSelector> {
     let mut all = NodeSelectorTerm::default();
     for device in devices {
-        let (node_name, selector, _) = device.placement();
+        let NodeSelection { node_name, selector, .. } = device.placement();
         if node_name.is_some() || device.device().binds_to_node == Some(true) {
             let name = NodeSelectorRequirement {
                 key: "metadata.name".to_owned(),

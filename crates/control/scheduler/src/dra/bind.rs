@@ -34,12 +34,12 @@ const BINDING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Why a ResourceClaim was not written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("update claim {0}: {1}")]
-    Api(ObjectKey, String),
+    #[error("update claim {claim}: {message}")]
+    Api { claim: ObjectKey, message: String },
     #[error("update claim {0}: no response within {WRITE_TIMEOUT:?}")]
     Timeout(ObjectKey),
-    #[error("{0}")]
-    Binding(String),
+    #[error(transparent)]
+    Binding(binding_conditions::BindingError),
     /// Not worth reporting: the next attempt sees the change.
     #[error("claim {0} changed in the meantime")]
     Changed(ObjectKey),
@@ -49,8 +49,8 @@ impl Error {
     fn of(key: &ObjectKey, error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if matches!(status.code, 404 | 409) => Self::Changed(key.clone()),
-            kube::Error::Api(status) => Self::Api(key.clone(), status.message.clone()),
-            other => Self::Api(key.clone(), other.to_string()),
+            kube::Error::Api(status) => Self::Api { claim: key.clone(), message: status.message.clone() },
+            other => Self::Api { claim: key.clone(), message: other.to_string() },
         }
     }
 }
@@ -94,7 +94,16 @@ impl Watches {
         claims.on_change(move |change| on_claim(Changed::Claim(ObjectKey::of(&**change.latest()))));
         classes.on_change(move |change| on_class(Changed::Class(ObjectKey::of(&**change.latest()))));
         slices.on_change(move |change| on_slice(Changed::Slice(ObjectKey::of(&**change.latest()))));
-        let informers = (claims.clone(), classes.clone(), slices.clone());
+        let listed = {
+            let claims = claims.clone();
+            let classes = classes.clone();
+            let slices = slices.clone();
+            async move {
+                claims.synced().await;
+                classes.synced().await;
+                slices.synced().await;
+            }
+        };
         let taint_rules = Arc::new(OnceLock::new());
         let own = context.clone();
         let cell = taint_rules.clone();
@@ -107,9 +116,7 @@ impl Watches {
                 rules.on_change(move |change| on_rule(Changed::TaintRule(ObjectKey::of(&**change.latest()))));
                 rules.synced().await;
             }
-            informers.0.synced().await;
-            informers.1.synced().await;
-            informers.2.synced().await;
+            listed.await;
             mark(Changed::Synced);
         }));
         Self { claims, classes, slices, taint_rules, synced: false }
@@ -246,7 +253,10 @@ impl ClaimWriter {
                 match binding_conditions::are_met(&claim, self.clock.now()) {
                     Ok(true) => {}
                     Ok(false) => unready.push(written),
-                    Err(reason) => return self.release(pod, &claim).await.and(Err(Error::Binding(reason))),
+                    Err(error) => {
+                        self.release(pod, &claim).await?;
+                        return Err(Error::Binding(error));
+                    }
                 }
             }
         }

@@ -7,11 +7,17 @@ use pod_rules::resource_claims::{allocation, results};
 /// How long after the allocation the conditions must be true.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);
 
+/// Why a claim's devices will never be ready, so that it has to be allocated again.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BindingError {
+    #[error("claim {claim} binding failed: reason={reason}, message={message:?}")]
+    Failed { claim: String, reason: String, message: String },
+    #[error("claim {claim} binding timeout")]
+    Timeout { claim: String },
+}
+
 /// Whether the claim's devices are ready.
-///
-/// # Errors
-/// They never will be, and the claim has to be allocated again.
-pub(super) fn are_met(claim: &ResourceClaim, now: Timestamp) -> Result<bool, String> {
+pub(super) fn are_met(claim: &ResourceClaim, now: Timestamp) -> Result<bool, BindingError> {
     let Some(allocation) = allocation(claim) else { return Ok(false) };
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     let true_condition = |result: &DeviceRequestAllocationResult, kind: &str| {
@@ -30,17 +36,18 @@ pub(super) fn are_met(claim: &ResourceClaim, now: Timestamp) -> Result<bool, Str
     for result in results(allocation) {
         let mut failures = result.binding_failure_conditions.iter().flatten();
         if let Some(failure) = failures.find_map(|kind| true_condition(result, kind)) {
-            return Err(format!(
-                "claim {name} binding failed: reason={}, message={:?}",
-                failure.reason, failure.message
-            ));
+            return Err(BindingError::Failed {
+                claim: name.to_owned(),
+                reason: failure.reason.clone(),
+                message: failure.message.clone(),
+            });
         }
         ready &=
             result.binding_conditions.iter().flatten().all(|kind| true_condition(result, kind).is_some());
     }
     let allocated_at = allocation.allocation_timestamp.as_ref();
     if !ready && allocated_at.is_some_and(|time| now.duration_since(time.0) >= BINDING_TIMEOUT) {
-        return Err(format!("claim {name} binding timeout"));
+        return Err(BindingError::Timeout { claim: name.to_owned() });
     }
     Ok(ready)
 }

@@ -14,6 +14,7 @@ use super::claims::{Claims, Usage};
 use super::constraints::{self, Scalar};
 use super::pools::{DeviceId, Pool, PublishedDevice};
 use super::requests::{Alternative, Requests};
+use super::selector::SelectorError;
 
 /// The most that all selectors may cost in one attempt to schedule a pod, in CEL cost units.
 const SELECTOR_COST_BUDGET: u64 = 20_000_000;
@@ -23,7 +24,7 @@ const SELECTOR_COST_BUDGET: u64 = 20_000_000;
 pub(super) struct Candidate<'a> {
     pub device: &'a PublishedDevice,
     /// A selector failed on it. That is only an error if the search gets this far.
-    pub error: Option<String>,
+    pub error: Option<SelectorError>,
     /// Its values for each constraint of the claim; see [`constraints::values`].
     pub values: Vec<Option<Vec<Scalar>>>,
     pub footprint: Footprint,
@@ -54,11 +55,17 @@ impl Candidates<'_> {
     }
 }
 
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SelectorKey {
+    request: usize,
+    alternative: usize,
+    device: DeviceId,
+}
+
 /// Selector results for one pod. A device that many nodes can reach is evaluated once.
 #[derive(Debug, Default)]
 pub(super) struct SelectorCache {
-    /// By request, alternative and device.
-    results: BTreeMap<(usize, usize, DeviceId), Result<bool, String>>,
+    results: BTreeMap<SelectorKey, Result<bool, SelectorError>>,
     cost: u64,
 }
 
@@ -75,12 +82,13 @@ impl<'a> NodeView<'a> {
     /// The candidates for an alternative of a request, both given by index.
     pub fn candidates(
         &self,
-        (request, index): (usize, usize),
+        request: usize,
+        index: usize,
         cache: &mut SelectorCache,
     ) -> Result<Candidates<'a>, Shortfall> {
         let claim = self.requests.requests[request].claim;
         let alternative = &self.requests.requests[request].alternatives[index];
-        let key = &self.requests.claims[claim].0;
+        let key = &self.requests.claims[claim].key;
         let wants_all = alternative.count.is_none();
         if let Some(pool) =
             self.pools.iter().find(|pool| wants_all && (!pool.is_complete || pool.invalid.is_some()))
@@ -103,22 +111,23 @@ impl<'a> NodeView<'a> {
                 if footprint.is_none() && !wants_all {
                     continue;
                 }
-                let error = match cache.matches((request, index), alternative, device)? {
+                let error = match cache.matches(request, index, alternative, device)? {
                     Ok(false) => continue,
                     Ok(true) => None,
-                    Err(error) if wants_all => return Err(Shortfall::Error(error)),
+                    Err(error) if wants_all => return Err(Shortfall::Error(error.to_string())),
                     Err(error) => Some(error),
                 };
                 matching += 1;
                 let constraints = self.requests.constraints(claim).iter();
-                let values =
-                    constraints.map(|one| constraints::values(one, &alternative.name, device)).collect();
+                let values = constraints
+                    .map(|constraint| constraints::values(constraint, &alternative.name, device))
+                    .collect();
                 devices.extend(footprint.map(|footprint| Candidate { device, error, values, footprint }));
             }
         }
         // Devices that are ready at once come first.
-        devices.stable_sort_by_key(|one| {
-            one.device.device().binding_conditions.as_ref().is_some_and(|all| !all.is_empty())
+        devices.stable_sort_by_key(|candidate| {
+            candidate.device.device().binding_conditions.as_ref().is_some_and(|all| !all.is_empty())
         });
         // A request for all devices needs at least one.
         Ok(Candidates { devices, needed: alternative.count.unwrap_or(matching.max(1)) })
@@ -162,19 +171,21 @@ fn footprint(
 }
 
 impl SelectorCache {
+    /// The inner error concerns only this device; the outer one ends the search on the node.
     fn matches(
         &mut self,
-        (request, index): (usize, usize),
+        request: usize,
+        index: usize,
         alternative: &Alternative,
         device: &PublishedDevice,
-    ) -> Result<Result<bool, String>, Shortfall> {
-        let key = (request, index, device.id.clone());
+    ) -> Result<Result<bool, SelectorError>, Shortfall> {
+        let key = SelectorKey { request, alternative: index, device: device.id.clone() };
         if let Some(result) = self.results.get(&key) {
             return Ok(result.clone());
         }
         let mut result = Ok(true);
         for selectors in [&alternative.class.selectors, &alternative.selectors] {
-            for selector in selectors.as_ref().map_err(|error| Shortfall::Error(error.clone()))? {
+            for selector in selectors.as_ref().map_err(|error| Shortfall::Error(error.to_string()))? {
                 if result != Ok(true) {
                     break;
                 }
@@ -184,7 +195,8 @@ impl SelectorCache {
                 result = selector.matches(&device.slice().driver, device.device(), &mut self.cost);
             }
         }
-        if device.placement().0.is_none() {
+        // A device of a single node is not evaluated again.
+        if device.placement().node_name.is_none() {
             self.results.insert(key, result.clone());
         }
         Ok(result)

@@ -139,8 +139,12 @@ impl Claims {
         let old = old.as_deref().and_then(allocation);
         let new = claim.as_deref().and_then(allocation);
         if old != new {
-            new.into_iter().for_each(|allocation| self.add_user(key, allocation));
-            old.into_iter().for_each(|allocation| self.remove_user(key, allocation));
+            if let Some(allocation) = new {
+                self.add_user(key, allocation);
+            }
+            if let Some(allocation) = old {
+                self.remove_user(key, allocation);
+            }
         }
         self.end_assumptions(key, None);
     }

@@ -10,6 +10,7 @@ mod candidates;
 mod capacity;
 mod claims;
 mod constraints;
+mod error;
 mod pools;
 mod requests;
 mod search;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 use self::candidates::NodeView;
 use self::claims::Claims;
 pub use self::claims::WriteOutcome;
+use self::error::ClaimError;
 use self::pools::Pools;
 use self::requests::{Class, Classes, Requests};
 use self::search::{SearchState, Selection};
@@ -115,7 +117,7 @@ struct PodClaims {
 }
 
 /// A pod and its claims, or why no node can run it.
-type Evaluated = (Arc<PartialPod>, Result<PodClaims, String>);
+type Evaluated = (Arc<PartialPod>, Result<PodClaims, ClaimError>);
 
 /// ResourceClaims, DeviceClasses, ResourceSlices and DeviceTaintRules.
 #[derive(Debug, Default)]
@@ -128,7 +130,7 @@ pub struct DynamicResources {
     incomplete: Option<String>,
     changes: Changes,
     /// The last pod that was evaluated. Filtering, scoring and preemption ask about the same nodes.
-    last: Mutex<Option<Evaluated>>,
+    last_evaluated: Mutex<Option<Evaluated>>,
 }
 
 impl DynamicResources {
@@ -181,12 +183,12 @@ impl DynamicResources {
     /// Has the pods that use a ResourceClaim tried again.
     pub fn retry_pods_of(&mut self, key: &ObjectKey) {
         self.changes.claims.insert(key.clone());
-        self.last = Mutex::default();
+        self.last_evaluated = Mutex::default();
     }
 
     fn devices_changed(&mut self) {
         self.changes.devices = true;
-        self.last = Mutex::default();
+        self.last_evaluated = Mutex::default();
     }
 
     /// What has changed since the last call.
@@ -200,7 +202,7 @@ impl DynamicResources {
 
     /// The reason why no node can run the pod, if its claims alone determine that.
     pub fn refusal(&self, pod: &Arc<PartialPod>) -> Option<String> {
-        self.with_claims(pod, |_| ()).err()
+        self.with_claims(pod, |_| ()).err().map(|error| error.to_string())
     }
 
     /// Why this node cannot provide the pod's devices. Only meaningful without a [`DynamicResources::refusal`].
@@ -224,8 +226,8 @@ impl DynamicResources {
             let selections = self.on_node(claims, node).expect("the filter accepted this node");
             let allocated =
                 claims.allocated.iter().map(|claim| Reservation { claim: claim.clone(), allocation: None });
-            let new = claims.requests.claims.iter().enumerate().map(|(index, (_, claim))| Reservation {
-                claim: claim.clone(),
+            let new = claims.requests.claims.iter().enumerate().map(|(index, claim)| Reservation {
+                claim: claim.object.clone(),
                 allocation: Some(allocation::build(&claims.requests, index, &selections, name)),
             });
             allocated.chain(new).collect::<Vec<_>>()
@@ -236,7 +238,7 @@ impl DynamicResources {
                 self.claims.assume(claim, allocation);
             }
         }
-        self.last = Mutex::default();
+        self.last_evaluated = Mutex::default();
         reservations
     }
 
@@ -258,40 +260,41 @@ impl DynamicResources {
         &self,
         pod: &Arc<PartialPod>,
         read: impl FnOnce(&mut PodClaims) -> T,
-    ) -> Result<T, String> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|(known, _)| !Arc::ptr_eq(known, pod));
-        let (_, claims) = last.get_or_insert_with(|| (pod.clone(), self.resolve(pod)));
-        claims.as_mut().map(read).map_err(|reason| reason.clone())
+    ) -> Result<T, ClaimError> {
+        let mut last_evaluated = self.last_evaluated.lock().unwrap_or_else(PoisonError::into_inner);
+        last_evaluated.take_if(|(known, _)| !Arc::ptr_eq(known, pod));
+        let (_, claims) = last_evaluated.get_or_insert_with(|| (pod.clone(), self.resolve(pod)));
+        claims.as_mut().map(read).map_err(|error| error.clone())
     }
 
-    fn resolve(&self, pod: &PartialPod) -> Result<PodClaims, String> {
+    fn resolve(&self, pod: &PartialPod) -> Result<PodClaims, ClaimError> {
         let mut claims = PodClaims::default();
         let mut seen = BTreeSet::new();
         for entry in resource_claims::entries(pod) {
             let reference = ClaimReference::of(pod, entry);
             if reference == ClaimReference::Pending {
-                return Err(format!("waiting for the ResourceClaim for {:?} to be created", entry.name));
+                return Err(ClaimError::NotGenerated { entry: entry.name.clone() });
             }
             let Some(name) = reference.name().filter(|name| seen.insert(*name)) else { continue };
             if let Some(reason) = &self.incomplete {
-                return Err(reason.clone());
+                return Err(ClaimError::IncompleteState { reason: reason.clone() });
             }
             let key = claim_key(pod, name);
-            let claim =
-                self.claims.get(&key).ok_or_else(|| format!("could not find ResourceClaim \"{key}\""))?;
+            let claim = self.claims.get(&key).ok_or_else(|| ClaimError::NotFound(key.clone()))?;
             if claim.metadata.deletion_timestamp.is_some() {
-                return Err(format!("resourceclaim {name:?} is being deleted"));
+                return Err(ClaimError::Terminating { name: name.to_owned() });
             }
-            reference.check_owner(pod, claim)?;
+            reference
+                .check_owner(pod, claim)
+                .map_err(|error| ClaimError::WrongOwner { message: error.to_string() })?;
             if resource_claims::allocation(claim).is_some() {
                 let is_full = resource_claims::consumers(claim).len() >= MAX_CONSUMERS;
                 if is_full && !resource_claims::is_reserved_for(claim, pod) {
-                    return Err("resourceclaim in use".to_owned());
+                    return Err(ClaimError::TooManyConsumers);
                 }
                 claims.allocated.push(claim.clone());
             } else if self.claims.is_being_allocated(&key) {
-                return Err(format!("resource claim {key} is in the process of being allocated"));
+                return Err(ClaimError::AllocationInFlight(key));
             } else {
                 claims.requests.add(claim, &self.classes)?;
             }

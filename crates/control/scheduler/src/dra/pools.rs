@@ -10,8 +10,18 @@ use k8s_openapi::api::resource::v1::{
 use pod_rules::affinity;
 use small_code::CollectBTree;
 
-/// Driver and pool name.
-type PoolId = (String, String);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolId {
+    driver: String,
+    pool: String,
+}
+
+/// The nodes that can reach a device.
+pub(super) struct NodeSelection<'a> {
+    pub node_name: Option<&'a str>,
+    pub selector: Option<&'a NodeSelector>,
+    pub all_nodes: bool,
+}
 
 /// Identifies a device in the cluster: `driver/pool/device`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +62,7 @@ impl PublishedDevice {
     }
 
     /// The node name, node selector and `allNodes` that apply to the device.
-    pub fn placement(&self) -> (Option<&str>, Option<&NodeSelector>, bool) {
+    pub fn placement(&self) -> NodeSelection<'_> {
         let slice = self.slice();
         let device = self.device();
         let (name, selector, all) = if slice.per_device_node_selection == Some(true) {
@@ -60,14 +70,18 @@ impl PublishedDevice {
         } else {
             (&slice.node_name, &slice.node_selector, slice.all_nodes)
         };
-        (name.as_deref().filter(|name| !name.is_empty()), selector.as_ref(), all == Some(true))
+        NodeSelection {
+            node_name: name.as_deref().filter(|name| !name.is_empty()),
+            selector: selector.as_ref(),
+            all_nodes: all == Some(true),
+        }
     }
 
     pub fn is_available_on(&self, node: &Node) -> bool {
         match self.placement() {
-            (Some(name), ..) => node.metadata.name.as_deref() == Some(name),
-            (None, Some(selector), _) => affinity::matches_selector(selector, node),
-            (None, None, all_nodes) => all_nodes,
+            NodeSelection { node_name: Some(name), .. } => node.metadata.name.as_deref() == Some(name),
+            NodeSelection { selector: Some(selector), .. } => affinity::matches_selector(selector, node),
+            NodeSelection { all_nodes, .. } => all_nodes,
         }
     }
 }
@@ -86,7 +100,8 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    fn new((driver, pool): &PoolId, slices: &BTreeMap<String, Arc<ResourceSlice>>) -> Self {
+    fn new(id: &PoolId, slices: &BTreeMap<String, Arc<ResourceSlice>>) -> Self {
+        let PoolId { driver, pool } = id;
         let newest = slices.values().map(|slice| slice.spec.pool.generation).max();
         let current: Vec<_> =
             slices.values().filter(|slice| Some(slice.spec.pool.generation) == newest).collect();
@@ -132,7 +147,7 @@ pub(super) struct Pools {
 }
 
 fn pool_id(slice: &ResourceSlice) -> PoolId {
-    (slice.spec.driver.clone(), slice.spec.pool.name.clone())
+    PoolId { driver: slice.spec.driver.clone(), pool: slice.spec.pool.name.clone() }
 }
 
 impl Pools {
@@ -148,8 +163,11 @@ impl Pools {
                     self.pools.remove(&id);
                 }
             }
-            if self.by_node.get_mut(node).is_some_and(|names| names.remove(name) && names.is_empty()) {
-                self.by_node.remove(node);
+            if let Some(names) = self.by_node.get_mut(node) {
+                let was_listed = names.remove(name);
+                if was_listed && names.is_empty() {
+                    self.by_node.remove(node);
+                }
             }
         }
         let Some(slice) = slice else { return };

@@ -12,13 +12,14 @@ use pod_rules::resource_claims::MAX_DEVICES;
 use small_code::CollectBTree;
 
 use super::capacity::{self, Amounts};
-use super::selector::Selector;
+use super::error::ClaimError;
+use super::selector::{Selector, SelectorError};
 
 /// A DeviceClass with its selectors compiled.
 #[derive(Debug)]
 pub(super) struct Class {
     pub object: Arc<DeviceClass>,
-    pub selectors: Result<Vec<Selector>, String>,
+    pub selectors: Result<Vec<Selector>, SelectorError>,
 }
 
 impl Class {
@@ -37,7 +38,7 @@ pub(super) struct Alternative {
     /// `request` or `request/subrequest`.
     pub name: String,
     pub class: Arc<Class>,
-    pub selectors: Result<Vec<Selector>, String>,
+    pub selectors: Result<Vec<Selector>, SelectorError>,
     /// `None` for all matching devices.
     pub count: Option<usize>,
     pub admin_access: bool,
@@ -54,10 +55,16 @@ pub(super) struct Request {
     pub alternatives: Vec<Alternative>,
 }
 
+#[derive(Debug)]
+pub(super) struct UnallocatedClaim {
+    pub key: ObjectKey,
+    pub object: Arc<ResourceClaim>,
+}
+
 /// What has to be allocated for a pod.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pub claims: Vec<(ObjectKey, Arc<ResourceClaim>)>,
+    pub claims: Vec<UnallocatedClaim>,
     pub requests: Vec<Request>,
 }
 
@@ -67,7 +74,7 @@ pub(super) fn device_claim(claim: &ResourceClaim) -> Option<&DeviceClaim> {
 
 impl Requests {
     /// Adds an unallocated ResourceClaim, or says why it cannot be allocated on any node.
-    pub fn add(&mut self, claim: &Arc<ResourceClaim>, classes: &Classes) -> Result<(), String> {
+    pub fn add(&mut self, claim: &Arc<ResourceClaim>, classes: &Classes) -> Result<(), ClaimError> {
         let key = ObjectKey::of(&**claim);
         let mut fewest_devices: usize = 0;
         for request in device_claim(claim).iter().flat_map(|devices| devices.requests.iter().flatten()) {
@@ -75,7 +82,7 @@ impl Requests {
             let alternatives = alternatives.map(|(name, exact)| alternative(&key, name, exact, classes));
             let alternatives: Vec<Alternative> = alternatives.collect::<Result<_, _>>()?;
             let Some(fewest) = alternatives.iter().map(|one| one.count.unwrap_or(1)).min() else {
-                return Err(format!("resource claim {key}, request {}: unknown request type", request.name));
+                return Err(ClaimError::UnknownRequestType { claim: key, request: request.name.clone() });
             };
             fewest_devices = fewest_devices.saturating_add(fewest);
             self.requests.push(Request {
@@ -85,24 +92,20 @@ impl Requests {
             });
         }
         if fewest_devices > MAX_DEVICES {
-            return Err(format!(
-                "claim {key}: number of requested devices {fewest_devices} exceeds the claim limit of {MAX_DEVICES}"
-            ));
+            return Err(ClaimError::TooManyDevices { claim: key, count: fewest_devices });
         }
-        self.claims.push((key.clone(), claim.clone()));
+        self.claims.push(UnallocatedClaim { key: key.clone(), object: claim.clone() });
         let is_unknown =
             |one: &DeviceConstraint| one.match_attribute.is_none() && one.distinct_attribute.is_none();
         match self.constraints(self.claims.len() - 1).iter().position(is_unknown) {
-            Some(index) => Err(format!(
-                "claim {key}, constraint #{index}: empty constraint (unsupported constraint type?)"
-            )),
+            Some(index) => Err(ClaimError::UnknownConstraint { claim: key, index }),
             None => Ok(()),
         }
     }
 
     /// The constraints of the claim with this index.
     pub fn constraints(&self, claim: usize) -> &[DeviceConstraint] {
-        device_claim(&self.claims[claim].1)
+        device_claim(&self.claims[claim].object)
             .and_then(|devices| devices.constraints.as_deref())
             .unwrap_or_default()
     }
@@ -142,11 +145,17 @@ fn alternative(
     name: String,
     request: ExactDeviceRequest,
     classes: &Classes,
-) -> Result<Alternative, String> {
+) -> Result<Alternative, ClaimError> {
     let Some(class) = classes.get(&request.device_class_name).cloned() else {
-        return Err(format!("request {name}: device class {} does not exist", request.device_class_name));
+        return Err(ClaimError::ClassNotFound { request: name, class: request.device_class_name });
     };
-    let unsupported = |what: &str| Err(format!("claim {claim}, request {name}: unsupported {what}"));
+    let unsupported = |feature: &str| {
+        Err(ClaimError::Unsupported {
+            claim: claim.clone(),
+            request: name.clone(),
+            feature: feature.to_owned(),
+        })
+    };
     let count = match request.allocation_mode.as_deref().unwrap_or("ExactCount") {
         "ExactCount" => Some(usize::try_from(request.count.unwrap_or(1)).unwrap_or(usize::MAX)),
         "All" => None,

@@ -45,11 +45,10 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
     let mut candidates: Vec<Vec<Candidates<'_>>> = Vec::new();
     for (index, request) in requests.requests.iter().enumerate() {
         let alternatives = 0..request.alternatives.len();
-        let found =
-            alternatives.map(|alternative| view.candidates((index, alternative), &mut state.selectors));
+        let found = alternatives.map(|alternative| view.candidates(index, alternative, &mut state.selectors));
         candidates.push(found.collect::<Result<_, _>>()?);
         if !candidates[index].iter().any(Candidates::are_enough) {
-            let key = &requests.claims[request.claim].0;
+            let key = &requests.claims[request.claim].key;
             let name = &request.name;
             let detail = format!("too few free devices match request {name} of ResourceClaim {key}");
             return Err(failure(view, &candidates, detail));
@@ -86,7 +85,7 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
 fn failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: String) -> Shortfall {
     let mut devices = candidates.iter().flatten().flat_map(|candidates| &candidates.devices);
     if let Some(error) = devices.find_map(|candidate| candidate.error.clone()) {
-        return Shortfall::Error(error);
+        return Shortfall::Error(error.to_string());
     }
     let invalid = |pool: &&super::pools::Pool| {
         Some(format!("pool {} is invalid: {}", pool.name, pool.invalid.as_ref()?))
@@ -99,14 +98,18 @@ fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) 
     let mut needed = 0;
     let mut devices = BTreeSet::new();
     for (request, candidates) in requests.requests.iter().zip(candidates) {
-        let can_share =
-            candidates.iter().flat_map(|all| &all.devices).any(|one| one.footprint.share.is_some());
+        let can_share = candidates
+            .iter()
+            .flat_map(|all| &all.devices)
+            .any(|candidate| candidate.footprint.share.is_some());
         if can_share || request.alternatives.iter().any(|alternative| alternative.admin_access) {
             continue;
         }
         let possible = candidates.iter().filter(|candidates| candidates.are_enough());
         needed += possible.clone().map(|candidates| candidates.needed).min().unwrap_or(0);
-        devices.extend(possible.flat_map(|candidates| &candidates.devices).map(|one| &one.device.id));
+        devices.extend(
+            possible.flat_map(|candidates| &candidates.devices).map(|candidate| &candidate.device.id),
+        );
     }
     needed <= devices.len()
 }
@@ -141,7 +144,7 @@ impl<'a> Search<'a> {
             if self.chosen.len() + candidates.needed > MAX_DEVICES_PER_POD {
                 return Err(Shortfall::SearchLimit);
             }
-            if self.choose((request, alternative), &candidates.devices, candidates.needed)? {
+            if self.choose(request, alternative, &candidates.devices, candidates.needed)? {
                 return Ok(true);
             }
         }
@@ -151,7 +154,8 @@ impl<'a> Search<'a> {
     /// Chooses `needed` more of `devices`, in their order, and then satisfies the later requests.
     fn choose(
         &mut self,
-        (request, alternative): (usize, usize),
+        request: usize,
+        alternative: usize,
         devices: &'a [Candidate<'a>],
         needed: usize,
     ) -> Result<bool, Shortfall> {
@@ -169,7 +173,7 @@ impl<'a> Search<'a> {
                 continue;
             }
             if let Some(error) = &candidate.error {
-                return Err(Shortfall::Error(error.clone()));
+                return Err(Shortfall::Error(error.to_string()));
             }
             let draws = self.draws(candidate);
             let fits =
@@ -180,13 +184,17 @@ impl<'a> Search<'a> {
             {
                 continue;
             }
-            draws.clone().for_each(|draw| *self.drawn.entry(&draw.source).or_default() += draw.amount);
+            for draw in draws.clone() {
+                *self.drawn.entry(&draw.source).or_default() += draw.amount;
+            }
             self.chosen.push(Chosen { claim: wanted.claim, request, alternative, candidate });
-            if self.choose((request, alternative), &devices[position + 1..], needed - 1)? {
+            if self.choose(request, alternative, &devices[position + 1..], needed - 1)? {
                 return Ok(true);
             }
             self.chosen.pop();
-            draws.for_each(|draw| *self.drawn.entry(&draw.source).or_default() -= draw.amount);
+            for draw in draws {
+                *self.drawn.entry(&draw.source).or_default() -= draw.amount;
+            }
         }
         Ok(false)
     }

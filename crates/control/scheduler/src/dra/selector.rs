@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
+use anyhow::{anyhow, bail};
 use api_machinery::quantity::Quantity;
 use cel::opaque::Opaque;
 use cel::types::Type;
@@ -23,6 +24,17 @@ static SEMVER: LazyLock<Program> = LazyLock::new(|| {
 /// Values by domain, then by name.
 type Domains<'a> = BTreeMap<String, BTreeMap<String, Value<'a>>>;
 
+/// Why a selector has no result. The cause is kept as text, because results are cached and compared.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SelectorError {
+    #[error("{origin}: CEL expression empty (unsupported selector type?)")]
+    NoExpression { origin: String },
+    #[error("{origin}: CEL compile error: {cause}")]
+    Compile { origin: String, cause: String },
+    #[error("{origin}: CEL runtime error: {cause}")]
+    Runtime { origin: String, cause: String },
+}
+
 /// A compiled selector.
 #[derive(Debug)]
 pub(super) struct Selector {
@@ -33,40 +45,44 @@ pub(super) struct Selector {
 
 impl Selector {
     /// Compiles the selectors of `owner`, such as `class gpu`. The API server has type-checked them.
-    pub fn compile_all(owner: &str, selectors: Option<&[DeviceSelector]>) -> Result<Vec<Self>, String> {
+    pub fn compile_all(
+        owner: &str,
+        selectors: Option<&[DeviceSelector]>,
+    ) -> Result<Vec<Self>, SelectorError> {
         let environment = Environment::new().with_type("device", Type::Dyn);
         let compile = |(index, selector): (usize, &DeviceSelector)| {
             let origin = format!("{owner}: selector #{index}");
             let Some(cel) = &selector.cel else {
-                return Err(format!("{origin}: CEL expression empty (unsupported selector type?)"));
+                return Err(SelectorError::NoExpression { origin });
             };
             match environment.compile(&cel.expression) {
                 Ok(program) => Ok(Self { origin, program }),
-                Err(error) => Err(format!("{origin}: CEL compile error: {error}")),
+                Err(error) => Err(SelectorError::Compile { origin, cause: error.to_string() }),
             }
         };
         selectors.unwrap_or_default().iter().enumerate().map(compile).collect()
     }
 
     /// Whether the device matches. Adds the cost of the evaluation to `cost`.
-    pub fn matches(&self, driver: &str, device: &Device, cost: &mut u64) -> Result<bool, String> {
+    pub fn matches(&self, driver: &str, device: &Device, cost: &mut u64) -> Result<bool, SelectorError> {
         let result = self.evaluate(driver, device, cost).and_then(|value| match value {
             Value::Bool(matches) => Ok(matches),
-            other => Err(format!("CEL result of type {} could not be converted to bool", other.ty())),
+            other => Err(anyhow!("CEL result of type {} could not be converted to bool", other.ty())),
         });
-        result.map_err(|error| format!("{}: CEL runtime error: {error}", self.origin))
+        result
+            .map_err(|error| SelectorError::Runtime { origin: self.origin.clone(), cause: error.to_string() })
     }
 
-    fn evaluate<'a>(&'a self, driver: &str, device: &Device, cost: &mut u64) -> Result<Value<'a>, String> {
+    fn evaluate<'a>(&'a self, driver: &str, device: &Device, cost: &mut u64) -> anyhow::Result<Value<'a>> {
         let mut attributes = Domains::new();
         let mut capacity = Domains::new();
         for (name, attribute) in device.attributes.iter().flatten() {
-            let value = attribute_value(attribute).map_err(|error| format!("attribute {name}: {error}"))?;
+            let value = attribute_value(attribute).map_err(|error| anyhow!("attribute {name}: {error}"))?;
             insert(&mut attributes, driver, name, value);
         }
         for (name, amount) in device.capacity.iter().flatten() {
             let amount =
-                Quantity::parse(&amount.value.0).map_err(|error| format!("capacity {name}: {error}"))?;
+                Quantity::parse(&amount.value.0).map_err(|error| anyhow!("capacity {name}: {error}"))?;
             insert(&mut capacity, driver, name, Value::Opaque(Rc::new(Opaque::Quantity(amount))));
         }
         // A domain that the device lacks is an empty map. The evaluator has no maps with a default, so such a domain is
@@ -89,7 +105,7 @@ impl Selector {
                     capacity.entry(key.clone()).or_default();
                     added.push(key);
                 }
-                result => return result.map_err(|error| error.to_string()),
+                result => return result.map_err(|error| anyhow!("{error}")),
             }
         }
     }
@@ -112,12 +128,12 @@ fn nested<'a>(domains: &Domains<'a>) -> Value<'a> {
     }))
 }
 
-fn semver<'a>(text: &str) -> Result<Value<'a>, String> {
+fn semver<'a>(text: &str) -> anyhow::Result<Value<'a>> {
     let evaluation = SEMVER.evaluate(&Variables(vec![("text", Value::text(text))]), PER_CALL_LIMIT);
-    evaluation.result.map_err(|error| format!("parse semantic version: {error}"))
+    evaluation.result.map_err(|error| anyhow!("parse semantic version: {error}"))
 }
 
-fn attribute_value<'a>(attribute: &DeviceAttribute) -> Result<Value<'a>, String> {
+fn attribute_value<'a>(attribute: &DeviceAttribute) -> anyhow::Result<Value<'a>> {
     Ok(match attribute {
         DeviceAttribute { bool: Some(value), .. } => Value::Bool(*value),
         DeviceAttribute { int: Some(value), .. } => Value::Int(*value),
@@ -133,6 +149,6 @@ fn attribute_value<'a>(attribute: &DeviceAttribute) -> Result<Value<'a>, String>
         DeviceAttribute { versions: Some(all), .. } => {
             Value::list(all.iter().map(|value| semver(value)).collect::<Result<_, _>>()?)
         }
-        _ => return Err("unsupported attribute value".to_owned()),
+        _ => bail!("unsupported attribute value"),
     })
 }

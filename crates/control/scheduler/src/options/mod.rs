@@ -118,17 +118,17 @@ impl KubeSchedulerConfiguration {
         };
         within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
         within("parallelism", self.parallelism, 1..=i32::MAX)?;
-        let usual = Backoff::default();
-        let first = self.pod_initial_backoff_seconds.map_or(usual.first, Duration::from_secs);
-        let last = self.pod_max_backoff_seconds.map_or(usual.last, Duration::from_secs);
-        if first.is_zero() || last < first {
+        let default = Backoff::default();
+        let initial = self.pod_initial_backoff_seconds.map_or(default.initial, Duration::from_secs);
+        let max = self.pod_max_backoff_seconds.map_or(default.max, Duration::from_secs);
+        if initial.is_zero() || max < initial {
             bail!(
                 "podMaxBackoffSeconds: must be greater than or equal to podInitialBackoffSeconds, which must be greater than 0"
             );
         }
         Ok(Settings {
             profiles: profiles(&self.profiles, self.percentage_of_nodes_to_score)?,
-            backoff: Backoff { first, last, ..usual },
+            backoff: Backoff { initial, max, ..default },
         })
     }
 

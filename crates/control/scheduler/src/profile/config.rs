@@ -96,11 +96,13 @@ enum Star {
 
 impl PluginSet {
     fn disables(&self, plugin: Plugin) -> bool {
-        self.disabled.iter().any(|one| one.name == Which::One(plugin) || one.name == Which::All(Star::All))
+        self.disabled
+            .iter()
+            .any(|entry| entry.name == Which::One(plugin) || entry.name == Which::All(Star::All))
     }
 
     fn enables(&self, plugin: Plugin) -> Option<&Enabled> {
-        self.enabled.iter().find(|one| one.name == plugin)
+        self.enabled.iter().find(|entry| entry.name == plugin)
     }
 }
 
@@ -121,18 +123,21 @@ pub fn profiles(
     let default = [ProfileConfiguration::default()];
     let configured = if configured.is_empty() { &default[..] } else { configured };
     let mut profiles = BTreeMap::new();
-    for (position, one) in configured.iter().enumerate() {
-        let at = format!("profiles[{position}]");
-        let name = match one.scheduler_name.as_str() {
+    for (position, configuration) in configured.iter().enumerate() {
+        let path = format!("profiles[{position}]");
+        let name = match configuration.scheduler_name.as_str() {
             "" if configured.len() == 1 => NAME,
-            "" => return Err(wrong(format_args!("{at}.schedulerName"), "Required value")),
+            "" => return Err(wrong(format_args!("{path}.schedulerName"), "Required value")),
             name => name,
         };
-        let mut profile = one.read(name).map_err(|error| error.below(&at))?;
-        let percentage = one.percentage_of_nodes_to_score.or(percentage);
+        let mut profile = configuration.read(name).map_err(|error| error.below(&path))?;
+        let percentage = configuration.percentage_of_nodes_to_score.or(percentage);
         profile.percentage_to_score = percentage.and_then(|part| usize::try_from(part).ok()).unwrap_or(0);
         if profiles.insert(name.to_owned(), Arc::new(profile)).is_some() {
-            return Err(wrong(format_args!("{at}.schedulerName"), format_args!("Duplicate value: {name:?}")));
+            return Err(wrong(
+                format_args!("{path}.schedulerName"),
+                format_args!("Duplicate value: {name:?}"),
+            ));
         }
     }
     Ok(Profiles(profiles))
@@ -146,15 +151,15 @@ impl ProfileConfiguration {
         let mut profile = Profile::new(name);
         self.plugins.switch(&mut profile).map_err(|error| error.below("plugins"))?;
         let mut seen = BTreeSet::new();
-        for (position, one) in self.plugin_config.iter().enumerate() {
-            let at = format!("pluginConfig[{position}]");
-            if !seen.insert(one.name) {
+        for (position, plugin_config) in self.plugin_config.iter().enumerate() {
+            let path = format!("pluginConfig[{position}]");
+            if !seen.insert(plugin_config.name) {
                 return Err(wrong(
-                    format_args!("{at}.name"),
-                    format_args!("Duplicate value: {:?}", one.name),
+                    format_args!("{path}.name"),
+                    format_args!("Duplicate value: {:?}", plugin_config.name),
                 ));
             }
-            one.read(&mut profile).map_err(|error| error.below(format_args!("{at}.args")))?;
+            plugin_config.read(&mut profile).map_err(|error| error.below(format_args!("{path}.args")))?;
         }
         Ok(profile)
     }
@@ -163,8 +168,8 @@ impl ProfileConfiguration {
 impl Plugins {
     /// A specific extension point overrides `multiPoint`.
     fn switch(&self, profile: &mut Profile) -> Result<(), ConfigError> {
-        let is_on = |at: &PluginSet, plugin, otherwise: bool| {
-            at.enables(plugin).is_some() || (otherwise && !at.disables(plugin))
+        let is_on = |extension_point: &PluginSet, plugin, otherwise: bool| {
+            extension_point.enables(plugin).is_some() || (otherwise && !extension_point.disables(plugin))
         };
         profile.filters = 0;
         for filter in FILTERS {
@@ -178,16 +183,16 @@ impl Plugins {
             is_on(&self.multi_point, Plugin::DefaultPreemption, true),
         );
         profile.weights.clear();
-        for (plugin, usual) in SCORES {
-            let everywhere = match self.multi_point.enables(plugin) {
+        for (plugin, default_weight) in SCORES {
+            let multi_point_weight = match self.multi_point.enables(plugin) {
                 Some(enabled) => Some(enabled.weight.max(1)),
-                None => (!self.multi_point.disables(plugin)).then_some(usual),
+                None => (!self.multi_point.disables(plugin)).then_some(default_weight),
             };
-            let here = match self.score.enables(plugin) {
+            let score_weight = match self.score.enables(plugin) {
                 Some(enabled) => Some(enabled.weight.max(1)),
-                None => everywhere.filter(|_| !self.score.disables(plugin)),
+                None => multi_point_weight.filter(|_| !self.score.disables(plugin)),
             };
-            profile.weights.extend(here.map(|weight| (plugin, weight)));
+            profile.weights.extend(score_weight.map(|weight| (plugin, weight)));
         }
         self.check(profile)
     }
@@ -207,25 +212,27 @@ impl Plugins {
             ("score", &self.score, &scores),
             ("postFilter", &self.post_filter, &|plugin| plugin == Plugin::DefaultPreemption),
         ] {
-            if let Some(one) = set.enabled.iter().find(|one| !known(one.name)) {
+            if let Some(entry) = set.enabled.iter().find(|entry| !known(entry.name)) {
                 return Err(wrong(
                     format_args!("{point}.enabled"),
-                    format_args!("{:?} does not implement this extension point", one.name),
+                    format_args!("{:?} does not implement this extension point", entry.name),
                 ));
             }
         }
-        let prepares =
-            FILTERS.into_iter().find(|one| self.pre_filter.disables(*one) && profile.has_filter(*one));
-        if let Some(filter) = prepares {
+        let dependent =
+            FILTERS.into_iter().find(|entry| self.pre_filter.disables(*entry) && profile.has_filter(*entry));
+        if let Some(filter) = dependent {
             return Err(wrong(
                 "preFilter.disabled",
                 format_args!("required by the filter plugin {filter:?}"),
             ));
         }
-        let prepares = SCORES.into_iter().find(|(one, _)| {
-            *one != Plugin::DynamicResources && self.pre_score.disables(*one) && profile.weight(*one) > 0
+        let dependent = SCORES.into_iter().find(|(entry, _)| {
+            *entry != Plugin::DynamicResources
+                && self.pre_score.disables(*entry)
+                && profile.weight(*entry) > 0
         });
-        if let Some((score, _)) = prepares {
+        if let Some((score, _)) = dependent {
             return Err(wrong("preScore.disabled", format_args!("required by the score plugin {score:?}")));
         }
         Ok(())
@@ -234,7 +241,7 @@ impl Plugins {
 
 impl PluginSet {
     fn disabled_by_name(&self, plugin: Plugin) -> bool {
-        self.disabled.iter().any(|one| one.name == Which::One(plugin)) && self.enables(plugin).is_none()
+        self.disabled.iter().any(|entry| entry.name == Which::One(plugin)) && self.enables(plugin).is_none()
     }
 }
 
@@ -267,11 +274,11 @@ enum StrategyType {
 #[serde(deny_unknown_fields)]
 struct Resource {
     name: String,
-    #[serde(default = "one")]
+    #[serde(default = "default_resource_weight")]
     weight: i64,
 }
 
-fn one() -> i64 {
+fn default_resource_weight() -> i64 {
     1
 }
 
@@ -369,7 +376,7 @@ impl PluginConfig {
             Plugin::NodeResourcesBalancedAllocation => {
                 let weighted = weighted("resources", self.args::<BalancedArgs>()?.resources)?;
                 if !weighted.is_empty() {
-                    profile.balanced = weighted.into_iter().map(|one| one.resource).collect();
+                    profile.balanced = weighted.into_iter().map(|entry| entry.resource).collect();
                 }
                 Ok(())
             }
@@ -379,7 +386,7 @@ impl PluginConfig {
                 if !(0..=100).contains(&args.hard_pod_affinity_weight) {
                     return Err(wrong("hardPodAffinityWeight", "not in valid range [0-100]"));
                 }
-                profile.hard_affinity = args.hard_pod_affinity_weight;
+                profile.hard_affinity_weight = args.hard_pod_affinity_weight;
                 profile.ignores_preferred = args.ignore_preferred_terms_of_existing_pods;
                 Ok(())
             }
@@ -489,7 +496,8 @@ fn spread(args: SpreadArgs, profile: &mut Profile) -> Result<(), ConfigError> {
             return Err(wrong(field("whenUnsatisfiable"), "must be DoNotSchedule or ScheduleAnyway"));
         }
     }
-    let (hard, soft) = args.default_constraints.iter().partition::<Vec<_>, _>(|one| Spread::is_required(one));
+    let (hard, soft) =
+        args.default_constraints.iter().partition::<Vec<_>, _>(|constraint| Spread::is_required(constraint));
     profile.spread = hard.into_iter().map(Spread::by_default).collect();
     profile.soft_spread = soft.into_iter().map(Spread::by_default).collect();
     Ok(())

@@ -117,7 +117,7 @@ pub struct Profile {
     /// The default soft spread constraints.
     pub soft_spread: Vec<Spread>,
     /// `hardPodAffinityWeight`.
-    pub hard_affinity: i64,
+    pub hard_affinity_weight: i64,
     /// `ignorePreferredTermsOfExistingPods`.
     pub ignores_preferred: bool,
     /// `addedAffinity`: node affinity for all pods of the profile.
@@ -151,7 +151,7 @@ impl Profile {
                 .into_iter()
                 .map(|(topology, skew)| Spread::system_default(topology, skew))
                 .collect(),
-            hard_affinity: 1,
+            hard_affinity_weight: 1,
             ignores_preferred: false,
             added_affinity: None,
             min_candidate_percentage: 10,

@@ -65,7 +65,7 @@ impl Volumes {
     /// Adds, updates or removes a CSIDriver.
     pub fn set_driver(&mut self, name: &str, driver: Option<&CSIDriver>) {
         let drivers = &mut self.capacities.drivers;
-        self.moved |= if driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
+        self.has_changed |= if driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
             drivers.insert(name.to_owned())
         } else {
             drivers.remove(name)
@@ -84,7 +84,7 @@ impl Volumes {
             }
         }
         if let Some((segment, pool)) = capacity.and_then(Pool::of) {
-            self.moved = true;
+            self.has_changed = true;
             segment_of.insert(key.clone(), segment.clone());
             pools.entry(segment).or_default().insert(key.clone(), pool);
         }

@@ -44,7 +44,7 @@ impl Volumes {
         });
         let limits: BTreeMap<_, _> = limits.collect_btree();
         let before = self.attach.limits.remove(name).unwrap_or_default();
-        self.moved |= before != limits;
+        self.has_changed |= before != limits;
         if !limits.is_empty() {
             self.attach.limits.insert(name.to_owned(), limits);
         }
@@ -60,7 +60,7 @@ impl Volumes {
             if on_node.is_empty() {
                 attached.remove(&node);
             }
-            self.moved |= attachment.is_none() && limits.contains_key(&node);
+            self.has_changed |= attachment.is_none() && limits.contains_key(&node);
         }
         if let Some(VolumeAttachment { spec, .. }) = attachment
             && let Some(volume) = &spec.source.persistent_volume_name
@@ -79,7 +79,7 @@ impl Volumes {
         on_node: impl Iterator<Item = &'a PvcReference>,
     ) -> bool {
         let Some(limits) = self.attach.limits.get(node) else { return false };
-        let wanted = pending.usage.claims.iter().filter_map(|claim| self.counted_volume(&claim.key));
+        let wanted = pending.info.claims.iter().filter_map(|claim| self.counted_volume(&claim.key));
         let wanted: BTreeSet<_> = wanted.filter(|(driver, _)| limits.contains_key(*driver)).collect_btree();
         if wanted.is_empty() {
             return false;

@@ -89,13 +89,13 @@ pub struct Volumes {
     assumed: BTreeMap<ObjectKey, Assumed>,
     attach: limits::AttachLimits,
     capacities: capacity::Capacities,
-    moved: bool,
+    has_changed: bool,
 }
 
 impl Volumes {
     /// Adds, updates or removes a PVC.
     pub fn set_claim(&mut self, key: &ObjectKey, claim: Option<Arc<PersistentVolumeClaim>>) {
-        self.moved = true;
+        self.has_changed = true;
         if claim.as_ref().is_none_or(|claim| volumes::is_bound(claim)) {
             self.assumed.remove(key);
         }
@@ -111,7 +111,7 @@ impl Volumes {
 
     /// Adds, updates or removes a PV.
     pub fn set_volume(&mut self, name: &str, volume: Option<Arc<PersistentVolume>>) {
-        self.moved = true;
+        self.has_changed = true;
         if let Some(before) = self.volumes.remove(name) {
             let offer = volumes::offer_of(&before);
             if let Some(offered) = self.offers.get_mut(&offer) {
@@ -130,7 +130,7 @@ impl Volumes {
 
     /// Adds, updates or removes a StorageClass.
     pub fn set_class(&mut self, name: &str, class: Option<Arc<StorageClass>>) {
-        self.moved = true;
+        self.has_changed = true;
         match class {
             Some(class) => {
                 self.classes.insert(name.to_owned(), class);
@@ -143,7 +143,7 @@ impl Volumes {
 
     /// Whether anything changed since the last call.
     pub fn take_moved(&mut self) -> bool {
-        std::mem::take(&mut self.moved)
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Adds (`sign` 1) or removes (-1) a scheduled pod with these PVCs.
@@ -159,13 +159,13 @@ impl Volumes {
 
     /// Whether a pod has a `ReadWriteOncePod` PVC, which a pod leaving any node may free.
     pub fn is_exclusive(&self, pending: &PendingPod) -> bool {
-        let mut known = pending.usage.claims.iter().filter_map(|claim| self.claims.get(&claim.key));
+        let mut known = pending.info.claims.iter().filter_map(|claim| self.claims.get(&claim.key));
         known.any(|claim| volumes::is_exclusive(claim))
     }
 
     /// Why no node can run the pod for now, as upstream words it.
     pub fn refusal(&self, pending: &PendingPod) -> Option<String> {
-        let used = &pending.usage.claims;
+        let used = &pending.info.claims;
         if let Some(refusal) = used.iter().find_map(|claim| self.refusal_of(pending, claim)) {
             return Some(refusal);
         }
@@ -183,7 +183,7 @@ impl Volumes {
         &'a self,
         pending: &'a PendingPod,
     ) -> impl Iterator<Item = (&'a PvcReference, &'a Arc<PersistentVolumeClaim>)> {
-        pending.usage.claims.iter().filter_map(|used| Some((used, self.claims.get(&used.key)?)))
+        pending.info.claims.iter().filter_map(|used| Some((used, self.claims.get(&used.key)?)))
     }
 
     /// The PVs whose zone labels count. As upstream, those of generic ephemeral volumes do not.
@@ -338,7 +338,7 @@ impl Volumes {
     /// Forgets the choices for these PVCs, which were not written.
     pub fn forget(&mut self, claims: &[PvcReference]) {
         for claim in claims {
-            self.moved |= self.assumed.remove(&claim.key).is_some();
+            self.has_changed |= self.assumed.remove(&claim.key).is_some();
         }
     }
 }

@@ -74,7 +74,7 @@ impl Cluster {
         match self.next() {
             Some(Action::Bind { node, claims, .. }) => Ok((node, claims)),
             Some(Action::Report(report)) => {
-                self.scheduler.reported(&report, Reported::Known, self.now);
+                self.scheduler.reported(&report, Reported::Unchanged, self.now);
                 Err(Box::new(report))
             }
             other => panic!("unexpected {other:?}"),

@@ -44,7 +44,7 @@ fn victims_in(mut cache: SchedulerCache, new: &Value, budgets: &Budgets) -> Stri
     let before = state(&cache, &pending);
     let Decision::Refuse(refusal) = decide(&cache, &pending) else { return "fits".to_owned() };
     let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, &Nominations::default()) {
-        Preemption::Victims(_, victims) => {
+        Preemption::Victims { victims, .. } => {
             victims.iter().map(|victim| victim.key.name.clone()).collect::<Vec<_>>().join(" ")
         }
         Preemption::NotEligible(why) => why.to_owned(),
@@ -83,7 +83,7 @@ fn budgets_are_broken_last() {
     let budget = |allowed| {
         let selector = serde_json::from_value(json!({"matchLabels": {"app": "x"}})).expect("a selector");
         let selector = labels::compile(Some(&selector)).expect("a selector");
-        Budgets::from([(key("budget"), Budget { selector, allowed, leaving: Vec::new() })])
+        Budgets::from([(key("budget"), Budget { selector, allowed, disrupted_pods: Vec::new() })])
     };
     let there = [("a1", "2", 1), ("a2", "2", 1), ("b1", "4", 2)];
     assert_eq!(victims(&there, &requesting("4", 10), &budget(2)), "a1 a2");
@@ -102,7 +102,7 @@ fn budgets_are_broken_last() {
 fn exhausted_budget(selector: Value) -> Budgets {
     let selector = serde_json::from_value(selector).expect("a selector");
     let selector = labels::compile(Some(&selector)).expect("a selector");
-    Budgets::from([(key("budget"), Budget { selector, allowed: 0, leaving: Vec::new() })])
+    Budgets::from([(key("budget"), Budget { selector, allowed: 0, disrupted_pods: Vec::new() })])
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn anti_affinity_victims_are_preempted() {
 fn written(scheduler: &mut Scheduler, action: Option<Action>) -> (Vec<String>, String) {
     let Some(Action::Preempt { report, victims, node }) = action else { panic!("{action:?}") };
     assert_eq!(report.write.as_ref().and_then(|write| write.nominated.as_deref()), Some(&*node));
-    scheduler.reported(&report, Reported::Known, Instant::now());
+    scheduler.reported(&report, Reported::Unchanged, Instant::now());
     (victims.into_iter().map(|victim| victim.key.name).collect(), node)
 }
 
@@ -196,7 +196,7 @@ async fn freed_capacity_is_reserved_for_the_preemptor() {
     while let Some(action) = scheduler.next(Instant::now(), |_| 0) {
         match action {
             Action::Bind { key, .. } => bound.push(key.name),
-            Action::Report(report) => scheduler.reported(&report, Reported::Known, Instant::now()),
+            Action::Report(report) => scheduler.reported(&report, Reported::Unchanged, Instant::now()),
             Action::Preempt { victims, .. } => panic!("{victims:?}"),
         }
     }

@@ -120,7 +120,7 @@ fn default_constraints_count_the_pods_of_a_service_but_not_of_a_job() {
 
 #[test]
 fn the_preferences_of_existing_pods_are_ignored_only_for_pods_without_any() {
-    let preferring = |app: &str| {
+    let has_node_preference = |app: &str| {
         let term =
             json!({"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"});
         let preferred = json!([{"weight": 100, "podAffinityTerm": term}]);
@@ -128,8 +128,8 @@ fn the_preferences_of_existing_pods_are_ignored_only_for_pods_without_any() {
     };
     let profile = args("InterPodAffinity", json!({"ignorePreferredTermsOfExistingPods": true}));
     let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
-    place(&mut cache, "fan", "a", &json!({"spec": preferring("web")}));
-    for (spec, expected) in [(json!({}), "b"), (preferring("absent"), "a")] {
+    place(&mut cache, "fan", "a", &json!({"spec": has_node_preference("web")}));
+    for (spec, expected) in [(json!({}), "b"), (has_node_preference("absent"), "a")] {
         let web = json!({"metadata": {"labels": {"app": "web"}}, "spec": spec});
         assert_eq!(among(&mut cache, &pending(&web, profile.clone())), [expected], "{web}");
     }

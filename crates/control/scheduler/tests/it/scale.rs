@@ -89,7 +89,7 @@ fn a_cycle_reads_only_the_groups_and_terms_of_its_application() {
     for number in 0..200 {
         place(&mut cache, &format!("pod-{number}"), "n", &app(&format!("app-{number}")));
     }
-    let usage = pending(&app("app-7")).usage;
+    let usage = pending(&app("app-7")).info;
     let term = Arc::clone(&usage.constraints.as_ref().expect("constraints").anti_affinity[0]);
     assert_eq!(cache.pod_index().candidates_for(&term).len(), 1);
     assert_eq!(cache.pod_index().candidate_terms(&usage.identity).len(), 1);
@@ -111,7 +111,7 @@ async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
     scheduler.pod_changed(&key("new"), Some(pod("new", &app("web"))), now);
     scheduler.wake(now);
     let Some(Action::Report(report)) = scheduler.next(now, |_| 0) else { panic!("its sibling is there") };
-    scheduler.reported(&report, Reported::Known, now);
+    scheduler.reported(&report, Reported::Unchanged, now);
     for (gone, unschedulable) in [("stranger", 1), ("web", 0)] {
         scheduler.pod_changed(&key(gone), None, now);
         scheduler.wake(now);

@@ -38,7 +38,7 @@ fn the_best_nodes() {
     let even = requesting(json!({"cpu": "1", "memory": "2Gi"}));
     let owned = json!({"metadata": {"ownerReferences": [
         {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "owner", "controller": true}]}});
-    let preferring = json!({"spec": {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
+    let has_node_preference = json!({"spec": {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
         {"weight": 1, "preference": {"matchExpressions": [{"key": "fast", "operator": "Exists"}]}}]}}}});
     let fast = json!({"metadata": {"labels": {"fast": ""}}});
     let zoned = |zone: &str| json!({"metadata": {"labels": {"topology.kubernetes.io/zone": zone}}});
@@ -64,7 +64,7 @@ fn the_best_nodes() {
         ("no soft taint", best([soft.clone(), json!({}), soft], &[("b", cpu.clone())], &cpu), vec!["b"]),
         (
             "the preferred one",
-            best([json!({}), fast, json!({})], &[("b", cpu.clone())], &preferring),
+            best([json!({}), fast, json!({})], &[("b", cpu.clone())], &has_node_preference),
             vec!["b"],
         ),
         (

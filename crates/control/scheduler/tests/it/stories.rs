@@ -46,7 +46,7 @@ impl World {
                     let condition = condition(&report);
                     self.0.reported(
                         &report,
-                        Reported::Written(condition, Some("2".to_owned())),
+                        Reported::Written { condition, version: Some("2".to_owned()) },
                         Instant::now(),
                     );
                 }
@@ -105,7 +105,11 @@ async fn a_failed_binding_frees_the_node_and_backs_off() {
     let report =
         world.0.bind_failed(&key("a"), "uid-a", Some("no".to_owned()), Instant::now()).expect("a report");
     assert_eq!(report.reason, "SchedulerError");
-    world.0.reported(&report, Reported::Written(condition(&report), Some("2".to_owned())), Instant::now());
+    world.0.reported(
+        &report,
+        Reported::Written { condition: condition(&report), version: Some("2".to_owned()) },
+        Instant::now(),
+    );
     world.pod("b", &three);
     assert_eq!(world.bind(), pair("b", "n"), "the room is free again");
     assert!(world.next().is_none(), "a backs off");

@@ -68,7 +68,9 @@ fn decided(cache: &SchedulerCache, pod: &Value) -> String {
             names.sort_unstable();
             names.join(" ")
         }
-        Decision::Refuse(refusal) => refusal.message(&pending, &Preemption::Victims(0, Vec::new())),
+        Decision::Refuse(refusal) => {
+            refusal.message(&pending, &Preemption::Victims { slot: 0, victims: Vec::new() })
+        }
     }
 }
 
@@ -202,7 +204,7 @@ fn an_assumed_pv_is_reserved_until_forgotten() {
         "a second pod with the same claim goes to its volume"
     );
     assert!(decided(&cache, &using(&["second"])).contains("didn't find available persistent volumes"));
-    cache.volumes_mut().forget(&first.usage.claims);
+    cache.volumes_mut().forget(&first.info.claims);
     assert_eq!(decided(&cache, &using(&["second"])), "b");
 }
 

@@ -64,7 +64,7 @@ impl World {
                     report
                 }
             };
-            self.0.reported(&report, Reported::Known, now);
+            self.0.reported(&report, Reported::Unchanged, now);
         }
         attempts
     }

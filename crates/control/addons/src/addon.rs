@@ -80,12 +80,12 @@ impl Addon {
     /// Forgets the objects that have changed since they were applied.
     pub async fn detect_drift(&mut self, client: &ObjectClient) -> Result<()> {
         if let Some(version) = &self.record_version {
-            let found = client.metadata(&record::path(&self.name)).await?;
-            self.is_settled &= found.is_some_and(|found| found.resource_version == *version);
+            let live = client.metadata(&record::path(&self.name)).await?;
+            self.is_settled &= live.is_some_and(|live| live.resource_version == *version);
         }
         for (path, version) in self.applied.clone() {
             // If it cannot be read, applying it reports why.
-            if !matches!(client.metadata(&path).await, Ok(Some(found)) if found.resource_version == version) {
+            if !matches!(client.metadata(&path).await, Ok(Some(live)) if live.resource_version == version) {
                 self.applied.remove(&path);
                 self.is_settled = false;
             }
@@ -122,16 +122,18 @@ impl Addon {
         }
         self.declared = documents.iter().map(|document| document.reference.clone()).collect();
         self.is_new_version |= stored.as_ref().is_none_or(|record| record.source.checksum != checksum);
-        let own = Source { checksum, server: server.to_owned(), modified: self.file.modified };
-        let mut record = stored.clone().unwrap_or_else(|| Record::new(&self.name, own.clone()));
-        let Some(source) = record.source.after(&own) else {
+        let local_source = Source { checksum, server: server.to_owned(), modified: self.file.modified };
+        let mut record = stored.clone().unwrap_or_else(|| Record::new(&self.name, local_source.clone()));
+        let Some(source) = record.source.after(&local_source) else {
             let newer = &record.source.server;
             self.fail(
                 "ManifestSuperseded",
                 format!("not applied, because server {newer:?} has a newer version; copy that file here, or touch this one"),
             );
-            (self.declared, self.applied) = (Vec::new(), BTreeMap::new());
-            (self.record_version, self.is_settled) = (Some(record.resource_version), true);
+            self.declared = Vec::new();
+            self.applied = BTreeMap::new();
+            self.record_version = Some(record.resource_version);
+            self.is_settled = true;
             return Ok(None);
         };
         record.source = source;
@@ -151,26 +153,26 @@ impl Addon {
         client: &ObjectClient,
         record: &mut Record,
         document: &mut Document,
-        at: Location,
+        location: Location,
     ) -> Result<()> {
         let job = document.expiring_job();
-        if self.applied.contains_key(&at.path)
+        if self.applied.contains_key(&location.path)
             || job.as_ref().is_some_and(|job| record.started_jobs.contains(job))
         {
             return Ok(());
         }
         if !self.is_new_version {
-            self.yield_to_controllers(client, &at.path, document).await?;
+            self.yield_to_controllers(client, &location.path, document).await?;
         }
-        replace_rolling_update(client, &at.path, document).await?;
+        replace_rolling_update(client, &location.path, document).await?;
         let metadata = &mut document.body["metadata"];
         metadata["annotations"][ADDON_KEY] = self.name.as_str().into();
-        if at.namespaced {
+        if location.namespaced {
             metadata["namespace"] = document.reference.namespace.as_str().into();
         } else if let Some(metadata) = metadata.as_object_mut() {
             metadata.remove("namespace");
         }
-        let applied = client.apply(&at.path, &document.body).await.map_err(|error| {
+        let applied = client.apply(&location.path, &document.body).await.map_err(|error| {
             // A type error quotes the value, which must not reach logs and events.
             match error.to_string().split_once(", got ") {
                 Some((problem, _)) if document.reference.kind == "Secret" => anyhow!("{problem}"),
@@ -183,7 +185,7 @@ impl Addon {
             record.started_jobs.insert(job);
             ensure!(record.save(client).await?, "another server has changed the add-on's record");
         } else {
-            self.applied.insert(at.path, version);
+            self.applied.insert(location.path, version);
         }
         Ok(())
     }
@@ -217,7 +219,7 @@ impl Addon {
         &mut self,
         client: &mut ObjectClient,
         mut record: Record,
-        all: &[ObjectRef],
+        declared_anywhere: &[ObjectRef],
     ) -> Result<()> {
         self.is_new_version = false;
         if record.objects != self.declared {
@@ -230,7 +232,7 @@ impl Addon {
                 return Ok(());
             }
             record.objects.retain(|object| !self.declared.contains(object));
-            let deleted = delete_objects(client, &record, all).await?;
+            let deleted = delete_objects(client, &record, declared_anywhere).await?;
             if !deleted.is_empty() {
                 self.notice(
                     "DeletedObjects",
@@ -242,7 +244,8 @@ impl Addon {
                 return Ok(());
             }
         }
-        (self.record_version, self.is_settled) = (Some(record.resource_version), true);
+        self.record_version = Some(record.resource_version);
+        self.is_settled = true;
         Ok(())
     }
 }
@@ -257,18 +260,18 @@ pub(crate) async fn delete_objects(
     let mut deleted = Vec::new();
     for object in record.objects.iter().rev() {
         let context = || format!("cannot delete {object}");
-        let Some(at) = client.locate(object).await.with_context(context)? else { continue };
-        if declared.iter().any(|other| other.is_same(object, at.namespaced)) {
+        let Some(location) = client.locate(object).await.with_context(context)? else { continue };
+        if declared.iter().any(|other| other.is_same(object, location.namespaced)) {
             continue;
         }
-        let found = client.metadata(&at.path).await.with_context(context)?;
-        let Some(found) = found.filter(|found| found.annotations.get(ADDON_KEY) == Some(&record.name)) else {
+        let live = client.metadata(&location.path).await.with_context(context)?;
+        let Some(live) = live.filter(|live| live.annotations.get(ADDON_KEY) == Some(&record.name)) else {
             continue;
         };
         if object.holds_others() {
             tracing::warn!(addon = record.name, %object, "not deleting an object that holds others; use kubectl delete");
         } else {
-            client.delete(&at.path, &found.uid).await.with_context(context)?;
+            client.delete(&location.path, &live.uid).await.with_context(context)?;
             tracing::info!(addon = record.name, %object, "deleted an object of an add-on");
             deleted.push(object.to_string());
         }

@@ -68,6 +68,15 @@ pub async fn run(context: Context, mut config: Config) -> Result<()> {
     Ok(())
 }
 
+/// A document to apply in this pass.
+struct PendingDocument {
+    /// The name of its add-on.
+    name: String,
+    /// Its position in the file.
+    index: usize,
+    document: Document,
+}
+
 struct Controller {
     client: kube::Client,
     events: Recorder,
@@ -149,22 +158,22 @@ impl Controller {
             match addon.prepare(&client, &self.config.server_name).await {
                 Ok(Some((record, own))) => {
                     records.insert(name.clone(), record);
-                    documents
-                        .extend(own.into_iter().enumerate().map(|(index, one)| (name.clone(), index, one)));
+                    for (index, document) in own.into_iter().enumerate() {
+                        documents.push(PendingDocument { name: name.clone(), index, document });
+                    }
                 }
                 Ok(None) => {}
                 Err(error) => addon.fail("ApplyManifestFailed", error),
             }
         }
-        documents.stable_sort_by_key(|(_, _, document)| document.reference.rank());
+        documents.stable_sort_by_key(|pending| pending.document.reference.rank());
         let mut crd_deadline = Instant::now();
-        for (name, index, mut document) in documents {
+        for PendingDocument { name, index, mut document } in documents {
             let located = self.locate(&mut client, (&name, index), &document, crd_deadline).await;
-            let (Some(addon), Some(record)) = (self.addons.get_mut(&name), records.get_mut(&name)) else {
-                continue;
-            };
+            let Some(addon) = self.addons.get_mut(&name) else { continue };
+            let Some(record) = records.get_mut(&name) else { continue };
             let applied = match located {
-                Ok(at) => addon.apply(&client, record, &mut document, at).await,
+                Ok(location) => addon.apply(&client, record, &mut document, location).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = applied {
@@ -205,9 +214,9 @@ impl Controller {
         crd_deadline: Instant,
     ) -> Result<Location> {
         let object = &document.reference;
-        let at = loop {
+        let location = loop {
             match client.locate(object).await? {
-                Some(at) => break at,
+                Some(location) => break location,
                 None if object.api_version.starts_with("helm.cattle.io/") => {
                     bail!("k3s's Helm controller is not included; use helm, or the output of helm template")
                 }
@@ -216,12 +225,12 @@ impl Controller {
             }
         };
         for (name, addon) in &self.addons {
-            let first = addon.declared.iter().position(|other| other.is_same(object, at.namespaced));
+            let first = addon.declared.iter().position(|other| other.is_same(object, location.namespaced));
             if first.is_some_and(|index| (name.as_str(), index) < position) {
                 bail!("already declared in {}", addon.file.path.display());
             }
         }
-        Ok(at)
+        Ok(location)
     }
 
     async fn delete_disabled(&self, client: &mut ObjectClient, declared: &[ObjectRef]) -> Result<()> {
@@ -255,8 +264,8 @@ impl Controller {
                 self.events.event(&record::reference(name), EventType::Normal, reason, message);
             }
             let problems = &addon.problems[..addon.problems.len().min(MAX_REPORTED)];
-            let is_known = |(known, at): &(Vec<Problem>, Instant)| {
-                known == problems && (problems.is_empty() || at.elapsed() < REPORT_INTERVAL)
+            let is_known = |(known, reported_at): &(Vec<Problem>, Instant)| {
+                known == problems && (problems.is_empty() || reported_at.elapsed() < REPORT_INTERVAL)
             };
             if (problems.is_empty() && !addon.is_settled) || self.reported.get(name).is_some_and(is_known) {
                 continue;

@@ -19,18 +19,29 @@ pub(crate) struct ManifestFile {
     pub path: PathBuf,
     /// The modification time, in milliseconds since 1970.
     pub modified: i64,
-    /// The inode, size and change time.
-    stamp: (u64, u64, i64, i64),
+    inode: u64,
+    size: u64,
+    /// The change time, which unlike the modification time cannot be set back.
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
 }
 
 impl ManifestFile {
-    fn new(path: PathBuf, found: &std::fs::Metadata) -> Self {
-        let modified = found.mtime().saturating_mul(1000).saturating_add(found.mtime_nsec() / 1_000_000);
-        Self { path, modified, stamp: (found.ino(), found.size(), found.ctime(), found.ctime_nsec()) }
+    fn new(path: PathBuf, metadata: &std::fs::Metadata) -> Self {
+        let modified =
+            metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
+        Self {
+            path,
+            modified,
+            inode: metadata.ino(),
+            size: metadata.size(),
+            ctime_seconds: metadata.ctime(),
+            ctime_nanoseconds: metadata.ctime_nsec(),
+        }
     }
 
     pub fn is_unchanged(&self) -> bool {
-        self.path.metadata().is_ok_and(|found| Self::new(self.path.clone(), &found) == *self)
+        self.path.metadata().is_ok_and(|metadata| Self::new(self.path.clone(), &metadata) == *self)
     }
 
     pub fn read(&self) -> io::Result<Vec<u8>> {
@@ -90,7 +101,7 @@ impl Listing {
         }
         if !path
             .extension()
-            .is_some_and(|found| EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
+            .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)))
         {
             return Ok(());
         }
@@ -99,14 +110,14 @@ impl Listing {
             self.skipped.push(name);
             return Ok(());
         }
-        let found = path.metadata()?;
-        if !found.is_file() {
+        let metadata = path.metadata()?;
+        if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
         if let Some(other) = self.files.get(&name) {
             return Err(io::Error::other(format!("has the same add-on name as {:?}; rename it", other.path)));
         }
-        self.files.insert(name, ManifestFile::new(path.to_owned(), &found));
+        self.files.insert(name, ManifestFile::new(path.to_owned(), &metadata));
         Ok(())
     }
 }

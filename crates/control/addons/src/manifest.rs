@@ -1,5 +1,6 @@
 //! Parses a manifest file into objects that know their lines. Pure.
 
+use anyhow::{Result, anyhow, bail};
 use api_machinery::decode::yaml::{self, ManifestDocument};
 use api_machinery::names::is_path_segment;
 use serde_json::Value;
@@ -39,39 +40,41 @@ pub(crate) struct Manifest {
 }
 
 /// All objects of a file, or its first error, which begins with the line.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest, String> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     // A failed download or a full disk leaves such a file.
     if bytes.trim_ascii().is_empty() {
-        return Err("line 1: the file is empty".to_owned());
+        bail!("line 1: the file is empty");
     }
-    let sources = yaml::documents(bytes).map_err(|error| error.to_string())?;
+    let sources = yaml::documents(bytes).map_err(|error| anyhow!("{error}"))?;
     let is_blank = sources.iter().all(|source| source.value.is_null());
     let mut documents = Vec::new();
     for ManifestDocument { line, value, remark } in sources {
         let first = documents.len();
-        collect(value, line, &mut documents).map_err(|error| format!("line {line}: {error}{remark}"))?;
-        documents[first..].iter_mut().for_each(|document| document.remark.clone_from(&remark));
+        collect(value, line, &mut documents).map_err(|error| anyhow!("line {line}: {error}{remark}"))?;
+        for document in documents[first..].iter_mut() {
+            document.remark.clone_from(&remark);
+        }
     }
     Ok(Manifest { documents, is_blank })
 }
 
-fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<(), String> {
+fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<()> {
     if value.is_null() {
         return Ok(());
     }
     if !value.is_object() {
-        return Err("expected an object with apiVersion, kind and metadata".to_owned());
+        bail!("expected an object with apiVersion, kind and metadata");
     }
     if value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"))
         && let Some(Value::Array(items)) = value.get_mut("items")
     {
         for (index, item) in std::mem::take(items).into_iter().enumerate() {
-            collect(item, line, documents).map_err(|error| format!("items[{index}]: {error}"))?;
+            collect(item, line, documents).map_err(|error| anyhow!("items[{index}]: {error}"))?;
         }
         return Ok(());
     }
     if documents.len() >= MAX_OBJECTS {
-        return Err(format!("the file has more than {MAX_OBJECTS} objects"));
+        bail!("the file has more than {MAX_OBJECTS} objects");
     }
     let reference = reference(&value)?;
     if let Some(metadata) = value["metadata"].as_object_mut() {
@@ -81,27 +84,27 @@ fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Resu
     Ok(())
 }
 
-fn reference(object: &Value) -> Result<ObjectRef, String> {
+fn reference(object: &Value) -> Result<ObjectRef> {
     let metadata = &object["metadata"];
-    let text = |field: &str, value: &Value, segments: usize| match value {
-        Value::Null => Err(format!("{field}: Required value")),
+    let path_field = |field: &str, value: &Value, segments: usize| match value {
+        Value::Null => Err(anyhow!("{field}: Required value")),
         Value::String(text) => {
             let is_valid = |part: &str| !part.is_empty() && is_path_segment(part).is_empty();
             let is_valid = text.len() <= 512 && text.splitn(segments, '/').all(is_valid);
-            if is_valid { Ok(text.clone()) } else { Err(format!("{field}: Invalid value: {text:?}")) }
+            if is_valid { Ok(text.clone()) } else { Err(anyhow!("{field}: Invalid value: {text:?}")) }
         }
-        _ => Err(format!("{field}: must be a string")),
+        _ => Err(anyhow!("{field}: must be a string")),
     };
     if !matches!(metadata["annotations"], Value::Null | Value::Object(_)) {
-        return Err("metadata.annotations: must be a map".to_owned());
+        bail!("metadata.annotations: must be a map");
     }
     Ok(ObjectRef {
-        api_version: text("apiVersion", &object["apiVersion"], 2)?,
-        kind: text("kind", &object["kind"], 1)?,
-        name: text("metadata.name", &metadata["name"], 1)?,
+        api_version: path_field("apiVersion", &object["apiVersion"], 2)?,
+        kind: path_field("kind", &object["kind"], 1)?,
+        name: path_field("metadata.name", &metadata["name"], 1)?,
         namespace: match &metadata["namespace"] {
             none if none.is_null() || *none == "" => "default".to_owned(),
-            namespace => text("metadata.namespace", namespace, 1)?,
+            namespace => path_field("metadata.namespace", namespace, 1)?,
         },
     })
 }
@@ -145,9 +148,13 @@ mod tests {
             ("kind: List\nitems: [{apiVersion: v1}]", "line 3: items[0]: kind: Required value"),
         ];
         for (second, expected) in cases {
-            let error = parse(format!("{}\n---\n{second}", object("a")).as_bytes()).err().expect(second);
+            let error =
+                parse(format!("{}\n---\n{second}", object("a")).as_bytes()).err().expect(second).to_string();
             assert!(error.starts_with(expected), "{error}");
         }
-        assert_eq!(parse(b" \n").err().as_deref(), Some("line 1: the file is empty"));
+        assert_eq!(
+            parse(b" \n").err().map(|error| error.to_string()).as_deref(),
+            Some("line 1: the file is empty")
+        );
     }
 }

@@ -32,12 +32,12 @@ pub struct AddonFlags {
     pub traefik_image: Option<String>,
 }
 
-fn image(text: &str) -> Result<String, String> {
+fn image(text: &str) -> Result<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./:@_-[]".contains(&byte));
     if is_valid && (1..=512).contains(&text.len()) && !text.contains("://") {
         return Ok(text.to_owned());
     }
-    Err("must be an image reference, such as registry.example/traefik:v3".to_owned())
+    bail!("must be an image reference, such as registry.example/traefik:v3")
 }
 
 impl AddonFlags {

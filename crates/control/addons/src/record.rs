@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -61,14 +62,13 @@ impl Record {
     }
 
     fn decode(object: &Value) -> Result<Self> {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &object["metadata"];
-        let record: Self = serde_json::from_str(&text(&object["data"][DATA_KEY])).with_context(|| {
+        let record: Self = serde_json::from_str(object["data"].str_field(DATA_KEY)).with_context(|| {
             format!("ConfigMap {} in {NAMESPACE} is not an add-on's record", metadata["name"])
         })?;
         Ok(Self {
-            resource_version: text(&metadata["resourceVersion"]),
-            uid: text(&metadata["uid"]),
+            resource_version: metadata.str_field("resourceVersion").to_owned(),
+            uid: metadata.str_field("uid").to_owned(),
             ..record
         })
     }
@@ -81,7 +81,7 @@ impl Record {
     pub async fn list(client: &ObjectClient) -> Result<Vec<Result<Self>>> {
         let path = format!("{CONFIG_MAPS}?labelSelector={}", ADDON_KEY.replace('/', "%2F"));
         let list: Value = client.get(&path, "application/json").await?.unwrap_or_default();
-        Ok(list["items"].as_array().into_iter().flatten().map(Self::decode).collect())
+        Ok(list.array_field("items").iter().map(Self::decode).collect())
     }
 
     /// Writes the record. Returns false if another server has changed it since it was read.
@@ -99,7 +99,8 @@ impl Record {
             client.write("PUT", &path(&self.name), &object).await
         };
         let Some(written) = written.context("cannot record the add-on")? else { return Ok(false) };
-        (self.resource_version, self.uid) = (written.resource_version, written.uid);
+        self.resource_version = written.resource_version;
+        self.uid = written.uid;
         Ok(true)
     }
 

@@ -264,7 +264,7 @@ impl Bucket {
         headers.retain(|(_, value)| !value.is_empty());
         let scope = Scope { region: &self.region, service: "s3" };
         let signature =
-            sign::authorization(&credentials, &scope, (method.as_str(), target), &headers, body, &date);
+            sign::authorization(&credentials, &scope, method.as_str(), target, &headers, body, &date);
         let mut request =
             Request::builder().method(method).uri(format!("{}://{}{target}", self.scheme, self.host));
         if [Method::PUT, Method::POST].contains(method) {

@@ -137,16 +137,16 @@ impl Pools {
     }
 
     fn requested(&self, service: &ServiceId, requested: &str) -> ProviderResult<u32> {
-        let no = |what: String| Err(ProviderError::Permanent(what));
+        let refuse = |message: String| Err(ProviderError::Permanent(message));
         let Ok(address) = requested.parse::<Ipv4Addr>() else {
-            return no(format!("loadBalancerIP {requested:?} is not an IPv4 address"));
+            return refuse(format!("loadBalancerIP {requested:?} is not an IPv4 address"));
         };
         if !self.contains(address.into()) {
-            return no(format!("address {address} is in none of the pools {}", self.describe()));
+            return refuse(format!("address {address} is in none of the pools {}", self.describe()));
         }
         match self.held.get(&address.into()) {
             Some(holder) if holder.uid != service.uid => {
-                no(format!("address {address} is already used by Service {}", holder.key))
+                refuse(format!("address {address} is already used by Service {}", holder.key))
             }
             _ => Ok(address.into()),
         }

@@ -64,8 +64,13 @@ pub enum ConfigError {
     #[error("--cloud-config: bareMetal: {0}")]
     Pool(PoolError),
     /// A setting of the named provider is invalid.
-    #[error("--cloud-provider {0}: {1}")]
-    Setting(&'static str, SettingError),
+    #[error("--cloud-provider {provider}: {error}")]
+    Setting {
+        /// The value of `--cloud-provider`.
+        provider: &'static str,
+        /// The setting and its problem.
+        error: SettingError,
+    },
 }
 
 #[derive(Default, Deserialize)]
@@ -90,15 +95,15 @@ pub async fn provider(
         "aws" => {
             let config = file()?.aws.unwrap_or_default();
             let aws = Aws::new(config, cluster_name, environment).await;
-            Ok(Arc::new(aws.map_err(|error| ConfigError::Setting("aws", error))?))
+            Ok(Arc::new(aws.map_err(|error| ConfigError::Setting { provider: "aws", error })?))
         }
         "azure" => {
             let azure = Azure::new(text, cluster_name, environment).await;
-            Ok(Arc::new(azure.map_err(|error| ConfigError::Setting("azure", error))?))
+            Ok(Arc::new(azure.map_err(|error| ConfigError::Setting { provider: "azure", error })?))
         }
         "gce" => {
             let gce = Gce::new(text, cluster_name, environment).await;
-            Ok(Arc::new(gce.map_err(|error| ConfigError::Setting("gce", error))?))
+            Ok(Arc::new(gce.map_err(|error| ConfigError::Setting { provider: "gce", error })?))
         }
         other => Err(ConfigError::Unknown(other.to_owned())),
     }

@@ -39,16 +39,16 @@ impl Environment {
 
 /// A setting that is invalid, or missing and not discoverable.
 #[derive(Debug, thiserror::Error)]
-#[error("{field}: {what}")]
+#[error("{field}: {problem}")]
 pub struct SettingError {
     field: String,
-    what: String,
+    problem: String,
 }
 
 impl SettingError {
     /// `field` is a key of `--cloud-config`, or an environment variable.
-    pub fn new(field: &str, what: impl std::fmt::Display) -> Self {
-        Self { field: field.to_owned(), what: what.to_string() }
+    pub fn new(field: &str, problem: impl std::fmt::Display) -> Self {
+        Self { field: field.to_owned(), problem: problem.to_string() }
     }
 }
 

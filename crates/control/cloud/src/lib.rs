@@ -34,20 +34,20 @@ pub async fn run(context: Context, config: Config) {
     let informers = informers::Informers::start(&context);
     let provider = &config.provider;
     tracing::info!(provider = provider.name(), "starting cloud controllers");
-    let on = |name| config.controllers.has(name);
-    if provider.instances().is_some() && on("cloud-node-controller") {
+    let is_enabled = |name| config.controllers.has(name);
+    if provider.instances().is_some() && is_enabled("cloud-node-controller") {
         node::start(&context, &informers, &config);
     }
-    if provider.instances().is_some() && on("cloud-node-lifecycle-controller") {
+    if provider.instances().is_some() && is_enabled("cloud-node-lifecycle-controller") {
         node_lifecycle::start(&context, &informers, &config);
     }
-    if provider.load_balancers().is_some() && on("service-lb-controller") {
+    if provider.load_balancers().is_some() && is_enabled("service-lb-controller") {
         service::start(&context, &informers, &config);
     }
-    if config.configure_cloud_routes && provider.routes().is_some() && on("node-route-controller") {
+    if config.configure_cloud_routes && provider.routes().is_some() && is_enabled("node-route-controller") {
         route::start(&context, &informers, &config);
     }
-    if provider.volumes().is_some() && on("volume-controller") {
+    if provider.volumes().is_some() && is_enabled("volume-controller") {
         volume::start(&context, &informers, &config);
     }
     context.shutdown.cancelled().await;

@@ -5,8 +5,11 @@ use std::future::Future;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use api_client::Context;
+use api_client::api::Object;
 use api_client::controller::Next;
+use api_client::{Api, Context};
+use kube::api::{Patch, PatchParams};
+use serde_json::Value;
 use small_code::SpawnBoxed;
 
 use crate::provider::ProviderError;
@@ -18,6 +21,27 @@ pub(crate) fn is_not_found(error: &kube::Error) -> bool {
 /// The name is taken. A resourceVersion conflict has the same status code.
 pub(crate) fn is_already_exists(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.reason == "AlreadyExists")
+}
+
+/// Whether a patch goes to an object or to its `status` subresource.
+#[derive(Clone, Copy)]
+pub(crate) enum PatchTarget {
+    Object,
+    Status,
+}
+
+pub(crate) async fn merge_patch<K: Object>(
+    api: &Api<K>,
+    name: &str,
+    change: &Value,
+    target: PatchTarget,
+) -> kube::Result<K> {
+    let parameters = PatchParams::default();
+    let patch = Patch::Merge(change);
+    match target {
+        PatchTarget::Object => api.patch(name, &parameters, &patch).await,
+        PatchTarget::Status => api.patch_status(name, &parameters, &patch).await,
+    }
 }
 
 /// Calls `start` once `synced` completes, unless the component shuts down first.

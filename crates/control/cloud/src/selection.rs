@@ -17,18 +17,18 @@ pub struct Selection {
 
 impl Selection {
     /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
-    pub fn new(words: &[String]) -> Result<Self, String> {
-        let names = |word: &str, (long, short): (&str, &str)| {
-            [long, short].contains(&word.strip_prefix('-').unwrap_or(word))
+    pub fn new(entries: &[String]) -> anyhow::Result<Self> {
+        let names = |entry: &str, (long, short): (&str, &str)| {
+            [long, short].contains(&entry.strip_prefix('-').unwrap_or(entry))
         };
-        if let Some(word) =
-            words.iter().find(|word| *word != "*" && !KNOWN.iter().any(|known| names(word, *known)))
+        if let Some(entry) =
+            entries.iter().find(|entry| *entry != "*" && !KNOWN.iter().any(|known| names(entry, *known)))
         {
-            return Err(format!("{word:?} is not in the list of known controllers"));
+            anyhow::bail!("{entry:?} is not in the list of known controllers");
         }
-        let is_disabled = |known: &(&str, &str)| match words.iter().find(|word| names(word, *known)) {
-            Some(word) => word.starts_with('-'),
-            None => !words.iter().any(|word| word == "*"),
+        let is_disabled = |known: &(&str, &str)| match entries.iter().find(|entry| names(entry, *known)) {
+            Some(entry) => entry.starts_with('-'),
+            None => !entries.iter().any(|entry| entry == "*"),
         };
         Ok(Self { disabled: KNOWN.into_iter().filter(is_disabled).map(|(name, _)| name).collect() })
     }
@@ -50,6 +50,6 @@ mod tests {
         };
         assert_eq!(running("*,-route,node-route-controller"), Ok([true, true, false, true, true]));
         assert_eq!(running("service-lb-controller"), Ok([false, false, false, true, false]));
-        assert!(running("weather").expect_err("unknown").contains("weather"));
+        assert!(running("weather").expect_err("unknown").to_string().contains("weather"));
     }
 }

@@ -1,6 +1,7 @@
 //! The settings that a Service's annotations give its load balancer, apart from who may reach it. Pure.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use small_code::CollectBTree;
 
@@ -51,8 +52,8 @@ pub(super) fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option
         .filter(|value| !value.is_empty())
 }
 
-pub(super) fn invalid(suffix: &str, what: &str) -> ProviderError {
-    ProviderError::Permanent(format!("annotation {PREFIX}{suffix} {what}"))
+pub(super) fn invalid(suffix: &str, problem: &str) -> ProviderError {
+    ProviderError::Permanent(format!("annotation {PREFIX}{suffix} {problem}"))
 }
 
 fn list(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Vec<String>> {
@@ -86,12 +87,14 @@ fn choice(spec: &LoadBalancerSpec, suffix: &str, allowed: &[&str]) -> ProviderRe
 fn number(
     spec: &LoadBalancerSpec,
     suffix: &str,
-    (min, max): (u16, u16),
+    range: RangeInclusive<u16>,
     default: u16,
 ) -> ProviderResult<u16> {
     let Some(text) = annotation(spec, suffix) else { return Ok(default) };
-    let number = text.parse().ok().filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| invalid(suffix, &format!("must be a number from {min} to {max}")))
+    let number = text.parse().ok().filter(|number| range.contains(number));
+    number.ok_or_else(|| {
+        invalid(suffix, &format!("must be a number from {} to {}", range.start(), range.end()))
+    })
 }
 
 /// What a port's listener and target group look like.
@@ -197,11 +200,11 @@ fn health_check(
     let check_port = match annotation(spec, "healthcheck-port") {
         None => default_port,
         Some("traffic-port") => "traffic-port".to_owned(),
-        Some(_) => number(spec, "healthcheck-port", (1, u16::MAX), 0)?.to_string(),
+        Some(_) => number(spec, "healthcheck-port", 1..=u16::MAX, 0)?.to_string(),
     };
-    let interval = number(spec, "healthcheck-interval", (5, 300), 30)?;
-    let timeout = number(spec, "healthcheck-timeout", (2, 120), (interval - 1).min(10))?;
-    let threshold = |suffix, default| number(spec, suffix, (2, 10), default).map(|count| count.to_string());
+    let interval = number(spec, "healthcheck-interval", 5..=300, 30)?;
+    let timeout = number(spec, "healthcheck-timeout", 2..=120, (interval - 1).min(10))?;
+    let threshold = |suffix, default| number(spec, suffix, 2..=10, default).map(|count| count.to_string());
     let mut check = vec![
         ("HealthCheckPort", check_port),
         ("HealthCheckIntervalSeconds", interval.to_string()),

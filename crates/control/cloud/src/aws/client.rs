@@ -66,6 +66,20 @@ pub struct Endpoint {
     pub version: &'static str,
 }
 
+/// How an API passes the token of a list's next page.
+#[derive(Clone, Copy)]
+pub struct Pagination<'a> {
+    /// The request parameter that takes the token.
+    pub parameter: &'a str,
+    /// The elements that lead to the token in a response.
+    pub response_path: &'a [&'a str],
+}
+
+impl Pagination<'static> {
+    /// That of EC2's `Describe` actions.
+    pub const EC2: Self = Self { parameter: "NextToken", response_path: &["nextToken"] };
+}
+
 /// Signs and sends requests.
 pub struct Client {
     session: Arc<Session>,
@@ -113,33 +127,33 @@ impl Client {
     /// Sends a request until it succeeds, a few times at most.
     pub async fn call(
         &self,
-        to: &Endpoint,
+        endpoint: &Endpoint,
         action: &str,
         parameters: &Parameters,
     ) -> Result<String, RequestError> {
-        self.repeat(to, action, parameters, true).await
+        self.repeat(endpoint, action, parameters, true).await
     }
 
     /// Sends a creation that has no idempotency token, and retries only if it certainly had no effect. The caller must
     /// look the resource up before it tries again.
     pub async fn create(
         &self,
-        to: &Endpoint,
+        endpoint: &Endpoint,
         action: &str,
         parameters: &Parameters,
     ) -> Result<String, RequestError> {
-        self.repeat(to, action, parameters, false).await
+        self.repeat(endpoint, action, parameters, false).await
     }
 
     async fn repeat(
         &self,
-        to: &Endpoint,
+        endpoint: &Endpoint,
         action: &str,
         parameters: &Parameters,
         repeatable: bool,
     ) -> Result<String, RequestError> {
         let send_with = |credentials: Credentials| async move {
-            let attempt = || send(&self.session, to, action, parameters, Some(&credentials));
+            let attempt = || send(&self.session, endpoint, action, parameters, Some(&credentials));
             retry(&self.session.environment.entropy, repeatable, attempt).await
         };
         let credentials = self.credentials.get().await?;
@@ -155,14 +169,14 @@ impl Client {
         }
     }
 
-    /// All pages of a list: `each` reads a page, `token` says where the next page's token is, and under which name it is sent.
+    /// The items of all pages of a list.
     pub async fn pages<T>(
         &self,
-        to: &Endpoint,
+        endpoint: &Endpoint,
         action: &str,
         parameters: Parameters,
-        (sent, token): (&str, &[&str]),
-        mut each: impl FnMut(roxmltree::Node<'_, '_>) -> Vec<T>,
+        pagination: Pagination<'_>,
+        mut read_page: impl FnMut(roxmltree::Node<'_, '_>) -> Vec<T>,
     ) -> Result<Vec<T>, RequestError> {
         let mut all = Vec::new();
         let mut next = String::new();
@@ -170,12 +184,12 @@ impl Client {
         for _ in 0..1000 {
             let page = match next.as_str() {
                 "" => parameters.clone(),
-                next => parameters.clone().with(sent, next),
+                next => parameters.clone().with(pagination.parameter, next),
             };
-            let response = self.call(to, action, &page).await?;
+            let response = self.call(endpoint, action, &page).await?;
             let document = xml::parse(&response)?;
-            all.extend(each(document.root_element()));
-            let following = xml::text(document.root_element(), token).to_owned();
+            all.extend(read_page(document.root_element()));
+            let following = xml::text(document.root_element(), pagination.response_path).to_owned();
             if following.is_empty() {
                 return Ok(all);
             }
@@ -191,12 +205,12 @@ impl Client {
 /// Sends a request once. Without credentials it is not signed.
 pub(super) async fn send(
     session: &Session,
-    to: &Endpoint,
+    endpoint: &Endpoint,
     action: &str,
     parameters: &Parameters,
     credentials: Option<&Credentials>,
 ) -> Result<String, RequestError> {
-    let request = signed(session, to, parameters.encode(action, to.version), credentials)
+    let request = signed(session, endpoint, parameters.encode(action, endpoint.version), credentials)
         .map_err(|error| ProviderError::Permanent(format!("{action}: {error}")))?;
     let response = session.http.send(action, request).await?;
     let text = String::from_utf8_lossy(response.body()).into_owned();
@@ -208,20 +222,20 @@ pub(super) async fn send(
 
 fn signed(
     session: &Session,
-    to: &Endpoint,
+    endpoint: &Endpoint,
     body: String,
     credentials: Option<&Credentials>,
 ) -> http::Result<Request<Bytes>> {
-    let host = to.uri.authority().map_or("", |authority| authority.as_str());
+    let host = endpoint.uri.authority().map_or("", |authority| authority.as_str());
     let date = amz_date(session.environment.clock.now());
     let kind = "application/x-www-form-urlencoded; charset=utf-8";
     let mut headers = vec![("content-type", kind), ("host", host), ("x-amz-date", &date)];
-    let mut request = Request::post(to.uri.clone());
+    let mut request = Request::post(endpoint.uri.clone());
     if let Some(credentials) = credentials {
         headers.extend(credentials.session_token.as_deref().map(|token| ("x-amz-security-token", token)));
-        let scope = Scope { region: &session.region, service: to.service };
-        let target = ("POST", to.uri.path());
-        let signature = authorization(credentials, &scope, target, &headers, body.as_bytes(), &date);
+        let scope = Scope { region: &session.region, service: endpoint.service };
+        let signature =
+            authorization(credentials, &scope, "POST", endpoint.uri.path(), &headers, body.as_bytes(), &date);
         request = request.header(http::header::AUTHORIZATION, signature);
     }
     for (name, value) in headers {
@@ -235,28 +249,28 @@ fn refusal(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) ->
     let (code, message) = code_and_message(body);
     // `SignatureDoesNotMatch` quotes the signed headers, and errors become events.
     let message = message.split("x-amz-security-token").next().unwrap_or_default();
-    let words = match code.as_str() {
+    let description = match code.as_str() {
         "" => format!("{action}: {status}"),
         code => printable(&format!("{action}: {code}: {message}")),
     };
     let error = match code.as_str() {
-        code if THROTTLING_CODES.contains(&code) => throttled(headers, words),
-        code if CREDENTIAL_CODES.contains(&code) => ProviderError::Unauthenticated(words),
-        code if PERMISSION_CODES.contains(&code) => ProviderError::Forbidden(words),
+        code if THROTTLING_CODES.contains(&code) => throttled(headers, description),
+        code if CREDENTIAL_CODES.contains(&code) => ProviderError::Unauthenticated(description),
+        code if PERMISSION_CODES.contains(&code) => ProviderError::Forbidden(description),
         code if code.ends_with("LimitExceeded") || code.starts_with("TooMany") => {
-            ProviderError::QuotaExceeded(words)
+            ProviderError::QuotaExceeded(description)
         }
-        _ if status.is_server_error() => classify(status, headers, words),
+        _ if status.is_server_error() => classify(status, headers, description),
         // An earlier attempt created the duplicate, and the next lookup finds it.
         code if TRANSIENT_CODES.contains(&code) || code.starts_with("Duplicate") => {
-            ProviderError::Transient(words)
+            ProviderError::Transient(description)
         }
         code if code.ends_with("NotFound") || code.ends_with("NotFoundException") => {
-            ProviderError::NotFound(words)
+            ProviderError::NotFound(description)
         }
         // AWS reports missing resources by code. This is a wrong endpoint.
-        _ if status == StatusCode::NOT_FOUND => ProviderError::Permanent(words),
-        _ => classify(status, headers, words),
+        _ if status == StatusCode::NOT_FOUND => ProviderError::Permanent(description),
+        _ => classify(status, headers, description),
     };
     RequestError { status: status.as_u16(), code, error }
 }
@@ -272,12 +286,12 @@ fn code_and_message(body: &str) -> (String, String) {
 /// Sends a request whose response is not paginated.
 pub async fn call_and_read<T>(
     client: &Client,
-    to: &Endpoint,
+    endpoint: &Endpoint,
     action: &str,
     parameters: &Parameters,
     read: impl FnOnce(roxmltree::Node<'_, '_>) -> T,
 ) -> ProviderResult<T> {
-    let response = client.call(to, action, parameters).await?;
+    let response = client.call(endpoint, action, parameters).await?;
     let document = xml::parse(&response)?;
     Ok(read(document.root_element()))
 }
@@ -320,11 +334,11 @@ mod tests {
             (400, elb("TooManyLoadBalancers"), None, "quota exceeded: A: TooManyLoadBalancers: m"),
             (404, String::new(), None, "A: 404 Not Found"),
         ];
-        for (status, body, wait, words) in cases {
+        for (status, body, wait, description) in cases {
             let status = StatusCode::from_u16(status).expect("a status");
             let header = |seconds: u64| (http::header::RETRY_AFTER, http::HeaderValue::from(seconds));
-            let refusal = refusal("A", status, &wait.map(header).into_iter().collect(), &body);
-            assert_eq!(refusal.error.to_string(), words);
+            let failure = refusal("A", status, &wait.map(header).into_iter().collect(), &body);
+            assert_eq!(failure.error.to_string(), description);
         }
     }
 

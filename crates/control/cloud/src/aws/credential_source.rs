@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::{Context as _, Result, anyhow};
 use http::Uri;
 
 use super::profile::{Profile, Profiles};
@@ -21,9 +22,15 @@ pub(super) type Role = Vec<(&'static str, String)>;
 pub(super) enum Source {
     Keys(Credentials),
     /// A role, and the file with the token that it trusts.
-    WebIdentity(Role, String),
+    WebIdentity {
+        role: Role,
+        token_file: String,
+    },
     /// A role, and the credentials that may assume it.
-    AssumeRole(Role, Box<Source>),
+    AssumeRole {
+        role: Role,
+        caller: Box<Source>,
+    },
     /// A command that prints credentials.
     Process(String),
     /// The URL of a container's credentials.
@@ -33,22 +40,22 @@ pub(super) enum Source {
 }
 
 /// The keys in the environment, if there are any.
-pub(super) fn from_environment(environment: &Environment) -> Result<Option<Source>, String> {
+pub(super) fn from_environment(environment: &Environment) -> Result<Option<Source>> {
     let token = environment.var("AWS_SESSION_TOKEN").or(environment.var("AWS_SECURITY_TOKEN"));
     keys(environment.var("AWS_ACCESS_KEY_ID"), environment.var("AWS_SECRET_ACCESS_KEY"), token)
-        .map_err(|()| "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together".to_owned())
+        .map_err(|IncompleteKeys| anyhow!("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together"))
 }
 
 /// The source for an environment without keys. A source that is set up wrongly is an error, so that another identity is
 /// not used by accident.
-pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<Source, String> {
+pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<Source> {
     let assumes_role =
         profiles.setting("role_arn").is_some() && profiles.setting("web_identity_token_file").is_none();
     if let Some(file) = environment.var("AWS_WEB_IDENTITY_TOKEN_FILE").filter(|_| !assumes_role) {
         let arn = environment.var("AWS_ROLE_ARN").or(profiles.setting("role_arn"));
-        let arn = arn.ok_or("AWS_WEB_IDENTITY_TOKEN_FILE requires AWS_ROLE_ARN")?;
+        let arn = arn.context("AWS_WEB_IDENTITY_TOKEN_FILE requires AWS_ROLE_ARN")?;
         let session = environment.var("AWS_ROLE_SESSION_NAME").or(profiles.setting("role_session_name"));
-        return Ok(Source::WebIdentity(role(arn, session), file.to_owned()));
+        return Ok(Source::WebIdentity { role: role(arn, session), token_file: file.to_owned() });
     }
     if let Some(source) = from_profile(environment, profiles, &profiles.selected, 0)? {
         return Ok(source);
@@ -56,7 +63,14 @@ pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<S
     Ok(container(environment)?.unwrap_or(Source::Instance))
 }
 
-fn keys(access: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<Option<Source>, ()> {
+/// Only one of the access key ID and the secret access key is set.
+struct IncompleteKeys;
+
+fn keys(
+    access: Option<&str>,
+    secret: Option<&str>,
+    token: Option<&str>,
+) -> Result<Option<Source>, IncompleteKeys> {
     match (access, secret) {
         (None, None) => Ok(None),
         (Some(access), Some(secret)) => Ok(Some(Source::Keys(Credentials {
@@ -64,7 +78,7 @@ fn keys(access: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Resu
             secret_key: secret.to_owned(),
             session_token: token.map(str::to_owned),
         }))),
-        _ => Err(()),
+        _ => Err(IncompleteKeys),
     }
 }
 
@@ -77,13 +91,15 @@ fn from_profile(
     profiles: &Profiles,
     name: &str,
     depth: usize,
-) -> Result<Option<Source>, String> {
+) -> Result<Option<Source>> {
     let Some(profile) = profiles.get(name) else { return Ok(None) };
     let get = |key: &str| profile.get(key).map(String::as_str);
-    let invalid = |what: &str| format!("profile {name:?}: {what}");
+    let invalid = |what: &str| anyhow!("profile {name:?}: {what}");
     let token = get("aws_session_token").or(get("aws_security_token"));
-    let own_keys = keys(get("aws_access_key_id"), get("aws_secret_access_key"), token)
-        .map_err(|()| invalid("aws_access_key_id and aws_secret_access_key must be set together"))?;
+    let own_keys =
+        keys(get("aws_access_key_id"), get("aws_secret_access_key"), token).map_err(|IncompleteKeys| {
+            invalid("aws_access_key_id and aws_secret_access_key must be set together")
+        })?;
     // As a source, a profile's keys count before its role. So a profile can be its own source.
     let Some(arn) = get("role_arn").filter(|_| depth == 0 || own_keys.is_none()) else {
         if get("web_identity_token_file").is_some() && own_keys.is_none() {
@@ -99,7 +115,7 @@ fn from_profile(
     let mut role = role(arn, get("role_session_name"));
     role.extend(get("duration_seconds").map(|seconds| ("DurationSeconds", seconds.to_owned())));
     if let Some(file) = get("web_identity_token_file") {
-        return Ok(Some(Source::WebIdentity(role, file.to_owned())));
+        return Ok(Some(Source::WebIdentity { role, token_file: file.to_owned() }));
     }
     if get("mfa_serial").is_some() {
         return Err(invalid("mfa_serial is not supported"));
@@ -115,14 +131,14 @@ fn from_profile(
         _ => return Err(invalid("role_arn requires either source_profile or credential_source")),
     };
     let source = source.ok_or_else(|| invalid("its source has no credentials"))?;
-    Ok(Some(Source::AssumeRole(role, Box::new(source))))
+    Ok(Some(Source::AssumeRole { role, caller: Box::new(source) }))
 }
 
 fn is_interactive(profile: &Profile) -> bool {
     profile.keys().any(|key| key.starts_with("sso_") || key == "login_session")
 }
 
-fn container(environment: &Environment) -> Result<Option<Source>, String> {
+fn container(environment: &Environment) -> Result<Option<Source>> {
     let relative = environment.var("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
     let relative = relative.map(|path| format!("http://{}{path}", CONTAINER_HOSTS[0]));
     let Some(url) = relative.or(environment.var("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned))
@@ -136,9 +152,9 @@ fn container(environment: &Environment) -> Result<Option<Source>, String> {
         uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_local)
     });
     if !is_safe {
-        return Err(
-            "the container credentials URI must use https, loopback, or the address of ECS or EKS".to_owned()
-        );
+        return Err(anyhow!(
+            "the container credentials URI must use https, loopback, or the address of ECS or EKS"
+        ));
     }
     Ok(Some(Source::Container(url)))
 }

@@ -27,24 +27,23 @@ pub struct CredentialChain {
 }
 
 /// Reads the profiles each time, so that changed keys take effect.
-fn source(environment: &Environment) -> Result<Source, String> {
+fn source(environment: &Environment) -> anyhow::Result<Source> {
     match credential_source::from_environment(environment)? {
         Some(keys) => Ok(keys),
-        None => {
-            credential_source::choose(environment, &Profiles::load(environment).map_err(|e| e.to_string())?)
-        }
+        None => credential_source::choose(environment, &Profiles::load(environment)?),
     }
 }
 
 impl CredentialChain {
     /// Checks that a source is set up, and sends nothing.
     pub fn new(session: Arc<Session>) -> Result<Self, SettingError> {
-        let source = source(&session.environment).map_err(|what| SettingError::new("credentials", what))?;
+        let source =
+            source(&session.environment).map_err(|problem| SettingError::new("credentials", problem))?;
         let uses_instance_role = source == Source::Instance;
         if uses_instance_role && !session.has_metadata_service() {
-            let what = "none found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or \
+            let problem = "none found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or \
                         AWS_WEB_IDENTITY_TOKEN_FILE, or unset AWS_EC2_METADATA_DISABLED to use the instance's role";
-            return Err(SettingError::new("credentials", what));
+            return Err(SettingError::new("credentials", problem));
         }
         session.sts()?;
         Ok(Self {
@@ -65,23 +64,26 @@ impl CredentialChain {
     }
 
     async fn renew(&self) -> ProviderResult<Expiring<Credentials>> {
-        let mut source = source(&self.session.environment).map_err(ProviderError::Unauthenticated)?;
+        let mut source = source(&self.session.environment)
+            .map_err(|error| ProviderError::Unauthenticated(error.to_string()))?;
         if source == Source::Instance && !self.uses_instance_role {
             return Err(ProviderError::Unauthenticated(
                 "the AWS profile no longer has credentials".to_owned(),
             ));
         }
+        // A chain of roles is followed to the source that has credentials of its own, and then assumed from there
+        // outwards.
         let mut roles = Vec::new();
         let mut current = loop {
             break match source {
-                Source::AssumeRole(role, inner) => {
+                Source::AssumeRole { role, caller } => {
                     roles.push(role);
-                    source = *inner;
+                    source = *caller;
                     continue;
                 }
                 Source::Keys(value) => Expiring { value, expires: None },
-                Source::WebIdentity(mut role, file) => {
-                    role.push(("WebIdentityToken", read_token(&file)?));
+                Source::WebIdentity { mut role, token_file } => {
+                    role.push(("WebIdentityToken", read_token(&token_file)?));
                     self.assume("AssumeRoleWithWebIdentity", role, None).await?
                 }
                 Source::Process(command) => run_process(&command).await?,
@@ -124,9 +126,9 @@ impl CredentialChain {
 
     async fn instance_role(&self) -> ProviderResult<Expiring<Credentials>> {
         let roles = self.session.metadata("iam/security-credentials/").await.map_err(|error| {
-            let what =
+            let problem =
                 format!("none in the environment or a profile, and no instance role was found: {error}");
-            ProviderError::Unauthenticated(what)
+            ProviderError::Unauthenticated(problem)
         })?;
         let path = format!("iam/security-credentials/{}", roles.lines().next().unwrap_or_default());
         read_json("the instance metadata service", &self.session.metadata(&path).await.map_err(unavailable)?)
@@ -150,7 +152,7 @@ fn read_token(file: &str) -> ProviderResult<String> {
 /// Its output stays out of errors, which become events.
 async fn run_process(command: &str) -> ProviderResult<Expiring<Credentials>> {
     use host::process::{Command, LinuxRunner, Runner as _};
-    let failed = |what: String| ProviderError::Unauthenticated(format!("credential_process {what}"));
+    let failed = |problem: String| ProviderError::Unauthenticated(format!("credential_process {problem}"));
     let output = LinuxRunner.output(&Command::new("/bin/sh").args(["-c", command])).await;
     let output = output.map_err(|error| failed(format!("failed: {error}")))?;
     if !output.success() {
@@ -165,7 +167,7 @@ fn read_json(origin: &str, text: &str) -> ProviderResult<Expiring<Credentials>> 
 }
 
 fn read(origin: &str, field: &dyn Fn(&str) -> String) -> ProviderResult<Expiring<Credentials>> {
-    let invalid = |what: &str| ProviderError::Unauthenticated(format!("{origin} returned {what}"));
+    let invalid = |problem: &str| ProviderError::Unauthenticated(format!("{origin} returned {problem}"));
     let optional = |name: &str| Some(field(name)).filter(|value| !value.is_empty());
     let (access_key, secret_key) =
         optional("AccessKeyId").zip(optional("SecretAccessKey")).ok_or_else(|| invalid("no credentials"))?;

@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use roxmltree::Node;
 
 use super::Aws;
-use super::client::Parameters;
+use super::client::{Pagination, Parameters};
 use super::xml::{items, text};
 use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
 
@@ -79,20 +79,18 @@ impl Aws {
                     &["pending", "running", "stopping", "stopped", "shutting-down"],
                 ),
         };
-        let found = self.client.pages(
-            &self.ec2,
-            "DescribeInstances",
-            parameters,
-            ("NextToken", &["nextToken"]),
-            |page| {
-                let reservations = items(page, &["reservationSet"]);
-                reservations.into_iter().flat_map(|one| items(one, &["instancesSet"])).map(read).collect()
-            },
-        );
+        let found = self.client.pages(&self.ec2, "DescribeInstances", parameters, Pagination::EC2, |page| {
+            let reservations = items(page, &["reservationSet"]);
+            reservations
+                .into_iter()
+                .flat_map(|reservation| items(reservation, &["instancesSet"]))
+                .map(read)
+                .collect()
+        });
         let found = match found.await {
             Ok(found) => found,
-            Err(refusal) if refusal.code == "InvalidInstanceID.NotFound" => return Ok(None),
-            Err(refusal) => return Err(refusal.into()),
+            Err(failure) if failure.code == "InvalidInstanceID.NotFound" => return Ok(None),
+            Err(failure) => return Err(failure.into()),
         };
         match (found.len(), &node.provider_id) {
             (0 | 1, None) | (1, Some(_)) => Ok(found.into_iter().next()),
@@ -102,8 +100,9 @@ impl Aws {
             // EC2 describes a terminated instance for about an hour, and then returns an empty list.
             (0, Some(_)) => Ok(None),
             (several, _) => {
-                let what = format!("{several} instances are named {}: set the node's provider ID", node.name);
-                Err(ProviderError::Permanent(what))
+                let message =
+                    format!("{several} instances are named {}: set the node's provider ID", node.name);
+                Err(ProviderError::Permanent(message))
             }
         }
     }

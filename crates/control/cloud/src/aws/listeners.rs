@@ -40,7 +40,7 @@ impl Aws {
     async fn delete_listener(&self, listener: &Listener) -> ProviderResult<()> {
         let parameters = Parameters::default().with("ListenerArn", &listener.arn);
         match self.client.call(&self.elb, "DeleteListener", &parameters).await {
-            Err(refusal) if refusal.code != "ListenerNotFound" => Err(refusal.into()),
+            Err(failure) if failure.code != "ListenerNotFound" => Err(failure.into()),
             Ok(_) | Err(_) => Ok(()),
         }
     }

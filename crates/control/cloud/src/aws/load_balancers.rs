@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::Aws;
 use super::annotations::Settings;
 use super::attributes::with_pairs;
-use super::client::Parameters;
+use super::client::{Pagination, Parameters};
 use super::exposure::{self, allowed_ranges, scheme};
 use super::sign::hexadecimal;
 use super::subnets::{Placement, read_placement, with_subnets};
@@ -77,8 +77,9 @@ fn check_ports(ports: &[LoadBalancerPort]) -> ProviderResult<()> {
             return Err(ProviderError::Permanent(format!("port {} has no node port", port.port)));
         }
         if !seen.insert(port.port) {
-            let what = format!("port {} is used twice: a network load balancer takes TCP or UDP", port.port);
-            return Err(ProviderError::Permanent(what));
+            let message =
+                format!("port {} is used twice: a network load balancer takes TCP or UDP", port.port);
+            return Err(ProviderError::Permanent(message));
         }
     }
     Ok(())
@@ -90,15 +91,19 @@ impl Aws {
         &self,
         action: &str,
         parameters: Parameters,
-        mut each: impl FnMut(roxmltree::Node<'_, '_>) -> T,
+        mut read_item: impl FnMut(roxmltree::Node<'_, '_>) -> T,
         list: &'static str,
     ) -> Result<Vec<T>, crate::request::RequestError> {
         let result = format!("{action}Result");
         let marker = [result.as_str(), "NextMarker"];
         self.client
-            .pages(&self.elb, action, parameters, ("Marker", &marker), |page| {
-                items(page, &[&result, list]).into_iter().map(&mut each).collect()
-            })
+            .pages(
+                &self.elb,
+                action,
+                parameters,
+                Pagination { parameter: "Marker", response_path: &marker },
+                |page| items(page, &[&result, list]).into_iter().map(&mut read_item).collect(),
+            )
             .await
     }
 
@@ -107,8 +112,8 @@ impl Aws {
         let parameters = Parameters::default().with("Names.member.1", name);
         match self.elb_pages("DescribeLoadBalancers", parameters, read_balancer, "LoadBalancers").await {
             Ok(found) => Ok(found),
-            Err(refusal) if refusal.code == "LoadBalancerNotFound" => Ok(Vec::new()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "LoadBalancerNotFound" => Ok(Vec::new()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -142,8 +147,8 @@ impl Aws {
         }
         let parameters = self.elb_tags(parameters, &spec.service, settings);
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
-        let made = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
-        made.ok_or_else(|| {
+        let created = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
+        created.ok_or_else(|| {
             ProviderError::Transient(format!("load balancer {name} was created but is not visible yet"))
         })
     }
@@ -197,8 +202,8 @@ impl Aws {
         let parameters = Parameters::default().with("LoadBalancerArn", arn);
         match self.client.call(&self.elb, "DeleteLoadBalancer", &parameters).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.code == "LoadBalancerNotFound" => Ok(()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "LoadBalancerNotFound" => Ok(()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -257,7 +262,7 @@ impl LoadBalancers for Aws {
         self.ensure_attributes("LoadBalancer", &balancer.arn, &settings.attributes).await?;
         if !is_new {
             self.ensure_tags(&balancer.arn, &settings.tags).await?;
-            self.ensure_subnets((&balancer.arn, &balancer.scheme), &balancer.placement, &settings).await?;
+            self.ensure_subnets(&balancer.arn, &balancer.scheme, &balancer.placement, &settings).await?;
         }
         match balancer.hostname.as_str() {
             "" => Err(ProviderError::Transient(format!("load balancer {name} has no DNS name yet"))),
@@ -267,10 +272,10 @@ impl LoadBalancers for Aws {
 
     async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         let name = base_name(&self.cluster, &spec.service);
-        let there = self.target_groups(&name).await?;
+        let existing = self.target_groups(&name).await?;
         for port in &Settings::of(spec)?.ports {
             let wanted = target_group_name(&name, &port.target_protocol, port.port.port);
-            let Some(group) = there.iter().find(|group| group.name == wanted) else {
+            let Some(group) = existing.iter().find(|group| group.name == wanted) else {
                 return Err(ProviderError::NotFound(format!("target group {wanted}")));
             };
             self.ensure_targets(&group.arn, &port.port, &spec.nodes).await?;
@@ -322,7 +327,10 @@ mod tests {
             [(vec![port("TCP", 53), port("UDP", 53)], "port 53"), (vec![port("SCTP", 1)], "SCTP")]
         {
             let error = check_ports(&ports).expect_err("refused");
-            assert!(matches!(&error, ProviderError::Permanent(what) if what.contains(words)), "{error}");
+            assert!(
+                matches!(&error, ProviderError::Permanent(message) if message.contains(words)),
+                "{error}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 
 use super::Aws;
-use super::client::Parameters;
+use super::client::{Pagination, Parameters};
 use super::instances::instance_id;
 use super::xml::{items, text};
 use crate::provider::{ProviderError, ProviderResult, Route, Routes};
@@ -32,20 +32,20 @@ impl Aws {
 impl Routes for Aws {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
         let parameters = Parameters::default().with("RouteTableId.1", self.table()?);
-        let token = ("NextToken", &["nextToken"][..]);
-        let tables = self.client.pages(&self.ec2, "DescribeRouteTables", parameters, token, |page| {
-            let tables = items(page, &["routeTableSet"]);
-            let routes = tables.into_iter().flat_map(|table| items(table, &["routeSet"]));
-            let to_machines = routes.filter(|route| text(*route, &["instanceId"]).starts_with("i-"));
-            to_machines
-                .map(|route| Route {
-                    // The zone is left out: only the machine counts.
-                    provider_id: format!("aws:///{}", text(route, &["instanceId"])),
-                    cidr: text(route, &["destinationCidrBlock"]).to_owned(),
-                    blackhole: text(route, &["state"]) == "blackhole",
-                })
-                .collect()
-        });
+        let tables =
+            self.client.pages(&self.ec2, "DescribeRouteTables", parameters, Pagination::EC2, |page| {
+                let tables = items(page, &["routeTableSet"]);
+                let routes = tables.into_iter().flat_map(|table| items(table, &["routeSet"]));
+                let to_machines = routes.filter(|route| text(*route, &["instanceId"]).starts_with("i-"));
+                to_machines
+                    .map(|route| Route {
+                        // The zone is left out: only the machine counts.
+                        provider_id: format!("aws:///{}", text(route, &["instanceId"])),
+                        cidr: text(route, &["destinationCidrBlock"]).to_owned(),
+                        blackhole: text(route, &["state"]) == "blackhole",
+                    })
+                    .collect()
+            });
         Ok(tables.await?)
     }
 
@@ -58,11 +58,11 @@ impl Routes for Aws {
             .with("InstanceId", instance);
         match self.client.call(&self.ec2, "CreateRoute", &parameters).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.code == "RouteAlreadyExists" => {
+            Err(failure) if failure.code == "RouteAlreadyExists" => {
                 self.client.call(&self.ec2, "ReplaceRoute", &parameters).await?;
                 Ok(())
             }
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -72,8 +72,8 @@ impl Routes for Aws {
             .with("DestinationCidrBlock", &route.cidr);
         match self.client.call(&self.ec2, "DeleteRoute", &parameters).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.code == "InvalidRoute.NotFound" => Ok(()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "InvalidRoute.NotFound" => Ok(()),
+            Err(failure) => Err(failure.into()),
         }
     }
 }

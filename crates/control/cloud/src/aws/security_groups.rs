@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use roxmltree::Node;
 
-use super::client::Parameters;
+use super::client::{Pagination, Parameters};
 use super::xml::{items, parse, text};
 use super::{Aws, exposure};
 use crate::provider::{LoadBalancerSpec, ProviderError, ProviderResult};
@@ -56,10 +56,10 @@ impl Aws {
             .filter(1, "vpc-id", &[&self.config.vpc])
             .filter(2, "group-name", &[name])
             .filter(3, "tag-key", &[&self.cluster_tag()]);
-        let token = ("NextToken", &["nextToken"][..]);
-        let groups = self.client.pages(&self.ec2, "DescribeSecurityGroups", parameters, token, |page| {
-            items(page, &["securityGroupInfo"]).into_iter().map(read).collect()
-        });
+        let groups =
+            self.client.pages(&self.ec2, "DescribeSecurityGroups", parameters, Pagination::EC2, |page| {
+                items(page, &["securityGroupInfo"]).into_iter().map(read).collect()
+            });
         groups.await
     }
 
@@ -133,8 +133,8 @@ impl Aws {
     pub(super) async fn delete_security_group(&self, name: &str) -> ProviderResult<()> {
         let groups = match self.security_groups(name).await {
             // Only source ranges need this permission, and no group is created without it.
-            Err(refusal) if refusal.code == "UnauthorizedOperation" => {
-                tracing::warn!(error = %refusal.error, name, "cannot check for a security group to delete");
+            Err(failure) if failure.code == "UnauthorizedOperation" => {
+                tracing::warn!(error = %failure.error, name, "cannot check for a security group to delete");
                 return Ok(());
             }
             groups => groups?,
@@ -142,7 +142,7 @@ impl Aws {
         for group in groups {
             let parameters = Parameters::default().with("GroupId", group.id);
             match self.client.call(&self.ec2, "DeleteSecurityGroup", &parameters).await {
-                Err(refusal) if refusal.code != "InvalidGroup.NotFound" => return Err(refusal.into()),
+                Err(failure) if failure.code != "InvalidGroup.NotFound" => return Err(failure.into()),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -151,9 +151,9 @@ impl Aws {
 }
 
 /// EC2 is eventually consistent: these errors mean that the last read was out of date.
-fn retry_if_stale(refusal: RequestError) -> ProviderError {
-    if refusal.code.ends_with(".Duplicate") || refusal.code.ends_with(".NotFound") {
-        return ProviderError::Transient(refusal.error.to_string());
+fn retry_if_stale(failure: RequestError) -> ProviderError {
+    if failure.code.ends_with(".Duplicate") || failure.code.ends_with(".NotFound") {
+        return ProviderError::Transient(failure.error.to_string());
     }
-    refusal.error
+    failure.error
 }

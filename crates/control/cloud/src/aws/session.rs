@@ -81,7 +81,7 @@ impl Session {
     }
 
     pub(super) fn ec2(&self, configured: Option<&str>) -> Result<Endpoint, SettingError> {
-        self.service("ec2Endpoint", configured, "EC2", ("ec2", "2016-11-15"))
+        self.service("ec2Endpoint", configured, "EC2", "ec2", "2016-11-15")
     }
 
     pub(super) fn elb(&self, configured: Option<&str>) -> Result<Endpoint, SettingError> {
@@ -89,12 +89,13 @@ impl Session {
             "elbEndpoint",
             configured,
             "ELASTIC_LOAD_BALANCING_V2",
-            ("elasticloadbalancing", "2015-12-01"),
+            "elasticloadbalancing",
+            "2015-12-01",
         )
     }
 
     pub(super) fn sts(&self) -> Result<Endpoint, SettingError> {
-        self.service("stsEndpoint", self.sts_endpoint.as_deref(), "STS", ("sts", "2011-06-15"))
+        self.service("stsEndpoint", self.sts_endpoint.as_deref(), "STS", "sts", "2011-06-15")
     }
 
     fn service(
@@ -102,7 +103,8 @@ impl Session {
         field: &str,
         configured: Option<&str>,
         service_id: &str,
-        (service, version): (&'static str, &'static str),
+        service: &'static str,
+        version: &'static str,
     ) -> Result<Endpoint, SettingError> {
         let configured = configured
             .or(self.environment.var(&format!("AWS_ENDPOINT_URL_{service_id}")))

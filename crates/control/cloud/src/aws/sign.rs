@@ -44,30 +44,33 @@ pub fn amz_date(now: Timestamp) -> String {
 pub fn authorization(
     credentials: &Credentials,
     scope: &Scope<'_>,
-    (method, path): (&str, &str),
+    method: &str,
+    path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
     date: &str,
 ) -> String {
     let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
-    let signed = names.join(";");
+    let signed_headers = names.join(";");
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let mut canonical = format!("{method}\n{path}\n{query}\n");
     for (name, value) in headers {
         canonical.push_str(&format!("{name}:{}\n", value.trim()));
     }
-    canonical.push_str(&format!("\n{signed}\n{}", hexadecimal(sha256(body).as_ref())));
+    canonical.push_str(&format!("\n{signed_headers}\n{}", hexadecimal(sha256(body).as_ref())));
     let day = &date[..8];
-    let range = format!("{day}/{}/{}/aws4_request", scope.region, scope.service);
+    let credential_scope = format!("{day}/{}/{}/aws4_request", scope.region, scope.service);
     let hashed = hexadecimal(sha256(canonical.as_bytes()).as_ref());
-    let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{range}\n{hashed}");
+    let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{credential_scope}\n{hashed}");
     let mut key = format!("AWS4{}", credentials.secret_key).into_bytes();
     for part in [day, scope.region, scope.service, "aws4_request"] {
         key = mac(&key, part);
     }
     let signature = hexadecimal(&mac(&key, &to_sign));
-    let who = &credentials.access_key;
-    format!("AWS4-HMAC-SHA256 Credential={who}/{range}, SignedHeaders={signed}, Signature={signature}")
+    let access_key = &credentials.access_key;
+    format!(
+        "AWS4-HMAC-SHA256 Credential={access_key}/{credential_scope}, SignedHeaders={signed_headers}, Signature={signature}"
+    )
 }
 
 fn sha256(bytes: &[u8]) -> digest::Digest {
@@ -120,7 +123,7 @@ mod tests {
             ),
         ];
         for (method, headers, body, signature) in cases {
-            let header = authorization(&credentials, &scope, (method, "/"), headers, body, date);
+            let header = authorization(&credentials, &scope, method, "/", headers, body, date);
             assert!(header.ends_with(&format!("Signature={signature}")), "{header}");
         }
     }

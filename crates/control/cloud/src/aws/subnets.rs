@@ -6,7 +6,7 @@ use roxmltree::Node;
 
 use super::Aws;
 use super::annotations::{Settings, invalid};
-use super::client::Parameters;
+use super::client::{Pagination, Parameters};
 use super::exposure::INTERNAL;
 use super::xml::{items, tag, text};
 use crate::provider::{ProviderError, ProviderResult};
@@ -60,8 +60,7 @@ impl Aws {
     async fn describe_subnets(&self, filter: &str, values: &[&str]) -> ProviderResult<Vec<Subnet>> {
         let parameters =
             Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, filter, values);
-        let token = ("NextToken", &["nextToken"][..]);
-        let found = self.client.pages(&self.ec2, "DescribeSubnets", parameters, token, |page| {
+        let found = self.client.pages(&self.ec2, "DescribeSubnets", parameters, Pagination::EC2, |page| {
             let read = |subnet| Subnet {
                 id: text(subnet, &["subnetId"]).to_owned(),
                 zone: text(subnet, &["availabilityZone"]).to_owned(),
@@ -114,7 +113,8 @@ impl Aws {
     /// Applies changed annotations to an existing load balancer. Without them, it keeps its subnets.
     pub(super) async fn ensure_subnets(
         &self,
-        (arn, scheme): (&str, &str),
+        arn: &str,
+        scheme: &str,
         current: &Placement,
         settings: &Settings,
     ) -> ProviderResult<()> {

@@ -24,6 +24,13 @@ pub(super) struct TargetGroup {
     fields: Vec<(String, String)>,
 }
 
+/// A member of a target group: an instance and its node port.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    id: String,
+    port: u16,
+}
+
 /// The name includes the protocol, which cannot be changed.
 pub(super) fn target_group_name(base: &str, protocol: &str, port: u16) -> String {
     let letter = match protocol {
@@ -89,10 +96,10 @@ impl Aws {
         let parameters = self.elb_tags(parameters, service, settings);
         let response = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
         let document = super::xml::parse(&response)?;
-        let made = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
-        made.into_iter().next().map(|group| read(group).arn).filter(|arn| !arn.is_empty()).ok_or_else(|| {
-            ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())
-        })
+        let created = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
+        created.into_iter().next().map(|group| read(group).arn).filter(|arn| !arn.is_empty()).ok_or_else(
+            || ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned()),
+        )
     }
 
     /// Succeeds only if the group is gone. One that is in use is retried.
@@ -100,8 +107,8 @@ impl Aws {
         let parameters = Parameters::default().with("TargetGroupArn", arn);
         match self.client.call(&self.elb, "DeleteTargetGroup", &parameters).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.code == "TargetGroupNotFound" => Ok(()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "TargetGroupNotFound" => Ok(()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -115,43 +122,45 @@ impl Aws {
         let mut wanted = BTreeSet::new();
         for provider_id in nodes.iter().filter_map(|node| node.provider_id.as_deref()) {
             match instance_id(provider_id) {
-                Ok(id) => wanted.insert((id.to_owned(), port.node_port)),
+                Ok(id) => {
+                    wanted.insert(Target { id: id.to_owned(), port: port.node_port });
+                }
                 // A node outside AWS must not block the others.
                 Err(error) => {
                     tracing::debug!(%error, "skipping a node that is not an EC2 instance");
-                    false
                 }
-            };
+            }
         }
         let parameters = Parameters::default().with("TargetGroupArn", group);
-        let there: BTreeSet<(String, u16)> =
+        let existing: BTreeSet<Target> =
             call_and_read(&self.client, &self.elb, "DescribeTargetHealth", &parameters, |root| {
                 let all = items(root, &["DescribeTargetHealthResult", "TargetHealthDescriptions"]);
-                let stays =
-                    |one: &roxmltree::Node<'_, '_>| text(*one, &["TargetHealth", "State"]) != "draining";
-                let target = |one| {
-                    let port = text(one, &["Target", "Port"]).parse().unwrap_or(0);
-                    (text(one, &["Target", "Id"]).to_owned(), port)
+                let stays = |description: &roxmltree::Node<'_, '_>| {
+                    text(*description, &["TargetHealth", "State"]) != "draining"
+                };
+                let target = |description| {
+                    let port = text(description, &["Target", "Port"]).parse().unwrap_or(0);
+                    Target { id: text(description, &["Target", "Id"]).to_owned(), port }
                 };
                 all.into_iter().filter(stays).map(target).collect_btree()
             })
             .await?;
-        let new: Vec<_> = wanted.difference(&there).collect();
-        let old: Vec<_> = there.difference(&wanted).collect();
+        let new: Vec<_> = wanted.difference(&existing).collect();
+        let old: Vec<_> = existing.difference(&wanted).collect();
         // Register first, so that the load balancer is never without targets.
         match self.change_targets("RegisterTargets", group, &new).await {
-            Err(refusal) if refusal.code == "InvalidTarget" => self.register_running(group, &new).await?,
+            Err(failure) if failure.code == "InvalidTarget" => self.register_running(group, &new).await?,
             registered => registered?,
         }
         Ok(self.change_targets("DeregisterTargets", group, &old).await?)
     }
 
     /// ELB refuses a whole request if one instance is not running. That node is registered when it has started again.
-    async fn register_running(&self, group: &str, targets: &[&(String, u16)]) -> ProviderResult<()> {
+    async fn register_running(&self, group: &str, targets: &[&Target]) -> ProviderResult<()> {
         for target in targets {
             match self.change_targets("RegisterTargets", group, &[*target]).await {
-                Err(refusal) if refusal.code == "InvalidTarget" => {
-                    tracing::warn!(error = %refusal.error, instance = target.0, "skipping a target");
+                Err(failure) if failure.code == "InvalidTarget" => {
+                    tracing::warn!(error = %failure.error, instance = target.id, "skipping a target");
                 }
                 registered => registered?,
             }
@@ -163,14 +172,15 @@ impl Aws {
         &self,
         action: &str,
         group: &str,
-        targets: &[&(String, u16)],
+        targets: &[&Target],
     ) -> Result<(), RequestError> {
         for batch in targets.chunks(MAX_TARGETS_PER_REQUEST) {
             let mut parameters = Parameters::default().with("TargetGroupArn", group);
-            for (index, (id, port)) in batch.iter().enumerate() {
-                let at = format!("Targets.member.{}", index + 1);
-                parameters =
-                    parameters.with(format!("{at}.Id"), id).with(format!("{at}.Port"), port.to_string());
+            for (index, Target { id, port }) in batch.iter().enumerate() {
+                let member = format!("Targets.member.{}", index + 1);
+                parameters = parameters
+                    .with(format!("{member}.Id"), id)
+                    .with(format!("{member}.Port"), port.to_string());
             }
             self.client.call(&self.elb, action, &parameters).await?;
         }

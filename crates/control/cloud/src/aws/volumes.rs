@@ -6,7 +6,7 @@
 use async_trait::async_trait;
 use roxmltree::Node;
 
-use super::client::{Parameters, call_and_read};
+use super::client::{Pagination, Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, tag, text};
 use super::{Aws, PROVISIONER};
@@ -23,14 +23,20 @@ struct EbsVolume {
     owned: bool,
     /// Encrypted, and not restored from a snapshot.
     is_encrypted_from_blank: bool,
-    /// Instance, device and state.
-    attachments: Vec<(String, String, String)>,
+    attachments: Vec<Attachment>,
+}
+
+#[derive(Debug)]
+struct Attachment {
+    instance_id: String,
+    device: String,
+    state: String,
 }
 
 fn read(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
     let attachment = |node| {
         let field = |name: &str| text(node, &[name]).to_owned();
-        (field("instanceId"), field("device"), field("status"))
+        Attachment { instance_id: field("instanceId"), device: field("device"), state: field("status") }
     };
     EbsVolume {
         volume: Volume {
@@ -62,14 +68,13 @@ fn free_device(taken: &[String]) -> Option<String> {
 impl Aws {
     async fn describe(&self, parameters: Parameters) -> ProviderResult<Vec<EbsVolume>> {
         let owned = self.cluster_tag();
-        let token = ("NextToken", &["nextToken"][..]);
-        let found = self.client.pages(&self.ec2, "DescribeVolumes", parameters, token, |page| {
+        let found = self.client.pages(&self.ec2, "DescribeVolumes", parameters, Pagination::EC2, |page| {
             items(page, &["volumeSet"]).into_iter().map(|node| read(node, &owned)).collect()
         });
         match found.await {
             Ok(found) => Ok(found),
-            Err(refusal) if refusal.code == "InvalidVolume.NotFound" => Ok(Vec::new()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "InvalidVolume.NotFound" => Ok(Vec::new()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -77,7 +82,7 @@ impl Aws {
         let mut found = self
             .describe(Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]))
             .await?;
-        found.retain(|one| one.owned && !matches!(one.state.as_str(), "deleting" | "deleted"));
+        found.retain(|ebs| ebs.owned && !matches!(ebs.state.as_str(), "deleting" | "deleted"));
         Ok(found)
     }
 
@@ -85,7 +90,7 @@ impl Aws {
     async fn by_handle(&self, handle: &str) -> ProviderResult<Option<EbsVolume>> {
         for _ in 0..2 {
             let found = self.describe(Parameters::default().with("VolumeId.1", handle)).await?;
-            let found = found.into_iter().find(|one| one.volume.handle == handle);
+            let found = found.into_iter().find(|ebs| ebs.volume.handle == handle);
             if found.is_some() {
                 return Ok(found);
             }
@@ -97,8 +102,8 @@ impl Aws {
         let parameters = Parameters::default().with("VolumeId", handle);
         match self.client.call(&self.ec2, "DeleteVolume", &parameters).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.code == "InvalidVolume.NotFound" => Ok(()),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "InvalidVolume.NotFound" => Ok(()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -106,8 +111,8 @@ impl Aws {
     fn zone_of(&self, spec: &VolumeSpec) -> ProviderResult<String> {
         let named = spec.parameters.get("zone").or(spec.zone.as_ref()).or(self.config.default_zone.as_ref());
         named.cloned().ok_or_else(|| {
-            let what = "no zone for the volume: no node has one; set zone in the StorageClass or defaultZone in --cloud-config";
-            ProviderError::Permanent(what.to_owned())
+            let message = "no zone for the volume: no node has one; set zone in the StorageClass or defaultZone in --cloud-config";
+            ProviderError::Permanent(message.to_owned())
         })
     }
 
@@ -169,18 +174,18 @@ impl Volumes for Aws {
             if found.volume.gibibytes < spec.gibibytes {
                 let handle = &found.volume.handle;
                 let size = found.volume.gibibytes;
-                let what = format!("the existing volume {handle} of this PVC has only {size} GiB");
-                return Err(ProviderError::Permanent(what));
+                let message = format!("the existing volume {handle} of this PVC has only {size} GiB");
+                return Err(ProviderError::Permanent(message));
             }
             return usable(found);
         }
         let owned = self.cluster_tag();
-        let made =
+        let created =
             call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| read(root, &owned));
-        let made = made.await?;
-        match made.volume.handle.as_str() {
+        let created = created.await?;
+        match created.volume.handle.as_str() {
             "" => Err(ProviderError::Transient("CreateVolume: no volume in the response".to_owned())),
-            _ => usable(made),
+            _ => usable(created),
         }
     }
 
@@ -215,24 +220,20 @@ impl Volumes for Aws {
         let Some(instance) = self.instance(node).await? else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
-        match found.attachments.iter().find(|(_, _, state)| state != "detached") {
-            Some((on, device, state)) if *on == instance.id && state == "attached" => {
-                return Ok(Progress::Done(device.clone()));
-            }
-            Some((on, _, state)) if *on == instance.id && state == "attaching" => {
-                return Ok(Progress::Pending);
-            }
-            Some((on, _, state)) => {
-                return Err(ProviderError::Transient(format!("volume {handle} is {state} at {on}")));
-            }
-            None => {}
+        if let Some(attachment) = found.attachments.iter().find(|attachment| attachment.state != "detached") {
+            let Attachment { instance_id, device, state } = attachment;
+            return match state.as_str() {
+                "attached" if *instance_id == instance.id => Ok(Progress::Done(device.clone())),
+                "attaching" if *instance_id == instance.id => Ok(Progress::Pending),
+                _ => Err(ProviderError::Transient(format!("volume {handle} is {state} at {instance_id}"))),
+            };
         }
         if found.volume.zone != instance.zone {
-            let what = format!(
+            let message = format!(
                 "volume {handle} is in {} and node {} in {}",
                 found.volume.zone, node.name, instance.zone
             );
-            return Err(ProviderError::Permanent(what));
+            return Err(ProviderError::Permanent(message));
         }
         let Some(device) = free_device(&instance.devices) else {
             return Err(ProviderError::Transient(format!(
@@ -248,10 +249,10 @@ impl Volumes for Aws {
             // Only the volume's description proves the state.
             Ok(_) => Ok(Progress::Pending),
             // The instance's description did not show an earlier attachment yet.
-            Err(refusal) if refusal.error.to_string().contains("already in use") => {
-                Err(ProviderError::Transient(refusal.error.to_string()))
+            Err(failure) if failure.error.to_string().contains("already in use") => {
+                Err(ProviderError::Transient(failure.error.to_string()))
             }
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -264,16 +265,20 @@ impl Volumes for Aws {
                 None => return Ok(Progress::Done(())),
             },
         };
-        match found.attachments.iter().find(|(on, _, state)| *on == id && state != "detached") {
+        match found
+            .attachments
+            .iter()
+            .find(|attachment| attachment.instance_id == id && attachment.state != "detached")
+        {
             None => return Ok(Progress::Done(())),
-            Some((_, _, state)) if state == "detaching" => return Ok(Progress::Pending),
+            Some(attachment) if attachment.state == "detaching" => return Ok(Progress::Pending),
             Some(_) => {}
         }
         let parameters = Parameters::default().with("VolumeId", handle).with("InstanceId", &id);
         match self.client.call(&self.ec2, "DetachVolume", &parameters).await {
             Ok(_) => Ok(Progress::Pending),
-            Err(refusal) if refusal.code == "InvalidAttachment.NotFound" => Ok(Progress::Pending),
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) if failure.code == "InvalidAttachment.NotFound" => Ok(Progress::Pending),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -287,7 +292,7 @@ impl Volumes for Aws {
         let parameters = Parameters::default().with("VolumeId", handle).with("Size", gibibytes.to_string());
         match self.client.call(&self.ec2, "ModifyVolume", &parameters).await {
             // The previous call's modification has not taken effect yet.
-            Err(refusal) if !refusal.error.to_string().contains("MODIFYING") => Err(refusal.into()),
+            Err(failure) if !failure.error.to_string().contains("MODIFYING") => Err(failure.into()),
             Ok(_) | Err(_) => Ok(Progress::Pending),
         }
     }

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use api_machinery::decode::yaml;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value};
 
 use super::identity::{AzureIdentity, METADATA_HEADER};
 use crate::environment::{Environment, SettingError, endpoint};
 use crate::request::HttpClient;
-use crate::rest::json::Fields;
 use crate::rest::settings::Settings;
 use crate::rest::token::fetch;
 
@@ -86,7 +86,7 @@ impl Config {
         let authority =
             url("activeDirectoryEndpoint", environment.var("AZURE_AUTHORITY_HOST").unwrap_or(authority))?;
         let metadata = url("instanceMetadataEndpoint", "http://169.254.169.254")?;
-        let identity = AzureIdentity::read(&mut settings, environment, [audience, &authority, &metadata])?;
+        let identity = AzureIdentity::read(&mut settings, environment, audience, &authority, &metadata)?;
         let mut instance = Value::Null;
         for (key, field) in [
             ("subscriptionId", "/subscriptionId"),
@@ -97,7 +97,7 @@ impl Config {
             if configured.is_none() && instance.is_null() {
                 instance = read_instance(&http, &metadata, key).await?;
             }
-            settings.add(key, configured.as_deref().unwrap_or(instance.text(field)));
+            settings.add(key, configured.as_deref().unwrap_or(instance.str_at(field)));
         }
         let layout = Layout::read(&mut settings, cluster, tags)?;
         settings.finish(&WITHOUT_EFFECT)?;
@@ -185,13 +185,12 @@ fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
 /// The metadata of the instance that the manager runs on.
 async fn read_instance(http: &HttpClient, metadata: &str, key: &str) -> Result<Value, SettingError> {
     let url = format!("{metadata}/metadata/instance/compute?api-version=2021-02-01");
-    let text = fetch(http, &url, &[METADATA_HEADER], None).await.map_err(|error| error.to_string());
-    text.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string())).map_err(
-        |cause| {
-            SettingError::new(
-                key,
-                format!("is not set, and the instance metadata service does not provide it: {cause}"),
-            )
-        },
-    )
+    let unavailable = |cause: &dyn std::fmt::Display| {
+        SettingError::new(
+            key,
+            format!("is not set, and the instance metadata service does not provide it: {cause}"),
+        )
+    };
+    let text = fetch(http, &url, &[METADATA_HEADER], None).await.map_err(|error| unavailable(&error))?;
+    serde_json::from_str(&text).map_err(|error| unavailable(&error))
 }

@@ -1,5 +1,6 @@
 //! Managed disks. A handle is the disk's resource ID, and the node finds the device by its LUN.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::{Value, json};
@@ -47,14 +48,14 @@ fn check_handle(handle: &str) -> ProviderResult<&str> {
 
 /// The index of the disk among a VM's data disks.
 fn position(data_disks: &[Value], handle: &str) -> Option<usize> {
-    data_disks.iter().position(|disk| disk.text("/managedDisk/id").eq_ignore_ascii_case(handle))
+    data_disks.iter().position(|disk| disk.str_at("/managedDisk/id").eq_ignore_ascii_case(handle))
 }
 
 /// Fails while a VM has the disk.
 fn check_unused(disk: &Value) -> ProviderResult<()> {
-    match last_segment(disk.text("/managedBy")) {
+    match last_segment(disk.str_at("/managedBy")) {
         "" => Ok(()),
-        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.text("/name")))),
+        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.str_at("/name")))),
     }
 }
 
@@ -124,7 +125,7 @@ impl Azure {
             body["location"] = machine["location"].clone();
         }
         let precondition = machine["etag"].as_str().map(|etag| ("If-Match", etag));
-        self.write(method, machine.text("/id"), Some(&body), precondition).await
+        self.write(method, machine.str_at("/id"), Some(&body), precondition).await
     }
 }
 
@@ -139,7 +140,7 @@ impl Volumes for Azure {
         let mut wanted =
             Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, parameters))?;
         if self.get_own(&id).await?.is_none() {
-            if wanted.text("/sku/name").ends_with("_LRS")
+            if wanted.str_at("/sku/name").ends_with("_LRS")
                 && let Some(zone) = self.disk_zone(spec).await?
             {
                 wanted["zones"] = json!([zone]);
@@ -155,7 +156,7 @@ impl Volumes for Azure {
             return Err(ProviderError::Transient(format!("the creation of disk {} failed", spec.name)));
         }
         let zone = disk["zones"][0].as_str().map(|zone| format!("{}-{zone}", self.layout.location));
-        let gibibytes = disk.number("/properties/diskSizeGB");
+        let gibibytes = disk.i64_at("/properties/diskSizeGB");
         Ok(Progress::Done(Volume { handle: id, gibibytes, zone: zone.unwrap_or_default() }))
     }
 
@@ -181,17 +182,17 @@ impl Volumes for Azure {
         if is_busy(&machine) {
             return Ok(Progress::Pending);
         }
-        let mut data_disks = machine.items(DATA_DISKS).to_vec();
+        let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
         let (lun, is_attached) = match position(&data_disks, handle).map(|index| &mut data_disks[index]) {
             Some(entry) => {
-                let is_attached = !entry.is_true("/toBeDetached") && !has_failed(&machine);
+                let is_attached = !entry.is_true_at("/toBeDetached") && !has_failed(&machine);
                 entry["toBeDetached"] = false.into();
-                (entry.number("/lun"), is_attached)
+                (entry.i64_at("/lun"), is_attached)
             }
             None => {
                 check_unused(&disk)?;
                 let free =
-                    (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
+                    (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.i64_at("/lun") != *lun));
                 let lun = free
                     .ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
                 data_disks.push(json!({
@@ -209,7 +210,7 @@ impl Volumes for Azure {
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
         let machine = self.machine(node).await?.unwrap_or_default();
-        let mut data_disks = machine.items(DATA_DISKS).to_vec();
+        let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
         let Some(index) = position(&data_disks, handle) else { return Ok(Progress::Done(())) };
         data_disks[index]["toBeDetached"] = true.into();
         let is_done = !is_busy(&machine) && self.set_data_disks(&machine, data_disks).await?;
@@ -221,7 +222,7 @@ impl Volumes for Azure {
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }
-        let current = disk.number("/properties/diskSizeGB");
+        let current = disk.i64_at("/properties/diskSizeGB");
         let size = current.max(gibibytes);
         if current < size || has_failed(&disk) {
             self.write(Method::PATCH, handle, Some(&json!({"properties": {"diskSizeGB": size}})), None)

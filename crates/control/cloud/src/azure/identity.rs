@@ -36,7 +36,9 @@ impl AzureIdentity {
     pub(super) fn read(
         settings: &mut Settings,
         environment: &Environment,
-        [audience, authority, metadata]: [&str; 3],
+        audience: &str,
+        authority: &str,
+        metadata: &str,
     ) -> Result<Self, SettingError> {
         let is_managed = settings.flag("useManagedIdentityExtension")?;
         let is_federated = settings.flag("useFederatedWorkloadIdentityExtension")?

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use serde_json::Value;
 use small_code::StableSort;
@@ -40,12 +41,12 @@ pub(super) fn provider_id(id: &str) -> String {
 
 /// The primary entry of a VM's interfaces or of an interface's IP configurations. A single entry need not be marked.
 fn primary(items: &[Value]) -> &Value {
-    let marked = items.iter().find(|item| item.is_true("/properties/primary"));
+    let marked = items.iter().find(|item| item.is_true_at("/properties/primary"));
     marked.or(items.first()).unwrap_or(&Value::Null)
 }
 
 fn primary_configuration(interface: &Value) -> &Value {
-    &primary(interface.items("/properties/ipConfigurations"))["properties"]
+    &primary(interface.array_at("/properties/ipConfigurations"))["properties"]
 }
 
 impl Azure {
@@ -59,7 +60,7 @@ impl Azure {
         if self.layout.has_scale_sets {
             for set in self.list_all(&self.compute_collection("virtualMachineScaleSets")).await? {
                 if set["properties"]["orchestrationMode"] != "Flexible" {
-                    found.extend(self.list_all(&format!("{}/{kind}", set.text("/id"))).await?);
+                    found.extend(self.list_all(&format!("{}/{kind}", set.str_at("/id"))).await?);
                 }
             }
         }
@@ -78,7 +79,7 @@ impl Azure {
             None => {
                 let names = [node.name.as_str(), node.name.split('.').next().unwrap_or_default()];
                 let is_named = |machine: &Value, field| {
-                    names.iter().any(|name| name.eq_ignore_ascii_case(machine.text(field)))
+                    names.iter().any(|name| name.eq_ignore_ascii_case(machine.str_at(field)))
                 };
                 let mut found = self.machines().await?;
                 found.retain(|machine| {
@@ -86,7 +87,7 @@ impl Azure {
                 });
                 match &found[..] {
                     [] => return Ok(None),
-                    [machine] => machine.text("/id").to_owned(),
+                    [machine] => machine.str_at("/id").to_owned(),
                     _ => {
                         return Err(ProviderError::Permanent(format!(
                             "several VMs are named {}: set --provider-id",
@@ -100,15 +101,15 @@ impl Azure {
     }
 
     pub(super) async fn primary_interface(&self, machine: &Value) -> ProviderResult<Value> {
-        let id = primary(machine.items("/properties/networkProfile/networkInterfaces")).text("/id");
+        let id = primary(machine.array_at("/properties/networkProfile/networkInterfaces")).str_at("/id");
         let interface = if id.is_empty() { None } else { self.get(id).await? };
-        interface.ok_or_else(|| missing(&format!("the network interface of {}", machine.text("/name"))))
+        interface.ok_or_else(|| missing(&format!("the network interface of {}", machine.str_at("/name"))))
     }
 
     /// An interface's primary address, if it is in the cluster's virtual network.
     pub(super) fn private_address<'a>(&self, interface: &'a Value) -> Option<&'a str> {
         let configuration = primary_configuration(interface);
-        let (network, _) = configuration.text("/subnet/id").rsplit_once("/subnets/")?;
+        let (network, _) = configuration.str_at("/subnet/id").rsplit_once("/subnets/")?;
         configuration["privateIPAddress"]
             .as_str()
             .filter(|_| network.eq_ignore_ascii_case(&self.layout.network))
@@ -119,7 +120,7 @@ impl Azure {
         let collection = format!("{}/providers/Microsoft.Network/networkInterfaces", self.layout.group);
         let mut machines = BTreeMap::new();
         for interface in self.list_with_scale_sets(&collection, "networkInterfaces").await? {
-            let machine = interface.text("/properties/virtualMachine/id");
+            let machine = interface.str_at("/properties/virtualMachine/id");
             let is_primary = !machine.is_empty() && interface["properties"]["primary"] != false;
             if let Some(address) = self.private_address(&interface).filter(|_| is_primary) {
                 machines.insert(address.to_owned(), provider_id(machine));
@@ -164,11 +165,11 @@ impl Instances for Azure {
         let machine = self.machine(node).await?.unwrap_or_default();
         let is_off = |status: &Value| {
             matches!(
-                status.text("/code"),
+                status.str_at("/code"),
                 "PowerState/stopped" | "PowerState/deallocating" | "PowerState/deallocated"
             )
         };
-        Ok(machine.items("/properties/instanceView/statuses").iter().any(is_off))
+        Ok(machine.array_at("/properties/instanceView/statuses").iter().any(is_off))
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
@@ -176,31 +177,31 @@ impl Instances for Azure {
             self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
         let interface = self.primary_interface(&machine).await?;
         let mut configurations: Vec<&Value> =
-            interface.items("/properties/ipConfigurations").iter().collect();
+            interface.array_at("/properties/ipConfigurations").iter().collect();
         let first = primary_configuration(&interface);
         // Further IPv4 addresses usually belong to pods.
         configurations.retain(|one| one["properties"]["privateIPAddressVersion"] == "IPv6");
-        let mut addresses = vec![("InternalIP".to_owned(), first.text("/privateIPAddress").to_owned())];
+        let mut addresses = vec![("InternalIP".to_owned(), first.str_at("/privateIPAddress").to_owned())];
         for configuration in configurations {
             addresses.push((
                 "InternalIP".to_owned(),
-                configuration.text("/properties/privateIPAddress").to_owned(),
+                configuration.str_at("/properties/privateIPAddress").to_owned(),
             ));
         }
         if let Some(id) = first["publicIPAddress"]["id"].as_str() {
             let public = self.get(id).await?.unwrap_or_default();
-            addresses.push(("ExternalIP".to_owned(), public.text("/properties/ipAddress").to_owned()));
+            addresses.push(("ExternalIP".to_owned(), public.str_at("/properties/ipAddress").to_owned()));
         }
         addresses.retain(|(_, address)| !address.is_empty());
-        let region = machine.text("/location").to_ascii_lowercase();
-        let zone = match machine.text("/zones/0") {
-            "" => machine.number("/properties/instanceView/platformFaultDomain").to_string(),
+        let region = machine.str_at("/location").to_ascii_lowercase();
+        let zone = match machine.str_at("/zones/0") {
+            "" => machine.i64_at("/properties/instanceView/platformFaultDomain").to_string(),
             zone => format!("{region}-{zone}"),
         };
         let size =
-            machine["sku"]["name"].as_str().unwrap_or(machine.text("/properties/hardwareProfile/vmSize"));
+            machine["sku"]["name"].as_str().unwrap_or(machine.str_at("/properties/hardwareProfile/vmSize"));
         Ok(InstanceMetadata {
-            provider_id: provider_id(machine.text("/id")),
+            provider_id: provider_id(machine.str_at("/id")),
             addresses,
             instance_type: size.to_owned(),
             zone,

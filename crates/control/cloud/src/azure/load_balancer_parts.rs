@@ -1,10 +1,11 @@
 //! A Service's parts of a shared load balancer: a frontend, a probe and a rule for each port. Pure.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::exposure::Exposure;
 use crate::provider::LoadBalancerSpec;
-use crate::rest::json::{Fields, satisfies};
+use crate::rest::json::satisfies;
 use crate::rest::service::{HEALTH_PATH, health_port};
 
 pub(super) const FRONTENDS: &str = "frontendIPConfigurations";
@@ -53,7 +54,7 @@ impl Target<'_> {
         for port in &spec.ports {
             let is_tcp = port.protocol == "TCP";
             let mut properties = json!({
-                "frontendIPConfiguration": {"id": self.part_id(FRONTENDS, frontend.text("/name"))},
+                "frontendIPConfiguration": {"id": self.part_id(FRONTENDS, frontend.str_at("/name"))},
                 "backendAddressPool": {"id": self.part_id(POOLS, &self.pool)},
                 "probe": {"id": self.part_id(PROBES, self.prefix)},
                 "protocol": if is_tcp { "Tcp" } else { "Udp" },
@@ -88,18 +89,18 @@ impl Target<'_> {
 
 /// Whether a load balancer has nothing left of anyone's.
 pub(super) fn is_empty(balancer: &Value) -> bool {
-    [FRONTENDS, POOLS, PROBES].iter().all(|list| balancer["properties"][*list].items("").is_empty())
+    [FRONTENDS, POOLS, PROBES].iter().all(|list| balancer["properties"][*list].array_or_empty().is_empty())
 }
 
 /// Makes `wanted` the entries whose names begin with `prefix`. Those that are already right stay as they are.
 fn replace(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
-    let mut entries = list.items("").to_vec();
+    let mut entries = list.array_or_empty().to_vec();
     entries.retain(|entry| {
-        !entry.text("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one))
+        !entry.str_at("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one))
     });
     let is_missing = |one: &&Value| !entries.iter().any(|entry| satisfies(entry, one));
     let missing: Vec<Value> = wanted.iter().filter(is_missing).cloned().collect();
-    let is_changed = entries.len() < list.items("").len() || !missing.is_empty();
+    let is_changed = entries.len() < list.array_or_empty().len() || !missing.is_empty();
     entries.extend(missing);
     *list = entries.into();
     is_changed

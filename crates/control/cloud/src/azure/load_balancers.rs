@@ -1,6 +1,7 @@
 //! Standard load balancers. A VM can be behind only one public and one internal load balancer, so Services share those
 //! two. The backend pool lists the nodes' addresses, so their network interfaces and scale sets are never written.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use super::security_rules::wanted_rules;
 use crate::provider::{Ingress, LoadBalancerSpec, LoadBalancers, ProviderError, ProviderResult, ServiceId};
 use crate::rest::client::foreign;
 use crate::rest::digest;
-use crate::rest::json::{Fields, without_nulls};
+use crate::rest::json::without_nulls;
 use crate::rest::service::{ingress, resource_prefix};
 
 impl Azure {
@@ -83,10 +84,10 @@ impl Azure {
         let balancer = self.set_parts(&target, &parts).await?;
         // Addresses can be set only through the pool's own resource.
         self.set_part(&target.part_id(POOLS, &target.pool), Some(&pool)).await?;
-        let frontends = balancer["properties"][FRONTENDS].items("");
+        let frontends = balancer["properties"][FRONTENDS].array_or_empty();
         Ok(frontends
             .iter()
-            .find(|frontend| frontend.text("/name").starts_with(prefix))
+            .find(|frontend| frontend.str_at("/name").starts_with(prefix))
             .cloned()
             .unwrap_or_default())
     }
@@ -134,11 +135,11 @@ impl LoadBalancers for Azure {
         let frontend = self.join_load_balancer(spec, &prefix, &exposure, frontend).await?;
         let address = public["properties"]["ipAddress"]
             .as_str()
-            .unwrap_or(frontend.text("/properties/privateIPAddress"));
+            .unwrap_or(frontend.str_at("/properties/privateIPAddress"));
         let status = ingress(address)?;
         // Nodes serve a new address only once it is in the status, so it is never open without these rules.
         self.set_security_rules(&prefix, wanted_rules(spec, &prefix, address)).await?;
-        if public.text("/name") != prefix {
+        if public.str_at("/name") != prefix {
             self.delete_public_ip(&prefix).await?;
         }
         Ok(status)

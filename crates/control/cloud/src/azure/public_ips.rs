@@ -1,5 +1,6 @@
 //! The public IP address of a load balancer: one that the user has created, or else one that is created for the Service.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::Azure;
@@ -8,7 +9,6 @@ use super::exposure::Exposure;
 use super::resource_manager::{Edit, has_failed};
 use crate::provider::{ProviderError, ProviderResult, ServiceId};
 use crate::rest::client::{foreign, missing};
-use crate::rest::json::Fields;
 
 fn collection(group: &str) -> String {
     format!("{group}/providers/Microsoft.Network/publicIPAddresses")
@@ -66,7 +66,7 @@ impl Azure {
         });
         let wanted = exposure.address.or(exposure.address_name).unwrap_or_default();
         let found = candidates.pop().ok_or_else(|| missing(&format!("{wanted} in {collection}")))?;
-        if self.owns(&found) && found.text("/name") != own_name {
+        if self.owns(&found) && found.str_at("/name") != own_name {
             return Err(ProviderError::Permanent(format!(
                 "the address {wanted} is deleted with the Service that it was created for: create an address yourself"
             )));

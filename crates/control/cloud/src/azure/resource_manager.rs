@@ -1,5 +1,6 @@
 //! Azure Resource Manager's conventions: API versions, lists, long-running operations, ETags and tags.
 
+use api_machinery::value_ext::ValueExt;
 use http::{HeaderMap, Method, Response, StatusCode};
 use serde_json::Value;
 
@@ -8,7 +9,7 @@ use crate::provider::{ProviderError, ProviderResult};
 use crate::request::RequestError;
 use crate::rest::client::{Call, MAX_PAGES, foreign, too_many_pages};
 use crate::rest::errors::failure;
-use crate::rest::json::{Fields, satisfies};
+use crate::rest::json::satisfies;
 
 /// The tag whose value is the name of the cluster that created a resource.
 const CLUSTER_TAG: &str = "skiff-cluster";
@@ -50,7 +51,7 @@ fn path_of(link: &str) -> ProviderResult<&str> {
 }
 
 fn state(resource: &Value) -> &str {
-    resource.text("/properties/provisioningState")
+    resource.str_at("/properties/provisioningState")
 }
 
 /// Whether an operation on the resource is in progress. It already reads as that will leave it.
@@ -96,8 +97,8 @@ impl Azure {
             if !page["value"].is_array() {
                 return Err(ProviderError::Transient(format!("{collection}: the response is not a list")));
             }
-            items.extend_from_slice(page.items("/value"));
-            path = match page.text("/nextLink") {
+            items.extend_from_slice(page.array_at("/value"));
+            path = match page.str_at("/nextLink") {
                 "" => return Ok(items),
                 link => path_of(link)?.to_owned(),
             };
@@ -122,7 +123,7 @@ impl Azure {
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
         if let Some(link) = header("azure-asyncoperation") {
             let is_done = |response: &Response<Value>| {
-                matches!(response.body().text("/status"), "Succeeded" | "Failed" | "Canceled")
+                matches!(response.body().str_at("/status"), "Succeeded" | "Failed" | "Canceled")
             };
             let operation = self.client.wait(path_of(link)?, is_done).await?;
             if operation["status"] != "Succeeded" {

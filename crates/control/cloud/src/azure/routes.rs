@@ -1,5 +1,6 @@
 //! Routes to the nodes' pod CIDRs in the user's route table. Each is written on its own, so the rest of the table stays.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
@@ -43,10 +44,10 @@ impl Routes for Azure {
         let routes = self.table_routes().await?;
         let machines = self.machines_by_address().await?;
         let describe = |route: &Value| {
-            let machine = machines.get(route.text("/properties/nextHopIpAddress"));
+            let machine = machines.get(route.str_at("/properties/nextHopIpAddress"));
             Route {
                 provider_id: machine.cloned().unwrap_or_default(),
-                cidr: route.text("/properties/addressPrefix").to_owned(),
+                cidr: route.str_at("/properties/addressPrefix").to_owned(),
                 blackhole: machine.is_none() || has_failed(route),
             }
         };
@@ -62,12 +63,12 @@ impl Routes for Azure {
         let machine = self.machine(&node).await?.ok_or_else(|| missing(&route.provider_id))?;
         let interface = self.primary_interface(&machine).await?;
         let refuse = |what: &str| {
-            ProviderError::Permanent(format!("the interface {} {what}", interface.text("/name")))
+            ProviderError::Permanent(format!("the interface {} {what}", interface.str_at("/name")))
         };
         let address = self
             .private_address(&interface)
             .ok_or_else(|| refuse("is not in the cluster's virtual network"))?;
-        if !interface.is_true("/properties/enableIPForwarding") {
+        if !interface.is_true_at("/properties/enableIPForwarding") {
             return Err(refuse(
                 "drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false",
             ));
@@ -78,14 +79,14 @@ impl Routes for Azure {
         let routes = self.table_routes().await?;
         let name = self.route_name(&route.cidr);
         let is_other = |found: &&Value| {
-            found.text("/properties/addressPrefix") == route.cidr && found.text("/name") != name
+            found.str_at("/properties/addressPrefix") == route.cidr && found.str_at("/name") != name
         };
         match routes.iter().find(is_other) {
             None => self.edit_route(&route.cidr, Some(&wanted)).await,
             Some(other) if satisfies(other, &wanted) => Ok(()),
             Some(other) => Err(ProviderError::Permanent(format!(
                 "the route {} already leads {} elsewhere",
-                other.text("/name"),
+                other.str_at("/name"),
                 route.cidr
             ))),
         }

@@ -1,6 +1,7 @@
 //! A Service's rules in the user's network security group. They match only the load balancer's address and ports, and
 //! each is written on its own, so the rest of the group stays.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::Azure;
@@ -43,7 +44,7 @@ pub(super) fn wanted_rules(spec: &LoadBalancerSpec, prefix: &str, address: &str)
                 continue;
             }
             let mut rule = json!({
-                "name": format!("{prefix}-{protocol}-{}", digest(&[*access, source.text("")], 8)),
+                "name": format!("{prefix}-{protocol}-{}", digest(&[*access, source.str_or_empty()], 8)),
                 "properties": {
                     "access": access, "direction": "Inbound", "protocol": spelling, "sourcePortRange": "*",
                     "destinationAddressPrefix": address, "destinationPortRanges": ranges,
@@ -66,10 +67,10 @@ impl Azure {
     ) -> ProviderResult<()> {
         let Some(group) = &self.layout.security_group else { return Ok(()) };
         let rules = self.list_all(&format!("{group}/securityRules")).await?;
-        let Some(rule) = rules.iter().find(|rule| rule.text("/name").starts_with(prefix)) else {
+        let Some(rule) = rules.iter().find(|rule| rule.str_at("/name").starts_with(prefix)) else {
             return Ok(());
         };
-        let address = rule.text("/properties/destinationAddressPrefix");
+        let address = rule.str_at("/properties/destinationAddressPrefix");
         self.set_security_rules(prefix, wanted_rules(spec, prefix, address)).await
     }
 
@@ -82,19 +83,19 @@ impl Azure {
             Err(ProviderError::NotFound(_)) if wanted.is_empty() => return Ok(()),
             rules => rules?,
         };
-        for name in rules.iter().map(|rule| rule.text("/name")).filter(|name| name.starts_with(prefix)) {
+        for name in rules.iter().map(|rule| rule.str_at("/name")).filter(|name| name.starts_with(prefix)) {
             if !wanted.iter().any(|rule| rule["name"] == name) {
                 self.set_part(&format!("{collection}/{name}"), None).await?;
             }
         }
-        let priority = |rule: &Value| rule.number("/properties/priority");
+        let priority = |rule: &Value| rule.i64_at("/properties/priority");
         for mut rule in wanted {
             let existing = rules.iter().find(|existing| existing["name"] == rule["name"]).map(priority);
             let mut free = PRIORITIES.filter(|number| rules.iter().all(|rule| priority(rule) != *number));
             let free = if rule["properties"]["access"] == "Deny" { free.next_back() } else { free.next() };
             let full = || ProviderError::QuotaExceeded(format!("{group} has no free priority"));
             rule["properties"]["priority"] = existing.or(free).ok_or_else(full)?.into();
-            self.set_part(&format!("{collection}/{}", rule.text("/name")), Some(&rule)).await?;
+            self.set_part(&format!("{collection}/{}", rule.str_at("/name")), Some(&rule)).await?;
             rules.push(rule);
         }
         Ok(())

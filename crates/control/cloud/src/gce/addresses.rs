@@ -1,6 +1,7 @@
 //! The address of a load balancer: one that the user has reserved, or else one that is reserved for the Service. Either
 //! outlives the forwarding rules, which are recreated to change them.
 
+use api_machinery::value_ext::ValueExt;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -10,7 +11,7 @@ use super::exposure::Exposure;
 use crate::provider::{ProviderError, ProviderResult};
 use crate::rest::client::missing;
 use crate::rest::digest;
-use crate::rest::json::{Fields, satisfies, without_nulls};
+use crate::rest::json::{satisfies, without_nulls};
 
 fn address_type(exposure: &Exposure<'_>) -> &'static str {
     if exposure.is_internal { "INTERNAL" } else { "EXTERNAL" }
@@ -25,7 +26,8 @@ impl Gce {
     /// Finds or reserves the address. A new one gets a new name, so the old one stays in use if that fails.
     pub(super) async fn ensure_address(
         &self,
-        (prefix, mark): (&str, &str),
+        prefix: &str,
+        mark: &str,
         exposure: &Exposure<'_>,
         own: &[Value],
         node_subnetworks: &[&str],
@@ -48,7 +50,7 @@ impl Gce {
         let is_in_place = |address: &Value| {
             !exposure.is_internal
                 || subnetworks.is_empty()
-                || subnetworks.contains(&path_of(address.text("/subnetwork")))
+                || subnetworks.contains(&path_of(address.str_at("/subnetwork")))
         };
         if let Some(address) = own.iter().find(|address| satisfies(address, &wanted) && is_in_place(address))
         {
@@ -68,7 +70,7 @@ impl Gce {
             wanted["subnetwork"] = (*subnetworks.first().ok_or_else(none)?).into();
         }
         let settings =
-            ["/addressType", "/address", "/networkTier", "/subnetwork"].map(|field| wanted.text(field));
+            ["/addressType", "/address", "/networkTier", "/subnetwork"].map(|field| wanted.str_at(field));
         let name = format!("{prefix}-{}", digest(&settings, 8));
         let path = format!("{collection}/{name}");
         wanted["name"] = name.into();
@@ -92,6 +94,6 @@ impl Gce {
         } else {
             return Ok(address);
         };
-        Err(ProviderError::Permanent(format!("the address {} {what}", address.text("/name"))))
+        Err(ProviderError::Permanent(format!("the address {} {what}", address.str_at("/name"))))
     }
 }

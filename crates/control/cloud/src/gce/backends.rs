@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use api_machinery::value_ext::ValueExt;
 use http::Method;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
@@ -12,7 +13,6 @@ use super::compute::path_of;
 use super::config::region_of;
 use super::exposure::MAX_BACKENDS;
 use crate::provider::{LoadBalancerSpec, NodeRef, ProviderResult};
-use crate::rest::json::Fields;
 use crate::rest::{digest, last_segment};
 
 /// The names of instances, by zone and subnetwork path.
@@ -30,12 +30,12 @@ impl Gce {
         let nodes: Vec<&NodeRef> = ranked.into_values().take(MAX_BACKENDS).collect();
         let mut backends = Backends::new();
         for instance in self.instances_of(&nodes).await? {
-            let zone = last_segment(instance.text("/zone"));
+            let zone = last_segment(instance.str_at("/zone"));
             if let Some(interface) =
                 self.interface(&instance).filter(|_| region_of(zone) == self.location.region)
             {
-                let place = (zone.to_owned(), path_of(interface.text("/subnetwork")).to_owned());
-                backends.entry(place).or_default().push(instance.text("/name").to_owned());
+                let place = (zone.to_owned(), path_of(interface.str_at("/subnetwork")).to_owned());
+                backends.entry(place).or_default().push(instance.str_at("/name").to_owned());
             }
         }
         Ok(backends)
@@ -44,7 +44,8 @@ impl Gce {
     /// Creates and fills the groups, and returns their paths.
     pub(super) async fn ensure_groups(
         &self,
-        (prefix, mark): (&str, &str),
+        prefix: &str,
+        mark: &str,
         backends: &Backends,
     ) -> ProviderResult<Vec<String>> {
         let mut paths = Vec::new();
@@ -70,7 +71,7 @@ impl Gce {
         let mut missing = instances.to_vec();
         let mut stale = Vec::new();
         for endpoint in listed.iter().map(|item| &item["networkEndpoint"]) {
-            let name = last_segment(endpoint.text("/instance"));
+            let name = last_segment(endpoint.str_at("/instance"));
             missing.retain(|instance| instance != name);
             if !instances.iter().any(|instance| instance == name) {
                 stale.push(endpoint.clone());
@@ -90,7 +91,7 @@ impl Gce {
     /// Deletes the Service's groups, except those in `keep`.
     pub(super) async fn remove_groups(&self, prefix: &str, keep: &[String]) -> ProviderResult<()> {
         for group in self.list_own(&self.location.aggregated("networkEndpointGroups"), prefix).await? {
-            if !keep.iter().any(|path| path == path_of(group.text("/selfLink"))) {
+            if !keep.iter().any(|path| path == path_of(group.str_at("/selfLink"))) {
                 self.remove_found(&group).await?;
             }
         }

@@ -1,5 +1,6 @@
 //! Compute Engine's conventions: lists, operations, and the resources that the cluster owns.
 
+use api_machinery::value_ext::ValueExt;
 use http::{HeaderMap, Method, StatusCode};
 use serde_json::Value;
 
@@ -28,7 +29,7 @@ impl Gce {
     }
 
     pub(super) fn owns(&self, resource: &Value) -> bool {
-        resource.text("/description").starts_with(&self.mark(""))
+        resource.str_at("/description").starts_with(&self.mark(""))
     }
 
     /// All items of a list, which may be aggregated over zones. `filter` may be empty.
@@ -42,15 +43,15 @@ impl Gce {
             query.retain(|(_, value)| !value.is_empty());
             let url = format!("{path}?{}", form(&query));
             let page = self.client.send(&Call::new(method.clone(), &url, None)).await?.into_body();
-            let is_in_region = |scope: &Value| scope.text("").contains(&self.location.region);
-            if page.is_null() || page.items("/unreachables").iter().any(is_in_region) {
+            let is_in_region = |scope: &Value| scope.str_or_empty().contains(&self.location.region);
+            if page.is_null() || page.array_at("/unreachables").iter().any(is_in_region) {
                 return Err(ProviderError::Transient(format!("{path}: the list is incomplete")));
             }
-            items.extend_from_slice(page.items("/items"));
+            items.extend_from_slice(page.array_at("/items"));
             for scope in page["items"].as_object().into_iter().flat_map(|scopes| scopes.values()) {
-                items.extend_from_slice(scope[kind].items(""));
+                items.extend_from_slice(scope[kind].array_or_empty());
             }
-            token = page.text("/nextPageToken").to_owned();
+            token = page.str_at("/nextPageToken").to_owned();
             if token.is_empty() {
                 return Ok(items);
             }
@@ -61,7 +62,7 @@ impl Gce {
     /// The cluster's resources in a list whose names begin with `prefix`.
     pub(super) async fn list_own(&self, path: &str, prefix: &str) -> ProviderResult<Vec<Value>> {
         let mut found = self.list_all(path, &matching("name", &format!("{prefix}.*"))).await?;
-        found.retain(|resource| resource.text("/name").starts_with(prefix) && self.owns(resource));
+        found.retain(|resource| resource.str_at("/name").starts_with(prefix) && self.owns(resource));
         Ok(found)
     }
 
@@ -75,14 +76,14 @@ impl Gce {
         if operation["error"].is_null() {
             return Ok(());
         }
-        let status = u16::try_from(operation.number("/httpErrorStatusCode")).ok();
+        let status = u16::try_from(operation.i64_at("/httpErrorStatusCode")).ok();
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         Err(failure(&call.describe(), status, &HeaderMap::new(), &operation).error)
     }
 
     async fn finish(&self, operation: &Value) -> ProviderResult<Value> {
-        let path = path_of(operation.text("/selfLink"));
+        let path = path_of(operation.str_at("/selfLink"));
         if !path.starts_with("projects/") {
             return Err(ProviderError::Transient("the response to a write is not an operation".to_owned()));
         }
@@ -95,7 +96,7 @@ impl Gce {
         for operation in
             self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await?
         {
-            if last_segment(operation.text("/targetLink")).starts_with(prefix) {
+            if last_segment(operation.str_at("/targetLink")).starts_with(prefix) {
                 self.finish(&operation).await?;
             }
         }
@@ -112,7 +113,7 @@ impl Gce {
 
     /// Creates a resource, or patches it if it differs. Fields that others have set are kept.
     pub(super) async fn apply(&self, collection: &str, mut wanted: Value) -> ProviderResult<()> {
-        let path = format!("{collection}/{}", wanted.text("/name"));
+        let path = format!("{collection}/{}", wanted.str_at("/name"));
         match self.get_own(&path).await? {
             None => self.write(Method::POST, collection, Some(&wanted)).await,
             Some(resource) if satisfies(&resource, &wanted) => Ok(()),
@@ -138,7 +139,7 @@ impl Gce {
         if !self.owns(resource) {
             return Ok(());
         }
-        match self.write(Method::DELETE, path_of(resource.text("/selfLink")), None).await {
+        match self.write(Method::DELETE, path_of(resource.str_at("/selfLink")), None).await {
             Err(ProviderError::NotFound(_)) => Ok(()),
             result => result,
         }

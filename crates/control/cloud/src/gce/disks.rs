@@ -1,5 +1,6 @@
 //! Zonal persistent disks and Hyperdisks. A handle is the disk's path, and its name is also its device name.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::{Value, json};
@@ -30,15 +31,15 @@ fn check_handle(handle: &str) -> ProviderResult<&str> {
 
 /// The disk's device name on the instance, if it is attached.
 fn device_name<'a>(instance: &'a Value, handle: &str) -> Option<&'a str> {
-    let attached = instance.items("/disks").iter().find(|disk| path_of(disk.text("/source")) == handle);
-    attached.map(|disk| disk.text("/deviceName"))
+    let attached = instance.array_at("/disks").iter().find(|disk| path_of(disk.str_at("/source")) == handle);
+    attached.map(|disk| disk.str_at("/deviceName"))
 }
 
 /// Fails while an instance has the disk.
 fn check_unused(disk: &Value) -> ProviderResult<()> {
-    match last_segment(disk.text("/users/0")) {
+    match last_segment(disk.str_at("/users/0")) {
         "" => Ok(()),
-        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.text("/name")))),
+        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.str_at("/name")))),
     }
 }
 
@@ -105,11 +106,11 @@ impl Volumes for Gce {
                 self.disk(&handle).await?
             }
         };
-        match disk.text("/status") {
+        match disk.str_at("/status") {
             "READY" => Ok(Progress::Done(Volume {
-                handle: path_of(disk.text("/selfLink")).to_owned(),
-                gibibytes: disk.number("/sizeGb"),
-                zone: last_segment(disk.text("/zone")).to_owned(),
+                handle: path_of(disk.str_at("/selfLink")).to_owned(),
+                gibibytes: disk.i64_at("/sizeGb"),
+                zone: last_segment(disk.str_at("/zone")).to_owned(),
             })),
             "FAILED" => {
                 self.remove_found(&disk).await?;
@@ -142,10 +143,10 @@ impl Volumes for Gce {
             let body = json!({
                 "source": handle, "deviceName": disk["name"], "type": "PERSISTENT", "mode": "READ_WRITE", "autoDelete": false,
             });
-            let path = format!("{}/attachDisk", path_of(instance.text("/selfLink")));
+            let path = format!("{}/attachDisk", path_of(instance.str_at("/selfLink")));
             self.write(Method::POST, &path, Some(&body)).await?;
         }
-        Ok(Progress::Done(format!("/dev/disk/by-id/google-{}", attached.unwrap_or(disk.text("/name")))))
+        Ok(Progress::Done(format!("/dev/disk/by-id/google-{}", attached.unwrap_or(disk.str_at("/name")))))
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
@@ -153,7 +154,7 @@ impl Volumes for Gce {
         if let Some(device) = device_name(&instance, handle) {
             let path = format!(
                 "{}/detachDisk?{}",
-                path_of(instance.text("/selfLink")),
+                path_of(instance.str_at("/selfLink")),
                 form(&[("deviceName", device)])
             );
             self.write(Method::POST, &path, None).await?;
@@ -163,7 +164,7 @@ impl Volumes for Gce {
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
         self.finish_operations(&self.location.project, last_segment(check_handle(handle)?)).await?;
-        let size = self.disk(handle).await?.number("/sizeGb");
+        let size = self.disk(handle).await?.i64_at("/sizeGb");
         if size < gibibytes {
             let body = json!({"sizeGb": gibibytes.to_string()});
             self.write(Method::POST, &format!("{handle}/resize"), Some(&body)).await?;

@@ -2,6 +2,7 @@
 //! the instance's service account from the metadata server.
 
 use api_machinery::clock::Clock;
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -30,7 +31,7 @@ pub(super) enum GoogleIdentity {
 
 /// A validated credentials file.
 enum Credentials {
-    ServiceAccount(Value, Box<RsaKeyPair>),
+    ServiceAccount { file: Value, key: Box<RsaKeyPair> },
     ExternalAccount(Value),
 }
 
@@ -51,13 +52,13 @@ impl Identity for GoogleIdentity {
                 clock,
             ),
             Self::File(path) => match Credentials::read(path)? {
-                Credentials::ServiceAccount(file, key) => {
+                Credentials::ServiceAccount { file, key } => {
                     let assertion = assertion(&file, &key, clock.now().as_second())?;
                     let fields = [
                         ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
                         ("assertion", &assertion),
                     ];
-                    grant(http, clock, file.text("/token_uri"), &fields).await
+                    grant(http, clock, file.str_at("/token_uri"), &fields).await
                 }
                 Credentials::ExternalAccount(file) => federate(http, clock, &file).await,
             },
@@ -76,13 +77,13 @@ impl Credentials {
         let check_url = |field: &str| {
             endpoint(field, file[field].as_str(), "").map_err(|error| invalid(&error.to_string()))
         };
-        match file.text("/type") {
+        match file.str_at("/type") {
             "service_account" => {
                 check_url("token_uri")?;
-                let der = PrivatePkcs8KeyDer::from_pem_slice(file.text("/private_key").as_bytes()).ok();
+                let der = PrivatePkcs8KeyDer::from_pem_slice(file.str_at("/private_key").as_bytes()).ok();
                 let key = der.and_then(|der| RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok());
                 let key = key.ok_or_else(|| invalid("private_key is not an RSA key in PKCS #8"))?;
-                Ok(Self::ServiceAccount(file, Box::new(key)))
+                Ok(Self::ServiceAccount { file, key: Box::new(key) })
             }
             "external_account" => {
                 check_url("token_url")?;
@@ -100,9 +101,9 @@ impl Credentials {
 
 /// The signed JWT that a service account exchanges for a token.
 fn assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String> {
-    let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.text("/private_key_id")});
+    let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.str_at("/private_key_id")});
     let claims = json!({
-        "iss": file.text("/client_email"), "aud": file.text("/token_uri"), "scope": SCOPE,
+        "iss": file.str_at("/client_email"), "aud": file.str_at("/token_uri"), "scope": SCOPE,
         "iat": now, "exp": now + ASSERTION_LIFETIME,
     });
     let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
@@ -120,19 +121,19 @@ async fn federate(http: &HttpClient, clock: &Clock, file: &Value) -> ProviderRes
     let subject = subject_token(http, &file["credential_source"]).await?;
     let fields = [
         ("grant_type", "urn:ietf:params:oauth:grant-type:token-exchange"),
-        ("audience", file.text("/audience")),
+        ("audience", file.str_at("/audience")),
         ("scope", SCOPE),
         ("requested_token_type", "urn:ietf:params:oauth:token-type:access_token"),
-        ("subject_token_type", file.text("/subject_token_type")),
+        ("subject_token_type", file.str_at("/subject_token_type")),
         ("subject_token", &subject),
     ];
-    let federated = grant(http, clock, file.text("/token_url"), &fields).await?;
-    let url = file.text("/service_account_impersonation_url");
+    let federated = grant(http, clock, file.str_at("/token_url"), &fields).await?;
+    let url = file.str_at("/service_account_impersonation_url");
     if url.is_empty() {
         return Ok(federated);
     }
     let mut body = json!({"scope": [SCOPE]});
-    if let seconds @ 1.. = file.number("/service_account_impersonation/token_lifetime_seconds") {
+    if let seconds @ 1.. = file.i64_at("/service_account_impersonation/token_lifetime_seconds") {
         body["lifetime"] = format!("{seconds}s").into();
     }
     let bearer = format!("Bearer {}", federated.value);
@@ -141,19 +142,19 @@ async fn federate(http: &HttpClient, clock: &Clock, file: &Value) -> ProviderRes
 }
 
 async fn subject_token(http: &HttpClient, source: &Value) -> ProviderResult<String> {
-    let text = match source.text("/file") {
+    let text = match source.str_at("/file") {
         "" => {
             let headers = source["headers"].as_object().into_iter().flatten();
             let headers: Vec<(&str, &str)> =
-                headers.map(|(name, value)| (name.as_str(), value.text(""))).collect();
-            fetch(http, source.text("/url"), &headers, None).await?
+                headers.map(|(name, value)| (name.as_str(), value.str_or_empty())).collect();
+            fetch(http, source.str_at("/url"), &headers, None).await?
         }
         path => read_secret(path)?,
     };
-    if source.text("/format/type") != "json" {
+    if source.str_at("/format/type") != "json" {
         return Ok(text.trim().to_owned());
     }
-    let field = source.text("/format/subject_token_field_name");
+    let field = source.str_at("/format/subject_token_field_name");
     let body: Value = serde_json::from_str(&text).unwrap_or_default();
     let missing = || ProviderError::Unauthenticated(format!("credential_source has no field {field:?}"));
     body[field].as_str().map(str::to_owned).ok_or_else(missing)

@@ -1,5 +1,6 @@
 //! Finds the instances of nodes, by provider ID or else by name.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use serde_json::Value;
 
@@ -8,7 +9,6 @@ use super::compute::{matching, path_of};
 use super::config::region_of;
 use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
 use crate::rest::client::missing;
-use crate::rest::json::Fields;
 use crate::rest::{is_name, last_segment};
 
 /// How many instances one request looks up. Each can have 512 kB of metadata.
@@ -47,9 +47,9 @@ impl Gce {
     pub(super) fn interface<'a>(&self, instance: &'a Value) -> Option<&'a Value> {
         let network = self.location.network();
         instance
-            .items("/networkInterfaces")
+            .array_at("/networkInterfaces")
             .iter()
-            .find(|interface| path_of(interface.text("/network")) == network)
+            .find(|interface| path_of(interface.str_at("/network")) == network)
     }
 
     pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
@@ -82,10 +82,10 @@ impl Gce {
             for instance in self.list_all(&self.location.aggregated("instances"), &filter).await? {
                 let is_of = |node: &&NodeRef| match &node.provider_id {
                     Some(id) => {
-                        instance_path(id).is_ok_and(|path| path == path_of(instance.text("/selfLink")))
+                        instance_path(id).is_ok_and(|path| path == path_of(instance.str_at("/selfLink")))
                     }
                     None => {
-                        instance.text("/name") == instance_name(node) && self.interface(&instance).is_some()
+                        instance.str_at("/name") == instance_name(node) && self.interface(&instance).is_some()
                     }
                 };
                 if nodes.iter().any(is_of) {
@@ -105,28 +105,30 @@ impl Instances for Gce {
 
     async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
         let instance = self.instance(node).await?.unwrap_or_default();
-        Ok(matches!(instance.text("/status"), "STOPPED" | "SUSPENDED" | "TERMINATED"))
+        Ok(matches!(instance.str_at("/status"), "STOPPED" | "SUSPENDED" | "TERMINATED"))
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
         let instance = self.instance(node).await?;
         let instance = instance.ok_or_else(|| missing(&format!("instance {}", instance_name(node))))?;
         let mut addresses = Vec::new();
-        for interface in instance.items("/networkInterfaces") {
-            let external =
-                interface.items("/accessConfigs").iter().map(|access| ("ExternalIP", access.text("/natIP")));
+        for interface in instance.array_at("/networkInterfaces") {
+            let external = interface
+                .array_at("/accessConfigs")
+                .iter()
+                .map(|access| ("ExternalIP", access.str_at("/natIP")));
             let all = [
-                ("InternalIP", interface.text("/networkIP")),
-                ("InternalIP", interface.text("/ipv6Address")),
+                ("InternalIP", interface.str_at("/networkIP")),
+                ("InternalIP", interface.str_at("/ipv6Address")),
             ];
             let all = all.into_iter().chain(external).filter(|(_, address)| !address.is_empty());
             addresses.extend(all.map(|(kind, address)| (kind.to_owned(), address.to_owned())));
         }
-        let zone = last_segment(instance.text("/zone"));
+        let zone = last_segment(instance.str_at("/zone"));
         Ok(InstanceMetadata {
-            provider_id: provider_id(instance.text("/selfLink")),
+            provider_id: provider_id(instance.str_at("/selfLink")),
             addresses,
-            instance_type: last_segment(instance.text("/machineType")).to_owned(),
+            instance_type: last_segment(instance.str_at("/machineType")).to_owned(),
             zone: zone.to_owned(),
             region: region_of(zone).to_owned(),
         })

@@ -3,6 +3,7 @@
 //!
 //! Packets and health checks arrive with the load balancer's address as their destination, so node ports are not used.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use super::Gce;
 use super::compute::path_of;
 use super::exposure::{self, Exposure, scheme};
 use crate::provider::{Ingress, LoadBalancerSpec, LoadBalancers, ProviderResult, ServiceId};
-use crate::rest::json::{Fields, satisfies, without_nulls};
+use crate::rest::json::{satisfies, without_nulls};
 use crate::rest::service::{
     HEALTH_PATH, PROTOCOLS, health_port, ingress, port_ranges, ports, resource_prefix, valid_ranges,
 };
@@ -49,7 +50,6 @@ impl<'a> Balancer<'a> {
 
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let gce = self.gce;
-        let owner = (self.prefix.as_str(), self.mark.as_str());
         // This comes before validation, so that a Service that has become internal does not stay public.
         for protocol in PROTOCOLS {
             if let Some(service) = gce.get_own(&self.regional("backendServices", protocol)).await?
@@ -63,16 +63,17 @@ impl<'a> Balancer<'a> {
         let backends = gce.backends(spec).await?;
         let subnetworks: Vec<&str> = backends.keys().map(|(_, subnetwork)| subnetwork.as_str()).collect();
         let own_addresses = gce.own_addresses(&self.prefix).await?;
-        let address = gce.ensure_address(owner, &exposure, &own_addresses, &subnetworks).await?;
-        let status = ingress(address.text("/address"))?;
-        self.ensure_firewalls(spec, address.text("/address")).await?;
+        let address =
+            gce.ensure_address(&self.prefix, &self.mark, &exposure, &own_addresses, &subnetworks).await?;
+        let status = ingress(address.str_at("/address"))?;
+        self.ensure_firewalls(spec, address.str_at("/address")).await?;
         let check = json!({
             "name": self.name("health"), "description": self.mark, "type": "HTTP",
             "httpHealthCheck": {"port": health_port(spec), "requestPath": HEALTH_PATH},
             "checkIntervalSec": 3, "timeoutSec": 2, "healthyThreshold": 1, "unhealthyThreshold": 2,
         });
         gce.apply(&gce.location.in_region("healthChecks"), check).await?;
-        let groups = gce.ensure_groups(owner, &backends).await?;
+        let groups = gce.ensure_groups(&self.prefix, &self.mark, &backends).await?;
         for protocol in PROTOCOLS.into_iter().filter(|protocol| !ports(spec, protocol).is_empty()) {
             self.ensure_backend_service(spec, protocol, &groups).await?;
             self.ensure_forwarding_rule(spec, protocol, &exposure, &address).await?;
@@ -90,7 +91,7 @@ impl<'a> Balancer<'a> {
             return Ok(());
         }
         let Some(rule) = self.gce.get_own(&self.firewall("clients")).await? else { return Ok(()) };
-        self.ensure_firewalls(spec, rule.text("/destinationRanges/0")).await
+        self.ensure_firewalls(spec, rule.str_at("/destinationRanges/0")).await
     }
 
     async fn ensure_firewalls(&self, spec: &LoadBalancerSpec, address: &str) -> ProviderResult<()> {
@@ -110,7 +111,7 @@ impl<'a> Balancer<'a> {
             [("clients", clients, allowed), ("health", json!(HEALTH_CHECK_SOURCES), probes)]
         {
             // A rule without sources would admit every client.
-            if sources.items("").is_empty() {
+            if sources.array_or_empty().is_empty() {
                 self.gce.remove(&self.firewall(suffix)).await?;
                 continue;
             }
@@ -158,7 +159,7 @@ impl<'a> Balancer<'a> {
         });
         if is_internal {
             rule["network"] = gce.location.network().into();
-            rule["subnetwork"] = path_of(address.text("/subnetwork")).into();
+            rule["subnetwork"] = path_of(address.str_at("/subnetwork")).into();
             rule["allowGlobalAccess"] = exposure.global_access.into();
         } else {
             rule["networkTier"] = address["networkTier"].as_str().unwrap_or("PREMIUM").into();

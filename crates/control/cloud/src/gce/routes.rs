@@ -1,5 +1,6 @@
 //! Routes of the VPC network to the nodes' pod CIDRs.
 
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ use crate::rest::json::Fields;
 const PRIORITY: i64 = 1000;
 
 fn is_blackhole(route: &Value) -> bool {
-    route.items("/warnings").iter().any(|warning| warning["code"] == "NEXT_HOP_INSTANCE_NOT_FOUND")
+    route.array_at("/warnings").iter().any(|warning| warning["code"] == "NEXT_HOP_INSTANCE_NOT_FOUND")
 }
 
 impl Gce {
@@ -27,7 +28,7 @@ impl Gce {
     async fn network_routes(&self, filter: &str) -> ProviderResult<Vec<Value>> {
         let network = self.location.network();
         let mut routes = self.list_all(&self.location.in_network_project("routes"), filter).await?;
-        routes.retain(|route| path_of(route.text("/network")) == network);
+        routes.retain(|route| path_of(route.str_at("/network")) == network);
         Ok(routes)
     }
 }
@@ -36,10 +37,10 @@ impl Gce {
 impl Routes for Gce {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
         let routes = self.network_routes("").await?;
-        let to_instances = routes.iter().filter(|route| !route.text("/nextHopInstance").is_empty());
+        let to_instances = routes.iter().filter(|route| !route.str_at("/nextHopInstance").is_empty());
         let describe = |route: &Value| Route {
-            provider_id: provider_id(route.text("/nextHopInstance")),
-            cidr: route.text("/destRange").to_owned(),
+            provider_id: provider_id(route.str_at("/nextHopInstance")),
+            cidr: route.str_at("/destRange").to_owned(),
             blackhole: is_blackhole(route),
         };
         Ok(to_instances.map(describe).collect())
@@ -48,23 +49,23 @@ impl Routes for Gce {
     async fn create(&self, route: &Route) -> ProviderResult<()> {
         let next_hop = instance_path(&route.provider_id)?;
         let instance = self.client.get(&next_hop).await?.ok_or_else(|| missing(&next_hop))?;
-        if !instance.is_true("/canIpForward") {
+        if !instance.is_true_at("/canIpForward") {
             return Err(ProviderError::Permanent(format!(
                 "{next_hop} drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false"
             )));
         }
         let mut exists = false;
         for found in self.network_routes(&matching("destRange", &route.cidr)).await? {
-            if found.text("/destRange") != route.cidr {
+            if found.str_at("/destRange") != route.cidr {
                 continue;
             }
-            if path_of(found.text("/nextHopInstance")) == next_hop {
+            if path_of(found.str_at("/nextHopInstance")) == next_hop {
                 exists = true;
             } else if self.owns(&found) {
                 // Routes cannot be changed.
                 self.remove_found(&found).await?;
-            } else if found.number("/priority") <= PRIORITY && !is_blackhole(&found) {
-                let name = found.text("/name");
+            } else if found.i64_at("/priority") <= PRIORITY && !is_blackhole(&found) {
+                let name = found.str_at("/name");
                 let cidr = &route.cidr;
                 return Err(ProviderError::Permanent(format!(
                     "the route {name} already leads {cidr} elsewhere"

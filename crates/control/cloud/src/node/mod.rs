@@ -31,7 +31,7 @@ struct Controller {
     api: Api<Node>,
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
-    again: Duration,
+    poll_interval: Duration,
     retries: ProviderBackoff,
     events: Recorder,
 }
@@ -41,8 +41,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     queue.report_as(instrumentation::Component::CloudControllerManager, "Nodes");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let waits = |node: &Arc<Node>| plan::is_uninitialized(node);
-        if change.new.is_some() && change.old.map(waits) != change.new.map(waits) {
+        let is_uninitialized = |node: &Arc<Node>| plan::is_uninitialized(node);
+        if change.new.is_some() && change.old.map(is_uninitialized) != change.new.map(is_uninitialized) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
@@ -50,7 +50,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         api: Api::all(context.client.clone()),
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
-        again: config.node_status_update_frequency,
+        poll_interval: config.node_status_update_frequency,
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-controller", None),
     });
@@ -76,20 +76,24 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 
 impl Controller {
     fn instances(&self) -> Result<&dyn Instances, ProviderError> {
-        let none = || ProviderError::Permanent("the provider has no instances".to_owned());
-        self.provider.instances().ok_or_else(none)
+        let unsupported = || ProviderError::Permanent("the provider has no instances".to_owned());
+        self.provider.instances().ok_or_else(unsupported)
     }
 
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
-        let waits = plan::is_uninitialized(&node);
-        if node.metadata.deletion_timestamp.is_some() || (!waits && plan::provider_id(&node).is_none()) {
+        let is_uninitialized = plan::is_uninitialized(&node);
+        if node.metadata.deletion_timestamp.is_some()
+            || (!is_uninitialized && plan::provider_id(&node).is_none())
+        {
             return Ok(Next::Done);
         }
         let metadata = self.instances()?.metadata(&plan::node_ref(&node)).await;
         let metadata = match metadata {
             // The lifecycle controller handles initialized nodes whose instance is gone.
-            Err(ProviderError::NotFound(_)) if !waits => return Ok(Next::After(self.again)),
+            Err(ProviderError::NotFound(_)) if !is_uninitialized => {
+                return Ok(Next::After(self.poll_interval));
+            }
             other => other?,
         };
         let plan = plan::plan(&node, &metadata)?;
@@ -106,9 +110,9 @@ impl Controller {
                 other => other?,
             };
         }
-        if waits {
+        if is_uninitialized {
             self.events.event(&reference(&*node), EventType::Normal, "Synced", "Node synced successfully");
         }
-        Ok(Next::After(self.again))
+        Ok(Next::After(self.poll_interval))
     }
 }

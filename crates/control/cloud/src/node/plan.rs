@@ -49,13 +49,13 @@ pub(super) struct Plan {
 
 pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, ProviderError> {
     let wanted = wanted_addresses(node, &metadata.addresses)?;
-    let seen: Vec<(String, String)> = node_ref(node).addresses;
+    let current: Vec<(String, String)> = node_ref(node).addresses;
     let list: Vec<Value> =
         wanted.iter().map(|(kind, address)| json!({"type": kind, "address": address})).collect();
-    let status = (!wanted.is_empty() && wanted != seen).then(|| json!({"status": {"addresses": list}}));
+    let status = (!wanted.is_empty() && wanted != current).then(|| json!({"status": {"addresses": list}}));
     let mut change = json!({});
-    let waits = is_uninitialized(node);
-    if waits {
+    let needs_initialization = is_uninitialized(node);
+    if needs_initialization {
         let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
         let others: Vec<_> = taints.filter(|taint| taint.key != UNINITIALIZED_TAINT).collect();
         change["spec"]["taints"] = json!(others);
@@ -67,9 +67,9 @@ pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, Pro
     if !labels.is_empty() {
         change["metadata"]["labels"] = labels.into();
     }
-    let something = change.as_object().is_some_and(|change| !change.is_empty());
+    let has_changes = change.as_object().is_some_and(|change| !change.is_empty());
     change["metadata"]["resourceVersion"] = node.metadata.resource_version.clone().into();
-    Ok(Plan { status, node: something.then_some(change) })
+    Ok(Plan { status, node: has_changes.then_some(change) })
 }
 
 /// The instance's addresses, with the kubelet's `--node-ip` first.
@@ -78,8 +78,9 @@ fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(Stri
     let mut wanted = cloud.to_vec();
     if let Some(provided) = annotations.and_then(|annotations| annotations.get(PROVIDED_IP_ANNOTATION)) {
         if !cloud.iter().any(|(_, address)| address == provided) {
-            let what = format!("failed to get node address from cloud provider that matches ip: {provided}");
-            return Err(ProviderError::Permanent(what));
+            let message =
+                format!("failed to get node address from cloud provider that matches ip: {provided}");
+            return Err(ProviderError::Permanent(message));
         }
         wanted.stable_sort_by_key(|(_, address)| address != provided);
     }
@@ -97,9 +98,9 @@ fn missing_labels(node: &Node, metadata: &InstanceMetadata) -> serde_json::Map<S
         (["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"], &metadata.zone),
         (["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"], &metadata.region),
     ];
-    let there = |name: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(name));
+    let label = |name: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(name));
     let all = known.iter().flat_map(|(names, value)| names.iter().map(move |name| (*name, *value)));
-    all.filter(|(name, value)| !value.is_empty() && there(name) != Some(*value))
+    all.filter(|(name, value)| !value.is_empty() && label(name) != Some(*value))
         .map(|(name, value)| (name.to_owned(), value.clone().into()))
         .collect_btree()
 }

@@ -37,7 +37,7 @@ struct Controller {
     provider: Arc<dyn Provider>,
     period: Duration,
     /// When each node's instance was first reported missing, by UID.
-    missing: Mutex<BTreeMap<String, Instant>>,
+    missing_since: Mutex<BTreeMap<String, Instant>>,
     retries: ProviderBackoff,
     events: Recorder,
 }
@@ -57,7 +57,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
         period: config.node_monitor_period,
-        missing: Mutex::default(),
+        missing_since: Mutex::default(),
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-lifecycle-controller", None),
     });
@@ -76,43 +76,44 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 }
 
 impl Controller {
-    fn missing(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn missing_since(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let machine =
+        let instance =
             if plan::needs_check(&node) { self.look(&node).await } else { Ok(InstanceState::NotQueried) };
-        let machine = machine.inspect_err(|error| {
+        let instance = instance.inspect_err(|error| {
             let note = format!("Error checking whether the node's instance exists: {error}");
             self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
         })?;
-        let before = match machine {
+        let was_missing = match instance {
             InstanceState::Gone => {
-                let since = *self.missing().entry(uid.clone()).or_insert_with(Instant::now);
+                let since = *self.missing_since().entry(uid.clone()).or_insert_with(Instant::now);
                 since.elapsed() >= self.period
             }
             _ => {
-                self.missing().remove(&uid);
+                self.missing_since().remove(&uid);
                 false
             }
         };
-        match plan::plan(&node, machine, before) {
+        match plan::plan(&node, instance, was_missing) {
             Action::Nothing => Ok(Next::Done),
-            Action::LookAgain => Ok(Next::After(self.period)),
+            Action::Recheck => Ok(Next::After(self.period)),
             Action::Delete => {
                 self.delete(&node, name).await?;
-                self.missing().remove(&uid);
+                self.missing_since().remove(&uid);
                 Ok(Next::Done)
             }
             Action::Taint(change) => {
                 match self.api.patch(name, &PatchParams::default(), &Patch::Merge(&change)).await {
                     Err(error) if is_not_found(&error) => {}
-                    other => drop(other?),
+                    Err(error) => return Err(error.into()),
+                    Ok(_) => {}
                 }
-                Ok(if machine == InstanceState::NotQueried { Next::Done } else { Next::After(self.period) })
+                Ok(if instance == InstanceState::NotQueried { Next::Done } else { Next::After(self.period) })
             }
         }
     }
@@ -130,8 +131,8 @@ impl Controller {
         let note = format!("Deleting node {name} because it does not exist in the cloud provider");
         self.events.event(&reference(node), EventType::Normal, "DeletingNode", note);
         // Do not delete a new Node of the same name.
-        let only = Preconditions { uid: node.metadata.uid.clone(), resource_version: None };
-        match self.api.delete(name, &DeleteParams::default().preconditions(only)).await {
+        let preconditions = Preconditions { uid: node.metadata.uid.clone(), resource_version: None };
+        match self.api.delete(name, &DeleteParams::default().preconditions(preconditions)).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }

@@ -18,7 +18,7 @@ pub(super) enum InstanceState {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Action {
     Nothing,
-    LookAgain,
+    Recheck,
     Delete,
     /// A merge patch that adds or removes the taint.
     Taint(Value),
@@ -38,12 +38,12 @@ pub(super) fn needs_check(node: &Node) -> bool {
     !is_ready(node) && !is_uninitialized(node) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// Decides the action. `before` says that the previous check also found the instance missing.
-pub(super) fn plan(node: &Node, machine: InstanceState, before: bool) -> Action {
+/// Decides the action. `was_missing` says that the previous check also found the instance missing.
+pub(super) fn plan(node: &Node, instance: InstanceState, was_missing: bool) -> Action {
     let tainted = has_taint(node, SHUTDOWN_TAINT);
-    match machine {
-        InstanceState::Gone if before => Action::Delete,
-        InstanceState::Gone => Action::LookAgain,
+    match instance {
+        InstanceState::Gone if was_missing => Action::Delete,
+        InstanceState::Gone => Action::Recheck,
         InstanceState::Off if !tainted => {
             let mut all: Vec<Value> = taints(node).iter().map(|taint| json!(taint)).collect();
             all.push(json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}));
@@ -54,7 +54,7 @@ pub(super) fn plan(node: &Node, machine: InstanceState, before: bool) -> Action 
             change(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
         }
         InstanceState::NotQueried => Action::Nothing,
-        InstanceState::On | InstanceState::Off => Action::LookAgain,
+        InstanceState::On | InstanceState::Off => Action::Recheck,
     }
 }
 

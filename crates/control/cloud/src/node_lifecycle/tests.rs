@@ -31,9 +31,9 @@ fn only_initialized_unready_nodes_are_checked() {
 #[test]
 fn an_instance_must_be_missing_twice() {
     let silent = node("Unknown", &[]);
-    assert_eq!(plan(&silent, InstanceState::Gone, false), Action::LookAgain);
+    assert_eq!(plan(&silent, InstanceState::Gone, false), Action::Recheck);
     assert_eq!(plan(&silent, InstanceState::Gone, true), Action::Delete);
-    assert_eq!(plan(&silent, InstanceState::On, true), Action::LookAgain);
+    assert_eq!(plan(&silent, InstanceState::On, true), Action::Recheck);
     assert_eq!(plan(&node("True", &[]), InstanceState::NotQueried, true), Action::Nothing);
 }
 
@@ -50,7 +50,7 @@ fn the_taint_comes_and_goes_and_others_stay() {
     let off = json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"});
     assert_eq!(taints(plan(&node("Unknown", &["own"]), InstanceState::Off, false)), json!([own, off]));
     let marked = node("Unknown", &["own", SHUTDOWN_TAINT]);
-    assert_eq!(plan(&marked, InstanceState::Off, false), Action::LookAgain);
+    assert_eq!(plan(&marked, InstanceState::Off, false), Action::Recheck);
     assert_eq!(taints(plan(&marked, InstanceState::On, false)), json!([own]));
     assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), InstanceState::NotQueried, false)), json!([]));
 }

@@ -78,7 +78,7 @@ pub struct CloudSettings {
 impl CloudSettings {
     /// The controllers to run.
     pub fn selection(&self) -> Result<crate::Selection> {
-        crate::Selection::new(&self.controllers).map_err(anyhow::Error::msg).context("--controllers")
+        crate::Selection::new(&self.controllers).context("--controllers")
     }
 }
 

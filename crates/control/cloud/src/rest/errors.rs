@@ -1,9 +1,9 @@
 //! Classifies the errors of Compute Engine and Azure Resource Manager, which have nearly the same form.
 
+use api_machinery::value_ext::ValueExt;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 
-use super::json::Fields;
 use crate::provider::ProviderError;
 use crate::request::{RequestError, classify, printable, throttled};
 
@@ -25,14 +25,14 @@ pub(crate) fn failure(
     body: &Value,
 ) -> RequestError {
     let first = |pointers: &[&str]| {
-        pointers.iter().map(|pointer| body.text(pointer)).find(|text| !text.is_empty()).unwrap_or_default()
+        pointers.iter().map(|pointer| body.str_at(pointer)).find(|text| !text.is_empty()).unwrap_or_default()
     };
     let code = first(&["/error/errors/0/reason", "/error/errors/0/code", "/error/code", "/error/status"]);
     let cause = first(&["/error/message", "/error/errors/0/message"]);
     let message = printable(
         match code {
             "" => format!("{operation}: {status}"),
-            code => format!("{operation}: {code}: {cause} {}", body.text("/error/details/0/message")),
+            code => format!("{operation}: {code}: {cause} {}", body.str_at("/error/details/0/message")),
         }
         .trim_end(),
     );

@@ -1,31 +1,22 @@
 //! Reads and compares the JSON resources of a cloud.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-/// Reads fields by JSON pointer. An absent field is empty or zero, as in the clouds' APIs.
+/// Reads numbers and booleans by JSON pointer. An absent field is zero or false, as in the clouds' APIs.
 pub(crate) trait Fields {
-    fn text(&self, pointer: &str) -> &str;
-    fn items(&self, pointer: &str) -> &[Value];
     /// Google writes 64-bit numbers as strings.
-    fn number(&self, pointer: &str) -> i64;
-    fn is_true(&self, pointer: &str) -> bool;
+    fn i64_at(&self, pointer: &str) -> i64;
+    fn is_true_at(&self, pointer: &str) -> bool;
 }
 
 impl Fields for Value {
-    fn text(&self, pointer: &str) -> &str {
-        self.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-    }
-
-    fn items(&self, pointer: &str) -> &[Value] {
-        self.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-    }
-
-    fn number(&self, pointer: &str) -> i64 {
+    fn i64_at(&self, pointer: &str) -> i64 {
         let value = self.pointer(pointer);
         value.and_then(|value| value.as_i64().or_else(|| value.as_str()?.parse().ok())).unwrap_or_default()
     }
 
-    fn is_true(&self, pointer: &str) -> bool {
+    fn is_true_at(&self, pointer: &str) -> bool {
         self.pointer(pointer) == Some(&Value::Bool(true))
     }
 }
@@ -36,17 +27,17 @@ pub(crate) fn satisfies(actual: &Value, wanted: &Value) -> bool {
     match wanted {
         Value::Object(fields) => fields.iter().all(|(name, wanted)| satisfies(&actual[name], wanted)),
         Value::Array(wanted) => {
-            let actual = actual.items("");
+            let actual = actual.array_or_empty();
             actual.len() == wanted.len()
                 && wanted.iter().all(|wanted| actual.iter().any(|actual| satisfies(actual, wanted)))
         }
         Value::String(wanted) => {
-            let actual = actual.text("");
+            let actual = actual.str_or_empty();
             actual.eq_ignore_ascii_case(wanted)
                 || wanted.contains('/')
                     && actual.strip_suffix(wanted.as_str()).is_some_and(|base| base.ends_with('/'))
         }
-        Value::Bool(wanted) => actual.is_true("") == *wanted,
+        Value::Bool(wanted) => actual.is_true_at("") == *wanted,
         Value::Null | Value::Number(_) => actual == wanted,
     }
 }
@@ -55,7 +46,9 @@ pub(crate) fn satisfies(actual: &Value, wanted: &Value) -> bool {
 pub(crate) fn without_nulls(mut value: Value) -> Value {
     if let Value::Object(fields) = &mut value {
         fields.retain(|_, field| !field.is_null());
-        fields.values_mut().for_each(|field| *field = without_nulls(field.take()));
+        for field in fields.values_mut() {
+            *field = without_nulls(field.take());
+        }
     }
     value
 }

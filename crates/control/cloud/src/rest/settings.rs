@@ -18,7 +18,9 @@ impl Settings {
         read: impl FnOnce(&mut Self) -> Result<T, SettingError>,
     ) -> ProviderResult<T> {
         let mut settings = Self::default();
-        parameters.iter().for_each(|(name, value)| settings.add(name, value));
+        for (name, value) in parameters.iter() {
+            settings.add(name, value);
+        }
         let result = read(&mut settings).and_then(|result| settings.finish(&[]).map(|()| result));
         result
             .map_err(|error| ProviderError::Permanent(printable(&format!("StorageClass parameter {error}"))))

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use api_machinery::clock::Clock;
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Request;
@@ -48,7 +49,7 @@ pub(crate) async fn fetch(
     // Only the error's own fields are reported, because a response may repeat the request.
     let body: Value = serde_json::from_str(&text).unwrap_or_default();
     let mut message = format!("{operation}: {status}");
-    for cause in ["/error", "/error_description", "/error/message"].map(|pointer| body.text(pointer)) {
+    for cause in ["/error", "/error_description", "/error/message"].map(|pointer| body.str_at(pointer)) {
         if !cause.is_empty() {
             message = format!("{message}: {cause}");
         }
@@ -81,9 +82,9 @@ pub(crate) fn parse(response: &str, clock: &Clock) -> ProviderResult<Expiring<St
             "the token endpoint's response has no access token".to_owned(),
         ));
     };
-    let expires = match body.number("/expires_in") {
+    let expires = match body.i64_at("/expires_in") {
         seconds @ 1.. => now.checked_add(SignedDuration::from_secs(seconds.min(MAX_LIFETIME))).ok(),
-        _ => body.text("/expireTime").parse().ok(),
+        _ => body.str_at("/expireTime").parse().ok(),
     };
     Ok(Expiring { value: token.to_owned(), expires })
 }

@@ -74,14 +74,14 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 
 impl Controller {
     async fn reconcile(&self) -> Result<Next, ReconcileError> {
-        let none = || ProviderError::Permanent("the provider has no routes".to_owned());
-        let cloud = self.provider.routes().ok_or_else(none)?;
+        let unsupported = || ProviderError::Permanent("the provider has no routes".to_owned());
+        let cloud = self.provider.routes().ok_or_else(unsupported)?;
         let nodes = self.nodes.list();
         let existing = cloud.list().await.inspect_err(|error| {
-            let waits = |node: &&Arc<Node>| {
+            let lacks_route = |node: &&Arc<Node>| {
                 !plan::routes_of(node).is_empty() && plan::is_available(node) != Some(true)
             };
-            for node in nodes.iter().filter(waits) {
+            for node in nodes.iter().filter(lacks_route) {
                 let note = format!("Could not list the routes for node {}: {error}", name(node));
                 self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
             }
@@ -97,17 +97,17 @@ impl Controller {
             }
         }
         for (node, routes) in &plan.nodes {
-            let mut refused = None;
+            let mut node_failure = None;
             for route in routes {
                 if let Err(error) = cloud.create(route).await {
                     let note =
                         format!("Could not create route {} for node {}: {error}", route.cidr, name(node));
                     self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
-                    refused = Some(error);
+                    node_failure = Some(error);
                 }
             }
-            self.mark(node, refused.is_none()).await?;
-            failed = refused.or(failed);
+            self.mark(node, node_failure.is_none()).await?;
+            failed = node_failure.or(failed);
         }
         match failed {
             Some(error) => Err(error.into()),

@@ -39,9 +39,11 @@ fn same_machine(one: &str, other: &str) -> bool {
 }
 
 /// Compares. Only routes within `range` are deleted.
-pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Ipv4Net>) -> Plan {
-    let serves = |there: &Route, wanted: &Route| {
-        there.cidr == wanted.cidr && !there.blackhole && same_machine(&there.provider_id, &wanted.provider_id)
+pub(super) fn plan(nodes: &[Arc<Node>], existing: &[Route], range: Option<Ipv4Net>) -> Plan {
+    let serves = |existing: &Route, wanted: &Route| {
+        existing.cidr == wanted.cidr
+            && !existing.blackhole
+            && same_machine(&existing.provider_id, &wanted.provider_id)
     };
     let mut plan = Plan::default();
     let mut taken: Vec<String> = Vec::new();
@@ -51,13 +53,15 @@ pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Ipv4Net>)
             continue;
         }
         taken.extend(wanted.iter().map(|route| route.cidr.clone()));
-        let missing = wanted.into_iter().filter(|wanted| !there.iter().any(|there| serves(there, wanted)));
+        let missing =
+            wanted.into_iter().filter(|wanted| !existing.iter().any(|existing| serves(existing, wanted)));
         plan.nodes.push((node.clone(), missing.collect()));
     }
-    let ours = |route: &&Route| {
+    let is_in_range = |route: &&Route| {
         range.zip(route.cidr.parse::<Ipv4Net>().ok()).is_some_and(|(range, cidr)| range.contains(&cidr))
     };
-    plan.delete = there.iter().filter(ours).filter(|route| !taken.contains(&route.cidr)).cloned().collect();
+    plan.delete =
+        existing.iter().filter(is_in_range).filter(|route| !taken.contains(&route.cidr)).cloned().collect();
     plan
 }
 

@@ -19,13 +19,14 @@ use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
-use kube::api::{Patch, PatchParams};
 use serde_json::Value;
 
 use crate::config::Config;
 use crate::informers::Informers;
 use crate::provider::{LoadBalancerSpec, LoadBalancers, Provider, ProviderError, ProviderResult};
-use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
+use crate::reconcile::{
+    PatchTarget, ProviderBackoff, ReconcileError, is_not_found, merge_patch, start_when_synced,
+};
 use plan::Step;
 
 const WORKERS: usize = 4;
@@ -85,9 +86,9 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let services = informers.services.clone();
     informers.services.on_change(move |change: Change<'_, Service>| {
         // An address was released, and another Service may be waiting for one.
-        let has = |service: &Arc<Service>| plan::held(service).is_some();
-        if change.old.is_some_and(has) && !change.new.is_some_and(has) {
-            let waiting = |service: &&Arc<Service>| plan::wants(service) && !has(service);
+        let has_address = |service: &Arc<Service>| plan::held(service).is_some();
+        if change.old.is_some_and(has_address) && !change.new.is_some_and(has_address) {
+            let waiting = |service: &&Arc<Service>| plan::wants(service) && !has_address(service);
             for service in services.list().iter().filter(waiting) {
                 keys.add(ObjectKey::of(&**service));
             }
@@ -122,8 +123,8 @@ impl Controller {
     }
 
     fn balancers(&self) -> ProviderResult<&dyn LoadBalancers> {
-        let none = || ProviderError::Permanent("the provider has no load balancers".to_owned());
-        self.provider.load_balancers().ok_or_else(none)
+        let unsupported = || ProviderError::Permanent("the provider has no load balancers".to_owned());
+        self.provider.load_balancers().ok_or_else(unsupported)
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
@@ -135,7 +136,7 @@ impl Controller {
         // The finalizer was removed or the Service recreated: delete the old load balancer first.
         if let Some(applied) = applied
             .as_ref()
-            .filter(|applied| service.as_ref().is_none_or(|now| plan::id(now) != applied.service))
+            .filter(|applied| service.as_ref().is_none_or(|current| plan::id(current) != applied.service))
         {
             self.balancers()?.delete(&applied.service).await?;
             self.applied().remove(key);
@@ -168,11 +169,11 @@ impl Controller {
         self.applied().remove(key);
         let mut current = service.clone();
         if let Some(status) = plan::status_change(service, &[]) {
-            let Some(written) = self.patch(key, &status, true).await? else { return Ok(()) };
+            let Some(written) = self.patch(key, &status, PatchTarget::Status).await? else { return Ok(()) };
             current = written;
         }
         if let Some(change) = plan::without_finalizer(&current) {
-            self.patch(key, &change, false).await?;
+            self.patch(key, &change, PatchTarget::Object).await?;
         }
         self.event(service, EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer".to_owned());
         Ok(())
@@ -186,7 +187,7 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         if let Some(change) = plan::with_finalizer(service) {
             // If the Service was deleted or replaced, skip the provider; that change requeues the key.
-            if self.patch(key, &change, false).await?.is_none() {
+            if self.patch(key, &change, PatchTarget::Object).await?.is_none() {
                 return Ok(());
             }
         }
@@ -209,7 +210,7 @@ impl Controller {
             }
         };
         if let Some(status) = plan::status_change(service, &ingress) {
-            self.patch(key, &status, true).await?;
+            self.patch(key, &status, PatchTarget::Status).await?;
         }
         self.applied().insert(key.clone(), spec);
         self.event(service, EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer".to_owned());
@@ -244,17 +245,10 @@ impl Controller {
         &self,
         key: &ObjectKey,
         change: &Value,
-        status: bool,
+        target: PatchTarget,
     ) -> Result<Option<Service>, ReconcileError> {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &key.namespace);
-        let parameters = PatchParams::default();
-        let change = Patch::Merge(change);
-        let written = if status {
-            api.patch_status(&key.name, &parameters, &change).await
-        } else {
-            api.patch(&key.name, &parameters, &change).await
-        };
-        match written {
+        match merge_patch(&api, &key.name, change, target).await {
             Ok(service) => {
                 self.written.note(key.clone(), service.metadata.resource_version.as_deref());
                 Ok(Some(service))

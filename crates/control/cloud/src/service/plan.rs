@@ -64,9 +64,9 @@ pub(super) fn held(service: &Service) -> Option<(ServiceId, Vec<Ingress>)> {
 fn ingress(service: &Service) -> Vec<Ingress> {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let all = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
-    all.map(|one| Ingress {
-        ip: one.ip.as_deref().and_then(|address| address.parse::<IpAddr>().ok()),
-        hostname: one.hostname.clone().filter(|name| !name.is_empty()),
+    all.map(|entry| Ingress {
+        ip: entry.ip.as_deref().and_then(|address| address.parse::<IpAddr>().ok()),
+        hostname: entry.hostname.clone().filter(|name| !name.is_empty()),
     })
     .collect()
 }
@@ -77,11 +77,11 @@ pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
     // Any value but Go's spellings of false excludes the node.
     let excluded = label(node, EXCLUDE_LABEL)
         .is_some_and(|value| !matches!(value, "false" | "False" | "FALSE" | "f" | "F" | "0"));
-    let leaves = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
+    let is_going_away = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
     // An uninitialized node has no provider ID yet.
     let unknown = crate::node::plan::is_uninitialized(node);
     // Addresses are not what targets are found by, and change more often.
-    (!excluded && !leaves && !unknown).then(|| NodeRef { addresses: Vec::new(), ..node_ref(node) })
+    (!excluded && !is_going_away && !unknown).then(|| NodeRef { addresses: Vec::new(), ..node_ref(node) })
 }
 
 fn label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
@@ -119,8 +119,8 @@ pub(super) fn plan(
     if *applied == spec {
         return Ok(Step::Nothing);
     }
-    let others = LoadBalancerSpec { nodes: spec.nodes.clone(), ..applied.clone() };
-    Ok(if others == spec { Step::Update(spec) } else { Step::Ensure(spec) })
+    let with_new_nodes = LoadBalancerSpec { nodes: spec.nodes.clone(), ..applied.clone() };
+    Ok(if with_new_nodes == spec { Step::Update(spec) } else { Step::Ensure(spec) })
 }
 
 fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, ProviderError> {
@@ -163,13 +163,13 @@ pub(super) fn status_change(service: &Service, wanted: &[Ingress]) -> Option<Val
     if ingress(service) == wanted {
         return None;
     }
-    let one = |one: &Ingress| match (&one.ip, &one.hostname) {
+    let to_json = |entry: &Ingress| match (&entry.ip, &entry.hostname) {
         (Some(address), _) => json!({"ip": address.to_string(), "ipMode": "VIP"}),
         (None, hostname) => json!({"hostname": hostname}),
     };
     let list = match wanted {
         [] => Value::Null,
-        some => some.iter().map(one).collect(),
+        some => some.iter().map(to_json).collect(),
     };
     // The UID guards against a recreated Service.
     Some(json!({"metadata": {"uid": service.metadata.uid}, "status": {"loadBalancer": {"ingress": list}}}))

@@ -39,8 +39,9 @@ impl NodeFacts {
         let label = |name: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(name));
         let addresses = |kind: &str| -> Vec<IpAddr> {
             let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-            let parsed =
-                all.filter(|one| one.type_ == kind).filter_map(|one| one.address.parse::<IpAddr>().ok());
+            let parsed = all
+                .filter(|entry| entry.type_ == kind)
+                .filter_map(|entry| entry.address.parse::<IpAddr>().ok());
             parsed.filter(|address| !address.is_loopback() && !address.is_unspecified()).collect()
         };
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -71,6 +72,21 @@ pub(super) struct Problem {
 pub(super) const PORT_CONFLICT: &str = "PortConflict";
 /// The reason of any other problem.
 pub(super) const PENDING: &str = "LoadBalancerPending";
+
+/// Why a Service gets no address.
+#[derive(Debug, thiserror::Error)]
+enum NoAddress {
+    #[error("loadBalancerIP {0:?} is not the address of an eligible node")]
+    UnknownRequestedAddress(String),
+    #[error("no node is eligible for this load balancer; check the labels of the nodes")]
+    NoEligibleNode,
+    #[error("no eligible node is Ready")]
+    NoReadyNode,
+    #[error("externalTrafficPolicy is Local, and no eligible node has a ready endpoint")]
+    NoLocalEndpoint,
+    #[error("no eligible node has an {} address other than loopback", .0.join(" or "))]
+    MissingFamilies(Vec<String>),
+}
 
 /// The addresses of a Service and the ports that are served on them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,7 +126,9 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
             }
         }
     }
-    cluster.services.iter().for_each(|service| claims.add_other_uses(service, cluster.nodes));
+    for service in cluster.services.iter() {
+        claims.add_other_uses(service, cluster.nodes);
+    }
     let mut assignments = BTreeMap::new();
     for mut request in requests {
         let missing: Vec<Port> = request.wanted.difference(&request.granted).cloned().collect();
@@ -125,7 +143,8 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
         let assignment = match request.addresses(cluster) {
             _ if request.granted.is_empty() => Assignment { problem, ..Assignment::default() },
             Ok(addresses) => Assignment { addresses, ports: request.granted, problem },
-            Err(message) => {
+            Err(error) => {
+                let message = error.to_string();
                 Assignment { problem: Some(Problem { reason: PENDING, message }), ..Assignment::default() }
             }
         };
@@ -188,27 +207,23 @@ impl<'a> Request<'a> {
     }
 
     /// For each of the Service's IP families, the nodes' external addresses if any has one, or else the internal ones.
-    fn addresses(&self, cluster: &Cluster<'_>) -> Result<BTreeSet<IpAddr>, String> {
+    fn addresses(&self, cluster: &Cluster<'_>) -> Result<BTreeSet<IpAddr>, NoAddress> {
         let requested = requested_address(self.spec);
         if self.nodes.is_empty() {
             return Err(match requested {
-                Some(address) => format!("loadBalancerIP {address:?} is not the address of an eligible node"),
-                None => {
-                    "no node is eligible for this load balancer; check the labels of the nodes".to_owned()
-                }
+                Some(address) => NoAddress::UnknownRequestedAddress(address.to_owned()),
+                None => NoAddress::NoEligibleNode,
             });
         }
         let mut nodes: Vec<&NodeFacts> = self.nodes.iter().copied().filter(|node| node.is_ready).collect();
         if nodes.is_empty() {
-            return Err("no eligible node is Ready".to_owned());
+            return Err(NoAddress::NoReadyNode);
         }
         if self.spec.external_traffic_policy.as_deref() == Some("Local") {
             let with_endpoints = (cluster.endpoint_nodes)(self.service);
             nodes.retain(|node| with_endpoints.contains(&node.name));
             if nodes.is_empty() {
-                return Err(
-                    "externalTrafficPolicy is Local, and no eligible node has a ready endpoint".to_owned()
-                );
+                return Err(NoAddress::NoLocalEndpoint);
             }
         }
         let families = self.spec.ip_families.clone().unwrap_or_else(|| vec!["IPv4".to_owned()]);
@@ -223,11 +238,7 @@ impl<'a> Request<'a> {
             let external = matching(|node| &node.external);
             addresses.extend(if external.is_empty() { matching(|node| &node.internal) } else { external });
         }
-        if addresses.is_empty() {
-            Err(format!("no eligible node has an {} address other than loopback", families.join(" or ")))
-        } else {
-            Ok(addresses)
-        }
+        if addresses.is_empty() { Err(NoAddress::MissingFamilies(families)) } else { Ok(addresses) }
     }
 }
 
@@ -258,14 +269,18 @@ impl<'a> Claims<'a> {
         let owner = || Owner::Service(ObjectKey::of(service));
         let is_external =
             |node: &&NodeFacts| spec.external_ips.iter().flatten().any(|address| node.has_address(address));
-        let on: BTreeSet<&str> =
+        let external_ip_nodes: BTreeSet<&str> =
             nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect_btree();
         for port in spec.ports.iter().flatten() {
             if let Some(node_port) = port.node_port {
                 self.add((protocol(port.protocol.as_ref()), node_port), owner(), None);
             }
-            if !on.is_empty() {
-                self.add((protocol(port.protocol.as_ref()), port.port), owner(), Some(on.clone()));
+            if !external_ip_nodes.is_empty() {
+                self.add(
+                    (protocol(port.protocol.as_ref()), port.port),
+                    owner(),
+                    Some(external_ip_nodes.clone()),
+                );
             }
         }
         if let Some(port) = spec.health_check_node_port {
@@ -284,6 +299,7 @@ impl<'a> Claims<'a> {
                 Owner::Service(key) => (*key != request.key).then(|| format!("Service {key}")),
             }
         })?;
-        Some(format!("port {}/{} of the nodes is already used by {user}", port.1, port.0))
+        let (protocol, number) = port;
+        Some(format!("port {number}/{protocol} of the nodes is already used by {user}"))
     }
 }

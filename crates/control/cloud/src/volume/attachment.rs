@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{Controller, POLL_INTERVAL, plan};
 use crate::node::plan::node_ref;
 use crate::provider::{NodeRef, Progress, ProviderError};
-use crate::reconcile::{ReconcileError, is_not_found};
+use crate::reconcile::{PatchTarget, ReconcileError, is_not_found, merge_patch};
 
 /// The annotation with the instance's provider ID, for detaching after the Node is deleted.
 const PROVIDER_ID_ANNOTATION: &str = "skiff.dev/provider-id";
@@ -25,26 +25,32 @@ fn annotation<'a>(attachment: &'a VolumeAttachment, name: &str) -> Option<&'a St
 impl Controller {
     pub(super) async fn reconcile_attachment(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         let Some(attachment) = self.attachments.get(key) else { return Ok(Next::Done) };
-        let held = plan::has_finalizer(&attachment.metadata, self.provisioner);
-        let leaves = attachment.metadata.deletion_timestamp.is_some();
-        if attachment.spec.attacher != self.provisioner || (leaves && !held) {
+        let has_finalizer = plan::has_finalizer(&attachment.metadata, self.provisioner);
+        let is_deleting = attachment.metadata.deletion_timestamp.is_some();
+        if attachment.spec.attacher != self.provisioner || (is_deleting && !has_finalizer) {
             return Ok(Next::Done);
         }
         let attached = attachment.status.as_ref().is_some_and(|status| status.attached);
-        let done = match leaves {
-            true => self.detach(key, &attachment).await,
-            false if attached => return Ok(Next::Done),
-            false => self.attach(key, &attachment).await,
+        let result = if is_deleting {
+            self.detach(key, &attachment).await
+        } else if attached {
+            return Ok(Next::Done);
+        } else {
+            self.attach(key, &attachment).await
         };
-        if let Err(ReconcileError::Cloud(error)) = &done {
-            let what = if leaves { "detachError" } else { "attachError" };
+        if let Err(ReconcileError::Cloud(error)) = &result {
+            let error_field = if is_deleting { "detachError" } else { "attachError" };
             let volume_error = json!({"time": self.clock.now_rfc3339(), "message": error.to_string()});
-            self.patch_attachment(key, &json!({"status": {"attached": attached, what: volume_error}}), true)
-                .await?;
-            let reason = if leaves { "FailedDetachVolume" } else { "FailedAttachVolume" };
+            self.patch_attachment(
+                key,
+                &json!({"status": {"attached": attached, error_field: volume_error}}),
+                PatchTarget::Status,
+            )
+            .await?;
+            let reason = if is_deleting { "FailedDetachVolume" } else { "FailedAttachVolume" };
             self.events.event(&reference(&*attachment), EventType::Warning, reason, error.to_string());
         }
-        done
+        result
     }
 
     /// The instance, from the Node or else from the attachment's annotation.
@@ -76,7 +82,7 @@ impl Controller {
         if !plan::has_finalizer(&attachment.metadata, self.provisioner)
             || annotation(attachment, PROVIDER_ID_ANNOTATION) != machine.provider_id.as_ref()
         {
-            let mut metadata = plan::finalizers(&attachment.metadata, self.provisioner, true);
+            let mut metadata = plan::with_finalizer(&attachment.metadata, self.provisioner);
             metadata["annotations"] =
                 json!({PROVIDER_ID_ANNOTATION: machine.provider_id, HANDLE_ANNOTATION: handle});
             let api: Api<VolumeAttachment> = Api::all(self.client.clone());
@@ -98,7 +104,7 @@ impl Controller {
         self.patch_attachment(
             key,
             &json!({"metadata": {"uid": attachment.metadata.uid}, "status": status}),
-            true,
+            PatchTarget::Status,
         )
         .await?;
         Ok(Next::Done)
@@ -111,8 +117,8 @@ impl Controller {
                 Progress::Done(()) => {}
             }
         }
-        let change = json!({"metadata": plan::finalizers(&attachment.metadata, self.provisioner, false)});
-        self.patch_attachment(key, &change, false).await?;
+        let change = json!({"metadata": plan::without_finalizer(&attachment.metadata, self.provisioner)});
+        self.patch_attachment(key, &change, PatchTarget::Object).await?;
         Ok(Next::Done)
     }
 
@@ -120,17 +126,10 @@ impl Controller {
         &self,
         key: &ObjectKey,
         change: &Value,
-        status: bool,
+        target: PatchTarget,
     ) -> Result<(), ReconcileError> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
-        let parameters = PatchParams::default();
-        let change = Patch::Merge(change);
-        let written = if status {
-            api.patch_status(&key.name, &parameters, &change).await
-        } else {
-            api.patch(&key.name, &parameters, &change).await
-        };
-        match written {
+        match merge_patch(&api, &key.name, change, target).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }

@@ -9,14 +9,14 @@ use api_client::controller::Next;
 use api_client::events::{EventType, reference};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::PostParams;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
 use super::plan::{self, ClaimStep};
 use super::{Controller, POLL_INTERVAL};
 use crate::provider::{Progress, ProviderError, VolumeSpec};
-use crate::reconcile::{ReconcileError, is_already_exists, is_not_found};
+use crate::reconcile::{PatchTarget, ReconcileError, is_already_exists, is_not_found, merge_patch};
 
 impl Controller {
     pub(super) async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
@@ -40,7 +40,7 @@ impl Controller {
             self.first_node(key).as_deref(),
             &zone_of,
         );
-        let done = match (step, class) {
+        let result = match (step, class) {
             (Ok(ClaimStep::Provision(spec)), Some(class)) => self.provision(key, &claim, &class, spec).await,
             (Ok(ClaimStep::CleanUp), _) => self.clean_up(key, &claim).await,
             (Ok(ClaimStep::RemoveFinalizer), _) => self.remove_finalizer(key, &claim).await,
@@ -53,13 +53,13 @@ impl Controller {
             (Ok(ClaimStep::Nothing | ClaimStep::Provision(_)), _) => Ok(Next::Done),
             (Err(error), _) => Err(error.into()),
         };
-        if let Err(ReconcileError::Cloud(error)) = &done {
+        if let Err(ReconcileError::Cloud(error)) = &result {
             let bound = plan::volume_of(&claim).is_some();
             let reason = if bound { "VolumeResizeFailed" } else { "ProvisioningFailed" };
-            let what = if bound { "failed to resize volume" } else { "failed to provision volume" };
-            self.events.event(&reference(&*claim), EventType::Warning, reason, format!("{what}: {error}"));
+            let context = if bound { "failed to resize volume" } else { "failed to provision volume" };
+            self.events.event(&reference(&*claim), EventType::Warning, reason, format!("{context}: {error}"));
         }
-        done
+        result
     }
 
     /// The node of a pod that uses the PVC.
@@ -78,31 +78,31 @@ impl Controller {
         if !plan::has_finalizer(&claim.metadata, self.provisioner) {
             let note = format!("External provisioner is provisioning volume for claim \"{key}\"");
             self.events.event(&reference(claim), EventType::Normal, "Provisioning", note);
-            let change = json!({"metadata": plan::finalizers(&claim.metadata, self.provisioner, true)});
+            let change = json!({"metadata": plan::with_finalizer(&claim.metadata, self.provisioner)});
             // The change queues the key again.
-            return self.patch_claim(key, &change, false).await.map(|_| Next::Done);
+            return self.patch_claim(key, &change, PatchTarget::Object).await.map(|_| Next::Done);
         }
         if spec.zone.is_none() {
             let zone = |node: &Arc<Node>| node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned();
             let of_nodes = self.nodes.list().iter().filter_map(zone).collect_btree();
             spec.zone = plan::fallback_zone(class, self.cloud()?.default_zone(), of_nodes);
         }
-        let Progress::Done(made) = self.cloud()?.create(&spec).await? else {
+        let Progress::Done(created) = self.cloud()?.create(&spec).await? else {
             return Ok(Next::After(POLL_INTERVAL));
         };
         let volumes: Api<PersistentVolume> = Api::all(self.client.clone());
-        let volume = plan::persistent_volume(claim, class, self.provisioner, &made);
+        let volume = plan::persistent_volume(claim, class, self.provisioner, &created);
         let volume = PersistentVolume::decode(&volume.to_string()).map_err(kube::Error::SerdeError)?;
         match volumes.create(&PostParams::default(), &volume).await {
             Err(error) if !is_already_exists(&error) => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
         // From here on the PersistentVolume holds the cloud's volume.
-        let mut metadata = plan::finalizers(&claim.metadata, self.provisioner, false);
+        let mut metadata = plan::without_finalizer(&claim.metadata, self.provisioner);
         metadata["annotations"] =
             json!({"pv.kubernetes.io/bind-completed": "yes", "pv.kubernetes.io/bound-by-controller": "yes"});
         let change = json!({"metadata": metadata, "spec": {"volumeName": spec.name}});
-        self.patch_claim(key, &change, false).await?;
+        self.patch_claim(key, &change, PatchTarget::Object).await?;
         let note = format!("Successfully provisioned volume {}", spec.name);
         self.events.event(&reference(claim), EventType::Normal, "ProvisioningSucceeded", note);
         Ok(Next::Done)
@@ -123,8 +123,8 @@ impl Controller {
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
     ) -> Result<Next, ReconcileError> {
-        let change = json!({"metadata": plan::finalizers(&claim.metadata, self.provisioner, false)});
-        self.patch_claim(key, &change, false).await?;
+        let change = json!({"metadata": plan::without_finalizer(&claim.metadata, self.provisioner)});
+        self.patch_claim(key, &change, PatchTarget::Object).await?;
         Ok(Next::Done)
     }
 
@@ -146,7 +146,7 @@ impl Controller {
             let spec = volume.spec.clone().unwrap_or_default();
             let status =
                 json!({"phase": "Bound", "accessModes": spec.access_modes, "capacity": spec.capacity});
-            self.patch_claim(key, &json!({"status": status}), true).await?;
+            self.patch_claim(key, &json!({"status": status}), PatchTarget::Status).await?;
             return Ok(Next::Done);
         }
         let wanted = plan::gibibytes(claim)?;
@@ -166,8 +166,12 @@ impl Controller {
             return Ok(Next::After(POLL_INTERVAL));
         };
         // The change queues the key again.
-        self.patch_volume(&name, &json!({"spec": {"capacity": {"storage": format!("{size}Gi")}}}), false)
-            .await?;
+        self.patch_volume(
+            &name,
+            &json!({"spec": {"capacity": {"storage": format!("{size}Gi")}}}),
+            PatchTarget::Object,
+        )
+        .await?;
         Ok(Next::Done)
     }
 
@@ -184,19 +188,17 @@ impl Controller {
         let change = json!({
             "metadata": {"resourceVersion": claim.metadata.resource_version}, "status": {"conditions": [condition]},
         });
-        self.patch_claim(key, &change, true).await
+        self.patch_claim(key, &change, PatchTarget::Status).await
     }
 
-    async fn patch_claim(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), ReconcileError> {
+    async fn patch_claim(
+        &self,
+        key: &ObjectKey,
+        change: &Value,
+        target: PatchTarget,
+    ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-        let parameters = PatchParams::default();
-        let change = Patch::Merge(change);
-        let written = if status {
-            api.patch_status(&key.name, &parameters, &change).await
-        } else {
-            api.patch(&key.name, &parameters, &change).await
-        };
-        match written {
+        match merge_patch(&api, &key.name, change, target).await {
             Ok(claim) => self.claim_writes.note(key.clone(), claim.metadata.resource_version.as_deref()),
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
@@ -208,17 +210,10 @@ impl Controller {
         &self,
         key: &ObjectKey,
         change: &Value,
-        status: bool,
+        target: PatchTarget,
     ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
-        let parameters = PatchParams::default();
-        let change = Patch::Merge(change);
-        let written = if status {
-            api.patch_status(&key.name, &parameters, &change).await
-        } else {
-            api.patch(&key.name, &parameters, &change).await
-        };
-        match written {
+        match merge_patch(&api, &key.name, change, target).await {
             Ok(volume) => self.volume_writes.note(key.clone(), volume.metadata.resource_version.as_deref()),
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),

@@ -89,13 +89,13 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         // Each kind of key with the reconciler that understands it.
         macro_rules! run {
             ($name:literal, $queue:expr, $reconcile:ident) => {
-                let it = controller.clone();
+                let controller = controller.clone();
                 $queue.report_as(instrumentation::Component::CloudControllerManager, $name);
                 controller::run(&tasks, shutdown.clone(), $name, $queue, WORKERS, move |key: ObjectKey| {
-                    let it = it.clone();
+                    let controller = controller.clone();
                     async move {
-                        let result: Result<Next, ReconcileError> = it.$reconcile(&key).await;
-                        it.retries.settle(&format!("{} {key}", $name), result)
+                        let result: Result<Next, ReconcileError> = controller.$reconcile(&key).await;
+                        controller.retries.settle(&format!("{} {key}", $name), result)
                     }
                 });
             };
@@ -108,8 +108,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 
 impl Controller {
     fn cloud(&self) -> ProviderResult<&dyn Volumes> {
-        let none = || ProviderError::Permanent("the provider has no volumes".to_owned());
-        self.provider.volumes().ok_or_else(none)
+        let unsupported = || ProviderError::Permanent("the provider has no volumes".to_owned());
+        self.provider.volumes().ok_or_else(unsupported)
     }
 
     async fn synced(&self) {
@@ -140,10 +140,10 @@ impl Controller {
             }
         });
         let keys = queues.clone();
-        let it = Arc::downgrade(self);
+        let controller = Arc::downgrade(self);
         self.classes.on_change(move |_| {
-            let Some(it) = it.upgrade() else { return };
-            for claim in it.claims.list().iter().filter(|claim| plan::volume_of(claim).is_none()) {
+            let Some(controller) = controller.upgrade() else { return };
+            for claim in controller.claims.list().iter().filter(|claim| plan::volume_of(claim).is_none()) {
                 keys.claims.add(ObjectKey::of(&**claim));
             }
         });
@@ -156,8 +156,8 @@ impl Controller {
         self.attachments.on_change(move |change: Change<'_, VolumeAttachment>| {
             let attachment = change.latest();
             // A recorded error must not cut the backoff short.
-            let identity = |one: &Arc<VolumeAttachment>| {
-                (one.metadata.uid.clone(), one.metadata.deletion_timestamp.is_some())
+            let identity = |attachment: &Arc<VolumeAttachment>| {
+                (attachment.metadata.uid.clone(), attachment.metadata.deletion_timestamp.is_some())
             };
             if attachment.spec.attacher == provisioner && change.old.map(identity) != change.new.map(identity)
             {
@@ -174,16 +174,17 @@ impl Controller {
             }
         });
         let keys = queues.clone();
-        let it = Arc::downgrade(self);
+        let controller = Arc::downgrade(self);
         self.nodes.on_change(move |change: Change<'_, Node>| {
             let concerns = |node: &Arc<Node>| crate::node::plan::provider_id(node).map(str::to_owned);
-            let Some(it) = it.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))
+            let Some(controller) =
+                controller.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))
             else {
                 return;
             };
             let name = change.latest().metadata.name.as_deref().unwrap_or_default();
             for attachment in
-                it.attachments.list().iter().filter(|attachment| attachment.spec.node_name == name)
+                controller.attachments.list().iter().filter(|attachment| attachment.spec.node_name == name)
             {
                 keys.attachments.add(ObjectKey::of(&**attachment));
             }

@@ -84,8 +84,10 @@ pub(super) fn fallback_zone(
 ) -> Option<String> {
     let terms = class.allowed_topologies.iter().flatten();
     let requirements = terms.flat_map(|term| term.match_label_expressions.iter().flatten());
-    let allowed: Vec<&String> =
-        requirements.filter(|one| one.key == ZONE_LABEL).flat_map(|one| &one.values).collect();
+    let allowed: Vec<&String> = requirements
+        .filter(|requirement| requirement.key == ZONE_LABEL)
+        .flat_map(|requirement| &requirement.values)
+        .collect();
     let mut preferred = configured.map(str::to_owned).into_iter().chain(of_nodes);
     preferred
         .find(|zone| allowed.is_empty() || allowed.contains(&zone))
@@ -125,21 +127,31 @@ pub(super) fn finalizer(provisioner: &str) -> String {
 }
 
 /// Whether a finalizer is the provisioner's. Older objects have its bare name.
-fn is_own(one: &str, provisioner: &str) -> bool {
-    one == provisioner || one == finalizer(provisioner)
+fn is_own(name: &str, provisioner: &str) -> bool {
+    name == provisioner || name == finalizer(provisioner)
 }
 
 pub(super) fn has_finalizer(metadata: &ObjectMeta, provisioner: &str) -> bool {
-    metadata.finalizers.iter().flatten().any(|one| is_own(one, provisioner))
+    metadata.finalizers.iter().flatten().any(|name| is_own(name, provisioner))
 }
 
-/// The metadata of a conditional merge patch that adds or removes the provisioner's finalizer.
-pub(super) fn finalizers(metadata: &ObjectMeta, provisioner: &str, present: bool) -> Value {
-    let mut all = metadata.finalizers.clone().unwrap_or_default();
-    all.retain(|one| !is_own(one, provisioner));
-    if present {
-        all.push(finalizer(provisioner));
-    }
+/// The metadata of a conditional merge patch that adds the provisioner's finalizer.
+pub(super) fn with_finalizer(metadata: &ObjectMeta, provisioner: &str) -> Value {
+    let mut all = other_finalizers(metadata, provisioner);
+    all.push(finalizer(provisioner));
+    finalizers_patch(metadata, &all)
+}
+
+/// The metadata of a conditional merge patch that removes the provisioner's finalizer.
+pub(super) fn without_finalizer(metadata: &ObjectMeta, provisioner: &str) -> Value {
+    finalizers_patch(metadata, &other_finalizers(metadata, provisioner))
+}
+
+fn other_finalizers(metadata: &ObjectMeta, provisioner: &str) -> Vec<String> {
+    metadata.finalizers.iter().flatten().filter(|name| !is_own(name, provisioner)).cloned().collect()
+}
+
+fn finalizers_patch(metadata: &ObjectMeta, all: &[String]) -> Value {
     json!({"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": all})
 }
 
@@ -171,13 +183,13 @@ pub(super) fn claim(
     node: Option<&str>,
     zone_of: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ClaimStep, ProviderError> {
-    let held = has_finalizer(&claim.metadata, provisioner);
+    let has_own_finalizer = has_finalizer(&claim.metadata, provisioner);
     // Before the clean-up, which would delete a retained volume whose PersistentVolume is gone.
-    if held && volume_of(claim).is_some_and(|volume| volume.name == volume_name(claim)) {
+    if has_own_finalizer && volume_of(claim).is_some_and(|volume| volume.name == volume_name(claim)) {
         return Ok(ClaimStep::RemoveFinalizer);
     }
     if claim.metadata.deletion_timestamp.is_some() {
-        return Ok(if held { ClaimStep::CleanUp } else { ClaimStep::Nothing });
+        return Ok(if has_own_finalizer { ClaimStep::CleanUp } else { ClaimStep::Nothing });
     }
     if volume_of(claim).is_some() {
         return Ok(ClaimStep::Bound);
@@ -220,13 +232,14 @@ pub(super) fn persistent_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     provisioner: &str,
-    made: &Volume,
+    volume: &Volume,
 ) -> Value {
     let spec = claim.spec.clone().unwrap_or_default();
     let metadata = &claim.metadata;
     let file_system = FILE_SYSTEM_PARAMETERS.iter().find_map(|name| class.parameters.as_ref()?.get(*name));
-    let in_zone = json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [made.zone]}]});
-    let affinity = (!made.zone.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": [in_zone]}}));
+    let in_zone =
+        json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [volume.zone]}]});
+    let affinity = (!volume.zone.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": [in_zone]}}));
     let block = spec.volume_mode.as_deref() == Some("Block");
     let file_system = (!block).then(|| file_system.map_or("ext4", String::as_str));
     json!({
@@ -235,7 +248,7 @@ pub(super) fn persistent_volume(
             "name": volume_name(claim), "finalizers": [finalizer(provisioner)], "annotations": {PROVISIONED_BY: provisioner},
         },
         "spec": {
-            "capacity": {"storage": format!("{}Gi", made.gibibytes)},
+            "capacity": {"storage": format!("{}Gi", volume.gibibytes)},
             "accessModes": spec.access_modes,
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.metadata.name,
@@ -245,7 +258,7 @@ pub(super) fn persistent_volume(
                 "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": metadata.namespace,
                 "name": metadata.name, "uid": metadata.uid,
             },
-            "csi": {"driver": provisioner, "volumeHandle": made.handle, "fsType": file_system},
+            "csi": {"driver": provisioner, "volumeHandle": volume.handle, "fsType": file_system},
             "nodeAffinity": affinity,
         },
     })

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, Preconditions};
 use serde_json::json;
 
 use super::{Controller, plan};
-use crate::reconcile::{ReconcileError, is_not_found};
+use crate::reconcile::{PatchTarget, ReconcileError, is_not_found};
 
 impl Controller {
     pub(super) async fn reconcile_release(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
@@ -32,12 +32,12 @@ impl Controller {
             let claim = self.claims.get(&plan::claim_of(&volume));
             let is_spare = claim.is_some_and(|claim| plan::is_bound_to_another(&claim, key));
             if phase != "Bound" && !is_spare {
-                self.patch_volume(key, &json!({"status": {"phase": "Bound"}}), true).await?;
+                self.patch_volume(key, &json!({"status": {"phase": "Bound"}}), PatchTarget::Status).await?;
             }
             return Ok(Next::Done);
         }
         if phase != "Released" && phase != "Failed" {
-            self.patch_volume(key, &json!({"status": {"phase": "Released"}}), true).await?;
+            self.patch_volume(key, &json!({"status": {"phase": "Released"}}), PatchTarget::Status).await?;
             return Ok(Next::Done);
         }
         let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
@@ -72,9 +72,9 @@ impl Controller {
             return Err(error.into());
         }
         if volume.metadata.deletion_timestamp.is_none() {
-            let only = Preconditions { uid: volume.metadata.uid.clone(), resource_version: None };
+            let preconditions = Preconditions { uid: volume.metadata.uid.clone(), resource_version: None };
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
-            match api.delete(&key.name, &DeleteParams::default().preconditions(only)).await {
+            match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
                 Err(error) if !is_not_found(&error) => return Err(error.into()),
                 // The finalizer still holds it: the change queues the key again.
                 Ok(_) | Err(_) => return Ok(Next::Done),
@@ -84,8 +84,8 @@ impl Controller {
     }
 
     async fn let_go(&self, key: &ObjectKey, volume: &PersistentVolume) -> Result<Next, ReconcileError> {
-        let change = json!({"metadata": plan::finalizers(&volume.metadata, self.provisioner, false)});
-        self.patch_volume(key, &change, false).await?;
+        let change = json!({"metadata": plan::without_finalizer(&volume.metadata, self.provisioner)});
+        self.patch_volume(key, &change, PatchTarget::Object).await?;
         Ok(Next::Done)
     }
 }

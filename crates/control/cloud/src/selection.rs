@@ -46,10 +46,12 @@ mod tests {
     fn names_and_aliases_select_controllers() {
         let running = |list: &str| {
             let selection = Selection::new(&list.split(',').map(str::to_owned).collect::<Vec<_>>());
-            selection.map(|selection| KNOWN.map(|(name, _)| selection.has(name)))
+            selection
+                .map(|selection| KNOWN.map(|(name, _)| selection.has(name)))
+                .map_err(|error| error.to_string())
         };
         assert_eq!(running("*,-route,node-route-controller"), Ok([true, true, false, true, true]));
         assert_eq!(running("service-lb-controller"), Ok([false, false, false, true, false]));
-        assert!(running("weather").expect_err("unknown").to_string().contains("weather"));
+        assert!(running("weather").expect_err("unknown").contains("weather"));
     }
 }

@@ -112,7 +112,7 @@ fn a_legacy_finalizer_is_removed() {
     };
     for held in [OURS.to_owned(), plan::finalizer(OURS)] {
         assert!(plan::has_finalizer(&metadata(&held), OURS), "{held}");
-        assert_eq!(plan::finalizers(&metadata(&held), OURS, false)["finalizers"], json!(["others/too"]));
+        assert_eq!(plan::without_finalizer(&metadata(&held), OURS)["finalizers"], json!(["others/too"]));
     }
     assert!(!plan::has_finalizer(&metadata("another"), OURS));
 }

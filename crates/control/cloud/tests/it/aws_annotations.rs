@@ -103,16 +103,7 @@ async fn annotations_are_applied_undone_and_validated() {
     assert_described(&moto, &expected).await;
     let writes = moto.faults.writes();
     aws.ensure(&annotated).await.expect("unchanged");
-    for invalid in [
-        &[("proxy-protocol", "yes")][..],
-        &[("healthcheck-interval", "0")],
-        &[("cross-zone-load-balancing-enabled", "on")],
-        &[("additional-resource-tags", "kubernetes.io/cluster/other=owned")],
-        &[("ssl-ports", "htps"), ("ssl-cert", CERTIFICATE)],
-    ] {
-        let error = aws.ensure(&web(invalid)).await.expect_err("invalid");
-        assert!(matches!(&error, ProviderError::Permanent(what) if what.contains(invalid[0].0)), "{error}");
-    }
+    invalid_annotations_are_rejected(&aws).await;
     assert_eq!(moto.faults.writes(), writes);
     aws.ensure(&web(&[])).await.expect("plain again");
     assert_described(&moto, &off.each_ref().map(String::as_str)).await;
@@ -124,6 +115,19 @@ async fn annotations_are_applied_undone_and_validated() {
     aws.delete(&annotated.service).await.expect("deleted");
     elastic_ips_are_mapped_to_subnets(&moto, &aws).await;
     moto.stop().await;
+}
+
+async fn invalid_annotations_are_rejected(aws: &dyn LoadBalancers) {
+    for invalid in [
+        &[("proxy-protocol", "yes")][..],
+        &[("healthcheck-interval", "0")],
+        &[("cross-zone-load-balancing-enabled", "on")],
+        &[("additional-resource-tags", "kubernetes.io/cluster/other=owned")],
+        &[("ssl-ports", "htps"), ("ssl-cert", CERTIFICATE)],
+    ] {
+        let error = aws.ensure(&web(invalid)).await.expect_err("invalid");
+        assert!(matches!(&error, ProviderError::Permanent(what) if what.contains(invalid[0].0)), "{error}");
+    }
 }
 
 async fn elastic_ips_are_mapped_to_subnets(moto: &Moto, aws: &dyn LoadBalancers) {

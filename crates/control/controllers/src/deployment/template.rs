@@ -236,7 +236,7 @@ mod tests {
         };
         let Newest::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
         let stored = [Arc::new(*stored)];
-        assert_eq!(newest(&rewritten(), &stored), Newest::Is(stored[0].clone()));
+        assert_eq!(newest(&rewritten(), &stored), Newest::UpToDate(stored[0].clone()));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use serde_json::json;
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache, Workers};
-pub use plan::{Allocations, RangesError, check_apart};
+pub use plan::{Allocations, MaskSizes, RangesError, check_apart};
 use plan::{Decision, ranges};
 
 /// A single worker, so that no CIDR is assigned twice.
@@ -33,7 +33,7 @@ const WORKERS: usize = 1;
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upstream's default node mask sizes for IPv4 and IPv6.
-pub const NODE_PREFIXES: (u8, u8) = (24, 64);
+pub const NODE_PREFIXES: MaskSizes = MaskSizes { ipv4: 24, ipv6: 64 };
 
 #[derive(Clone)]
 struct Allocator {

@@ -74,6 +74,15 @@ pub fn check_apart(cluster: &Range, services: &Range) -> Result<(), RangesError>
 /// As upstream: at most this many bits between a cluster's range and a node's.
 const MAX_MASK_DIFFERENCE: u8 = 16;
 
+/// The prefix length of a node's pod CIDR, by address family.
+#[derive(Clone, Copy, Debug)]
+pub struct MaskSizes {
+    /// For IPv4.
+    pub ipv4: u8,
+    /// For IPv6.
+    pub ipv6: u8,
+}
+
 /// The pod CIDRs of all nodes.
 #[derive(Clone, Debug)]
 pub struct Allocations {
@@ -96,13 +105,13 @@ pub enum Decision {
 
 impl Allocations {
     /// An empty allocator.
-    pub fn new(cluster: &[Range], prefixes: (u8, u8)) -> Result<Self, RangesError> {
+    pub fn new(cluster: &[Range], prefixes: MaskSizes) -> Result<Self, RangesError> {
         let mut pools: Vec<Pool> = Vec::new();
         for whole in cluster {
             if let Some(other) = pools.iter().find(|pool| pool.whole.is_v4() == whole.is_v4()) {
                 return Err(RangesError::SameFamily(other.whole, *whole));
             }
-            let prefix = if whole.is_v4() { prefixes.0 } else { prefixes.1 };
+            let prefix = if whole.is_v4() { prefixes.ipv4 } else { prefixes.ipv6 };
             if whole.parts(prefix) == 0 {
                 return Err(RangesError::TooSmall { whole: *whole, prefix });
             }

@@ -4,7 +4,7 @@ use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{Allocations, Decision, RangesError, check_apart};
+use super::plan::{Allocations, Decision, MaskSizes, RangesError, check_apart};
 
 fn range(text: &str) -> Range {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
@@ -17,7 +17,7 @@ fn node(ranges: &[&str]) -> Node {
 
 fn pool(cluster: &[&str]) -> Allocations {
     let cluster: Vec<Range> = cluster.iter().map(|text| range(text)).collect();
-    Allocations::new(&cluster, (24, 64)).expect("ranges that go together")
+    Allocations::new(&cluster, MaskSizes { ipv4: 24, ipv6: 64 }).expect("ranges that go together")
 }
 
 fn given(decision: &Decision) -> Vec<String> {
@@ -137,7 +137,7 @@ fn dual_stack_allocation_is_all_or_nothing() {
 fn invalid_configurations_are_rejected() {
     let refused = |cluster: &[&str]| {
         let cluster: Vec<Range> = cluster.iter().map(|text| range(text)).collect();
-        Allocations::new(&cluster, (24, 64)).expect_err("refused")
+        Allocations::new(&cluster, MaskSizes { ipv4: 24, ipv6: 64 }).expect_err("refused")
     };
     assert!(matches!(refused(&["10.0.0.0/16", "10.1.0.0/16"]), RangesError::SameFamily(..)));
     assert!(matches!(refused(&["10.0.0.0/25"]), RangesError::TooSmall { .. }));

@@ -8,7 +8,7 @@ use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
 
-use crate::node_ipam::{Allocations, NODE_PREFIXES};
+use crate::node_ipam::{Allocations, MaskSizes, NODE_PREFIXES};
 use crate::tuning::Tuning;
 
 /// The controller manager's flags that name neither addresses nor credentials.
@@ -94,12 +94,12 @@ impl ControllerSettings {
         let size = |own: Option<u8>, usual| {
             own.or(self.node_cidr_mask_size).filter(|size| *size > 0).unwrap_or(usual)
         };
-        let prefixes = (
-            size(self.node_cidr_mask_size_ipv4, NODE_PREFIXES.0),
-            size(self.node_cidr_mask_size_ipv6, NODE_PREFIXES.1),
-        );
+        let prefixes = MaskSizes {
+            ipv4: size(self.node_cidr_mask_size_ipv4, NODE_PREFIXES.ipv4),
+            ipv6: size(self.node_cidr_mask_size_ipv6, NODE_PREFIXES.ipv6),
+        };
         ensure!(
-            prefixes.0 <= 32 || !cluster.iter().any(|range| range.is_v4()),
+            prefixes.ipv4 <= 32 || !cluster.iter().any(|range| range.is_v4()),
             "--node-cidr-mask-size: at most 32 for IPv4"
         );
         Allocations::new(cluster, prefixes).context("--cluster-cidr")

@@ -24,7 +24,7 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
     let services = addressing.service_cidrs().into_iter().map(|range| ("--service-cidr", range.to_string()));
     for (what, range) in pods.chain(services).chain([("the node's own address", node.to_string())]) {
         // An IPv6 range cannot overlap an IPv4 pool.
-        if let Some(pool) = config.overlap(&range).ok().flatten() {
+        if let Some(pool) = config.overlapping_pool(&range).ok().flatten() {
             bail!("--load-balancer-pool: {pool} overlaps with {what} {range}");
         }
     }

@@ -63,7 +63,8 @@ impl Settings {
 
     fn signer(&self, pki: &Pki) -> Result<(String, Arc<Authority>)> {
         let authority = Authority::from_pem(pki.signing_ca(), &pki.ca_key(), self.entropy.clone());
-        let authority = authority.context("invalid cluster signing CA")?.with_longest(self.signing_duration);
+        let authority =
+            authority.context("invalid cluster signing CA")?.with_max_duration(self.signing_duration);
         Ok((pki.ca_certificate().to_owned(), Arc::new(authority.with_intermediates(pki.ca_bridges()))))
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::range::Range;
 use clap::Args;
-use controllers::node_ipam::check_apart;
+use controllers::node_ipam::validate_disjoint;
 use host::ip_family::IpFamily;
 use host::network::NodeRanges;
 
@@ -166,7 +166,10 @@ impl AddressingFlags {
             );
         }
         for pods in &pods {
-            services.iter().try_for_each(|services| check_apart(pods, services)).context("--cluster-cidr")?;
+            services
+                .iter()
+                .try_for_each(|services| validate_disjoint(pods, services))
+                .context("--cluster-cidr")?;
         }
         for (flag, ranges) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
             for range in ranges {

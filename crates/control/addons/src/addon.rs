@@ -69,23 +69,24 @@ impl Addon {
         }
     }
 
-    pub fn fail(&mut self, reason: &'static str, message: impl std::fmt::Display) {
+    pub fn record_failure(&mut self, reason: &'static str, message: impl std::fmt::Display) {
         self.problems.push(Problem { reason, message: format!("{}: {message:#}", self.file.path.display()) });
     }
 
-    fn notice(&mut self, reason: &'static str, message: impl std::fmt::Display) {
+    fn record_notice(&mut self, reason: &'static str, message: impl std::fmt::Display) {
         self.notices.push(Problem { reason, message: format!("{}: {message}", self.file.path.display()) });
     }
 
     /// Forgets the objects that have changed since they were applied.
     pub async fn detect_drift(&mut self, client: &ObjectClient) -> Result<()> {
         if let Some(version) = &self.record_version {
-            let live = client.metadata(&record::path(&self.name)).await?;
+            let live = client.get_metadata(&record::path(&self.name)).await?;
             self.is_settled &= live.is_some_and(|live| live.resource_version == *version);
         }
         for (path, version) in self.applied.clone() {
             // If it cannot be read, applying it reports why.
-            if !matches!(client.metadata(&path).await, Ok(Some(live)) if live.resource_version == version) {
+            if !matches!(client.get_metadata(&path).await, Ok(Some(live)) if live.resource_version == version)
+            {
                 self.applied.remove(&path);
                 self.is_settled = false;
             }
@@ -108,7 +109,7 @@ impl Addon {
         let Manifest { documents, is_blank } = match documents {
             Ok(manifest) => manifest,
             Err(error) => {
-                self.fail("ParseManifestFailed", error);
+                self.record_failure("ParseManifestFailed", error);
                 self.is_settled = true;
                 return Ok(None);
             }
@@ -116,7 +117,7 @@ impl Addon {
         let stored = Record::get(client, &self.name).await?;
         // A download that broke off after a header of comments must not delete an application.
         if is_blank && stored.as_ref().is_some_and(|record| !record.objects.is_empty()) {
-            self.fail("ParseManifestFailed", BLANK_FILE);
+            self.record_failure("ParseManifestFailed", BLANK_FILE);
             self.is_settled = true;
             return Ok(None);
         }
@@ -124,9 +125,9 @@ impl Addon {
         self.is_new_version |= stored.as_ref().is_none_or(|record| record.source.checksum != checksum);
         let local_source = Source { checksum, server: server.to_owned(), modified: self.file.modified };
         let mut record = stored.clone().unwrap_or_else(|| Record::new(&self.name, local_source.clone()));
-        let Some(source) = record.source.after(&local_source) else {
+        let Some(source) = record.source.effective_version(&local_source) else {
             let newer = &record.source.server;
-            self.fail(
+            self.record_failure(
                 "ManifestSuperseded",
                 format!("not applied, because server {newer:?} has a newer version; copy that file here, or touch this one"),
             );
@@ -197,7 +198,7 @@ impl Addon {
         path: &str,
         document: &mut Document,
     ) -> Result<()> {
-        let Some(live) = client.metadata(path).await? else { return Ok(()) };
+        let Some(live) = client.get_metadata(path).await? else { return Ok(()) };
         let count_restore = |manager: &str| {
             let count = self.restores.entry((path.to_owned(), manager.to_owned())).or_default();
             std::mem::replace(count, count.saturating_add(1))
@@ -208,14 +209,14 @@ impl Addon {
                 document.line, document.reference
             );
             if self.yielded.insert((path.to_owned(), manager)) {
-                self.notice("FieldsLeftToController", message);
+                self.record_notice("FieldsLeftToController", message);
             }
         }
         Ok(())
     }
 
     /// After all objects were applied, deletes those that no file declares any more.
-    pub async fn finish(
+    pub async fn prune_objects(
         &mut self,
         client: &mut ObjectClient,
         mut record: Record,
@@ -227,14 +228,14 @@ impl Addon {
                 return Ok(());
             }
             // Another server may have applied a newer version in the meantime.
-            let current = client.metadata(&record::path(&self.name)).await?;
+            let current = client.get_metadata(&record::path(&self.name)).await?;
             if current.is_none_or(|current| current.resource_version != record.resource_version) {
                 return Ok(());
             }
             record.objects.retain(|object| !self.declared.contains(object));
             let deleted = delete_objects(client, &record, declared_anywhere).await?;
             if !deleted.is_empty() {
-                self.notice(
+                self.record_notice(
                     "DeletedObjects",
                     format!("deleted what the file no longer has: {}", deleted.join(", ")),
                 );
@@ -264,7 +265,7 @@ pub(crate) async fn delete_objects(
         if declared.iter().any(|other| other.is_same(object, location.namespaced)) {
             continue;
         }
-        let live = client.metadata(&location.path).await.with_context(context)?;
+        let live = client.get_metadata(&location.path).await.with_context(context)?;
         let Some(live) = live.filter(|live| live.annotations.get(ADDON_KEY) == Some(&record.name)) else {
             continue;
         };

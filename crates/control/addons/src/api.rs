@@ -89,11 +89,11 @@ impl ObjectClient {
     pub async fn get<T: DeserializeOwned>(&self, path: &str, accept: &str) -> Result<Option<T>> {
         match self.send(http::Request::get(path).header(ACCEPT, accept), None).await? {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-            response => Ok(Some(serde_json::from_str(&response.map_err(explain)?)?)),
+            response => Ok(Some(serde_json::from_str(&response.map_err(describe_api_error)?)?)),
         }
     }
 
-    pub async fn metadata(&self, path: &str) -> Result<Option<Metadata>> {
+    pub async fn get_metadata(&self, path: &str) -> Result<Option<Metadata>> {
         Ok(self.get::<Envelope>(path, ONLY_METADATA).await?.map(|object| object.metadata))
     }
 
@@ -103,7 +103,9 @@ impl ObjectClient {
             http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
         match self.send(request, Some(object)).await? {
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(None),
-            response => Ok(Some(serde_json::from_str::<Envelope>(&response.map_err(explain)?)?.metadata)),
+            response => {
+                Ok(Some(serde_json::from_str::<Envelope>(&response.map_err(describe_api_error)?)?.metadata))
+            }
         }
     }
 
@@ -111,7 +113,7 @@ impl ObjectClient {
     pub async fn apply(&self, path: &str, object: &Value) -> Result<Metadata> {
         let uri = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
         let request = http::Request::patch(uri).header(CONTENT_TYPE, "application/apply-patch+yaml");
-        let response = self.send(request, Some(object)).await?.map_err(explain)?;
+        let response = self.send(request, Some(object)).await?.map_err(describe_api_error)?;
         Ok(serde_json::from_str::<Envelope>(&response)?.metadata)
     }
 
@@ -119,7 +121,7 @@ impl ObjectClient {
     pub async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value> {
         let request = http::Request::patch(format!("{path}?fieldManager={FIELD_MANAGER}"))
             .header(CONTENT_TYPE, "application/merge-patch+json");
-        Ok(serde_json::from_str(&self.send(request, Some(patch)).await?.map_err(explain)?)?)
+        Ok(serde_json::from_str(&self.send(request, Some(patch)).await?.map_err(describe_api_error)?)?)
     }
 
     /// Deletes the object with this UID, and its dependents.
@@ -130,7 +132,7 @@ impl ObjectClient {
         let request = http::Request::delete(path).header(CONTENT_TYPE, "application/json");
         match self.send(request, Some(&options)).await? {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-            response => response.map(drop).map_err(explain),
+            response => response.map(drop).map_err(describe_api_error),
         }
     }
 
@@ -158,7 +160,7 @@ impl ObjectClient {
     }
 }
 
-fn explain(error: kube::Error) -> anyhow::Error {
+fn describe_api_error(error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) => anyhow!("{}", status.message),
         other => other.into(),

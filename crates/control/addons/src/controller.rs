@@ -95,13 +95,13 @@ impl Controller {
         loop {
             // A new watch for each pass also follows a directory that was replaced.
             let watch = Watch::of_directory(&self.config.directory);
-            if self.scan() {
+            if self.scan_directory() {
                 backoff.reset();
             }
             if let Err(error) = self.sync().await {
                 tracing::warn!(error = format!("{error:#}"), "failed to sync add-ons; retrying");
             }
-            self.report();
+            self.report_outcomes();
             let mut delay = self.config.resync_interval;
             if self.has_disabled_objects || self.addons.values().any(|addon| !addon.is_settled) {
                 delay = delay.min(backoff.next_delay());
@@ -110,7 +110,7 @@ impl Controller {
             }
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                () = changed(watch) => {}
+                () = wait_for_change(watch) => {}
             }
         }
     }
@@ -120,12 +120,12 @@ impl Controller {
     }
 
     /// Follows the directory. Returns whether a file is new or has changed.
-    fn scan(&mut self) -> bool {
-        let Listing { mut files, errors, .. } = Listing::of(&self.config.directory);
+    fn scan_directory(&mut self) -> bool {
+        let Listing { mut files, errors, .. } = Listing::read(&self.config.directory);
         for error in errors.iter().filter(|error| !self.directory_errors.contains(error)) {
             tracing::error!(error, "cannot read a manifest");
             self.events.event(
-                &record::reference("manifests"),
+                &record::event_subject("manifests"),
                 EventType::Warning,
                 "ReadManifestFailed",
                 error,
@@ -163,10 +163,10 @@ impl Controller {
                     }
                 }
                 Ok(None) => {}
-                Err(error) => addon.fail("ApplyManifestFailed", error),
+                Err(error) => addon.record_failure("ApplyManifestFailed", error),
             }
         }
-        documents.stable_sort_by_key(|pending| pending.document.reference.rank());
+        documents.stable_sort_by_key(|pending| pending.document.reference.apply_order());
         let mut crd_deadline = Instant::now();
         for PendingDocument { name, index, mut document } in documents {
             let located = self.locate(&mut client, (&name, index), &document, crd_deadline).await;
@@ -177,7 +177,7 @@ impl Controller {
                 Err(error) => Err(error),
             };
             if let Err(error) = applied {
-                addon.fail(
+                addon.record_failure(
                     "ApplyManifestFailed",
                     format!("line {}: {}: {error:#}{}", document.line, document.reference, document.remark),
                 );
@@ -192,9 +192,9 @@ impl Controller {
             self.addons.values().flat_map(|addon| &addon.declared).cloned().collect();
         for (name, record) in records {
             if let Some(addon) = self.addons.get_mut(&name).filter(|addon| addon.problems.is_empty())
-                && let Err(error) = addon.finish(&mut client, record, &declared).await
+                && let Err(error) = addon.prune_objects(&mut client, record, &declared).await
             {
-                addon.fail("ApplyManifestFailed", error);
+                addon.record_failure("ApplyManifestFailed", error);
             }
         }
         if self.has_disabled_objects {
@@ -257,11 +257,11 @@ impl Controller {
     }
 
     /// Logs each file's outcome and records it as events, when it has changed.
-    fn report(&mut self) {
+    fn report_outcomes(&mut self) {
         for (name, addon) in &mut self.addons {
             for Problem { reason, message } in std::mem::take(&mut addon.notices) {
                 tracing::info!(reason, detail = message, "synced a manifest");
-                self.events.event(&record::reference(name), EventType::Normal, reason, message);
+                self.events.event(&record::event_subject(name), EventType::Normal, reason, message);
             }
             let problems = &addon.problems[..addon.problems.len().min(MAX_REPORTED)];
             let is_known = |(known, reported_at): &(Vec<Problem>, Instant)| {
@@ -270,7 +270,7 @@ impl Controller {
             if (problems.is_empty() && !addon.is_settled) || self.reported.get(name).is_some_and(is_known) {
                 continue;
             }
-            let subject = record::reference(name);
+            let subject = record::event_subject(name);
             for Problem { reason, message } in problems {
                 tracing::error!(error = message, "failed to apply a manifest");
                 self.events.event(&subject, EventType::Warning, reason, message);
@@ -286,7 +286,7 @@ impl Controller {
 }
 
 /// Waits for a change. Without a working watch, the periodic pass finds it.
-async fn changed(watch: std::io::Result<Watch>) {
+async fn wait_for_change(watch: std::io::Result<Watch>) {
     if let Err(error) = async { watch?.changed().await }.await {
         tracing::debug!(%error, "cannot watch the manifests directory");
         std::future::pending::<()>().await;

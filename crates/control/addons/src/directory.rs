@@ -66,7 +66,7 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    pub fn of(root: &Path) -> Self {
+    pub fn read(root: &Path) -> Self {
         let mut listing = Self::default();
         match listing.add_directory(root, root, 0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -141,7 +141,7 @@ mod tests {
         {
             std::fs::write(root.path().join(name), "").expect("written");
         }
-        let listing = Listing::of(root.path());
+        let listing = Listing::read(root.path());
         assert_eq!(listing.files.keys().collect::<Vec<_>>(), ["a.v1", "sub/b"]);
         assert_eq!(listing.skipped, ["c"]);
         assert!(

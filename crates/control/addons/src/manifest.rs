@@ -50,7 +50,8 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     let mut documents = Vec::new();
     for ManifestDocument { line, value, remark } in sources {
         let first = documents.len();
-        collect(value, line, &mut documents).map_err(|error| anyhow!("line {line}: {error}{remark}"))?;
+        collect_documents(value, line, &mut documents)
+            .map_err(|error| anyhow!("line {line}: {error}{remark}"))?;
         for document in documents[first..].iter_mut() {
             document.remark.clone_from(&remark);
         }
@@ -58,7 +59,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     Ok(Manifest { documents, is_blank })
 }
 
-fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<()> {
+fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<()> {
     if value.is_null() {
         return Ok(());
     }
@@ -69,14 +70,14 @@ fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Resu
         && let Some(Value::Array(items)) = value.get_mut("items")
     {
         for (index, item) in std::mem::take(items).into_iter().enumerate() {
-            collect(item, line, documents).map_err(|error| anyhow!("items[{index}]: {error}"))?;
+            collect_documents(item, line, documents).map_err(|error| anyhow!("items[{index}]: {error}"))?;
         }
         return Ok(());
     }
     if documents.len() >= MAX_OBJECTS {
         bail!("the file has more than {MAX_OBJECTS} objects");
     }
-    let reference = reference(&value)?;
+    let reference = object_ref(&value)?;
     if let Some(metadata) = value["metadata"].as_object_mut() {
         metadata.retain(|field, _| !SERVER_FIELDS.contains(&field.as_str()));
     }
@@ -84,7 +85,7 @@ fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Resu
     Ok(())
 }
 
-fn reference(object: &Value) -> Result<ObjectRef> {
+fn object_ref(object: &Value) -> Result<ObjectRef> {
     let metadata = &object["metadata"];
     let path_field = |field: &str, value: &Value, segments: usize| match value {
         Value::Null => Err(anyhow!("{field}: Required value")),

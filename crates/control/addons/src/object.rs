@@ -39,7 +39,7 @@ impl ObjectRef {
 
     /// Objects are applied in this order. Admission reads classes and limits only when it admits an object, so they come
     /// early. Webhooks and APIServices come last, because they fail requests until their pods run.
-    pub fn rank(&self) -> u8 {
+    pub fn apply_order(&self) -> u8 {
         match (self.group(), self.kind.as_str()) {
             _ if self.holds_others() => 0,
             (_, "IngressClass" | "StorageClass" | "PriorityClass" | "RuntimeClass") => 1,
@@ -71,7 +71,8 @@ mod tests {
         let ranks = in_order.map(|(api_version, kind)| {
             let namespace = String::new();
             let name = String::new();
-            ObjectRef { api_version: api_version.to_owned(), kind: kind.to_owned(), namespace, name }.rank()
+            ObjectRef { api_version: api_version.to_owned(), kind: kind.to_owned(), namespace, name }
+                .apply_order()
         });
         assert!(ranks.is_sorted_by(|earlier, later| earlier < later), "{ranks:?}");
     }

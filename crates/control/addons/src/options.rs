@@ -32,7 +32,7 @@ pub struct AddonFlags {
     pub traefik_image: Option<String>,
 }
 
-fn image(text: &str) -> Result<String> {
+fn parse_image(text: &str) -> Result<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./:@_-[]".contains(&byte));
     if is_valid && (1..=512).contains(&text.len()) && !text.contains("://") {
         return Ok(text.to_owned());
@@ -60,7 +60,7 @@ impl AddonFlags {
         if !has_traefik && self.traefik_image.is_some() {
             tracing::warn!("--traefik-image has no effect without --enable traefik");
         }
-        let listing = Listing::of(&directory);
+        let listing = Listing::read(&directory);
         for selector in disabled {
             check_disabled(selector, &listing, components)?;
         }

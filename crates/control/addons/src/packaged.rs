@@ -21,7 +21,7 @@ pub(crate) fn has_traefik(directory: &Path) -> bool {
 /// Writes the manifest unless it is current, or the user has taken the file over.
 pub(crate) fn write_traefik(directory: &Path, image: &str) -> io::Result<()> {
     let path = traefik_path(directory);
-    let wanted = traefik(image);
+    let wanted = traefik_manifest(image);
     match std::fs::read(&path) {
         Ok(bytes) if bytes == wanted.as_bytes() => Ok(()),
         Ok(bytes) if !bytes.starts_with(MARKER) => {
@@ -33,6 +33,6 @@ pub(crate) fn write_traefik(directory: &Path, image: &str) -> io::Result<()> {
     }
 }
 
-fn traefik(image: &str) -> String {
+fn traefik_manifest(image: &str) -> String {
     TEMPLATE.replace("TRAEFIK_IMAGE", &serde_json::Value::from(image).to_string())
 }

@@ -29,7 +29,7 @@ pub(crate) struct Source {
 
 impl Source {
     /// The version that counts once a server has seen `own`; `None` if `own` is outdated.
-    pub fn after(&self, own: &Source) -> Option<Source> {
+    pub fn effective_version(&self, own: &Source) -> Option<Source> {
         if own.checksum == self.checksum {
             return Some(self.clone());
         }
@@ -129,7 +129,7 @@ pub(crate) fn path(name: &str) -> String {
 }
 
 /// The subject of an add-on's events.
-pub(crate) fn reference(name: &str) -> ObjectReference {
+pub(crate) fn event_subject(name: &str) -> ObjectReference {
     ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("ConfigMap".to_owned()),
@@ -150,10 +150,10 @@ mod tests {
     #[test]
     fn the_newest_file_counts_and_its_server_may_go_back() {
         let recorded = source("x", "a", 20);
-        assert_eq!(recorded.after(&source("x", "b", 30)), Some(recorded.clone()));
-        assert_eq!(recorded.after(&source("y", "b", 30)), Some(source("y", "b", 30)));
-        assert_eq!(recorded.after(&source("y", "b", 20)), None);
-        assert_eq!(recorded.after(&source("y", "a", 10)), Some(source("y", "a", 20)));
+        assert_eq!(recorded.effective_version(&source("x", "b", 30)), Some(recorded.clone()));
+        assert_eq!(recorded.effective_version(&source("y", "b", 30)), Some(source("y", "b", 30)));
+        assert_eq!(recorded.effective_version(&source("y", "b", 20)), None);
+        assert_eq!(recorded.effective_version(&source("y", "a", 10)), Some(source("y", "a", 20)));
     }
 
     #[test]

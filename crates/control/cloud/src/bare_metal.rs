@@ -30,8 +30,8 @@ pub struct BareMetalConfig {
 
 impl BareMetalConfig {
     /// The first pool that overlaps a range or an address. Nodes would announce addresses that are in use elsewhere.
-    pub fn overlap(&self, range: &str) -> Result<Option<&str>, PoolError> {
-        let other = Range::whole(range)?;
+    pub fn overlapping_pool(&self, range: &str) -> Result<Option<&str>, PoolError> {
+        let other = Range::parse_whole(range)?;
         for pool in &self.pools {
             let own = Range::parse(pool)?;
             if own.first <= other.last && other.first <= own.last {
@@ -69,14 +69,14 @@ impl std::fmt::Display for Range {
 impl Range {
     /// Parses the allocatable addresses of a pool.
     fn parse(text: &str) -> Result<Self, PoolError> {
-        let Self { first, last } = Self::whole(text)?;
+        let Self { first, last } = Self::parse_whole(text)?;
         // Exclude the network and broadcast addresses, except in a /31 or /32.
         let inner = u32::from(text.contains('/') && last - first > 1);
         Ok(Self { first: first + inner, last: last - inner })
     }
 
     /// Parses a range, including its network and broadcast addresses.
-    fn whole(text: &str) -> Result<Self, PoolError> {
+    fn parse_whole(text: &str) -> Result<Self, PoolError> {
         let syntax = || PoolError::Syntax(text.to_owned());
         let address = |text: &str| text.trim().parse::<Ipv4Addr>().map(u32::from).map_err(|_| syntax());
         let range = if let Some((first, last)) = text.split_once('-') {
@@ -118,17 +118,17 @@ impl Pools {
         self.ranges.iter().map(Range::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    fn of(&self, service: &ServiceId) -> Option<u32> {
+    fn address_of(&self, service: &ServiceId) -> Option<u32> {
         self.held.iter().find(|(_, holder)| holder.uid == service.uid).map(|(address, _)| *address)
     }
 
     fn allocate(&mut self, service: &ServiceId, requested: Option<&str>) -> ProviderResult<Ipv4Addr> {
-        let current = self.of(service);
+        let current = self.address_of(service);
         let address = match requested {
-            Some(requested) => self.requested(service, requested)?,
+            Some(requested) => self.validate_requested(service, requested)?,
             None => match current.filter(|address| self.contains(*address)) {
                 Some(address) => address,
-                None => self.free()?,
+                None => self.find_free()?,
             },
         };
         self.held.retain(|held, holder| holder.uid != service.uid || *held == address);
@@ -136,7 +136,7 @@ impl Pools {
         Ok(address.into())
     }
 
-    fn requested(&self, service: &ServiceId, requested: &str) -> ProviderResult<u32> {
+    fn validate_requested(&self, service: &ServiceId, requested: &str) -> ProviderResult<u32> {
         let refuse = |message: String| Err(ProviderError::Permanent(message));
         let Ok(address) = requested.parse::<Ipv4Addr>() else {
             return refuse(format!("loadBalancerIP {requested:?} is not an IPv4 address"));
@@ -152,7 +152,7 @@ impl Pools {
         }
     }
 
-    fn free(&self) -> ProviderResult<u32> {
+    fn find_free(&self) -> ProviderResult<u32> {
         for range in &self.ranges {
             let mut next = range.first;
             // Allocated addresses are sorted, so the first gap is free.
@@ -345,9 +345,9 @@ mod tests {
             ("198.51.0.0/16", Some(texts[1])),
             ("10.42.0.0/16", None),
         ] {
-            assert_eq!(config.overlap(other), Ok(pool), "{other}");
+            assert_eq!(config.overlapping_pool(other), Ok(pool), "{other}");
         }
-        assert_eq!(config.overlap("x"), Err(PoolError::Syntax("x".to_owned())));
+        assert_eq!(config.overlapping_pool("x"), Err(PoolError::Syntax("x".to_owned())));
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub enum ConfigError {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     bare_metal: Option<BareMetalConfig>,
     aws: Option<AwsConfig>,
 }
@@ -87,7 +87,7 @@ pub async fn provider(
     cluster_name: &str,
     environment: &Environment,
 ) -> Result<Arc<dyn Provider>, ConfigError> {
-    let file = || yaml::from_str::<File>(text).map_err(|error| ConfigError::Syntax(error.to_string()));
+    let file = || yaml::from_str::<ConfigFile>(text).map_err(|error| ConfigError::Syntax(error.to_string()));
     match name {
         "bare-metal" => {
             Ok(Arc::new(BareMetal::new(&file()?.bare_metal.unwrap_or_default()).map_err(ConfigError::Pool)?))

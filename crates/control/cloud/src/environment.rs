@@ -53,7 +53,11 @@ impl SettingError {
 }
 
 /// Validates an endpoint's URL, and returns it without a trailing slash.
-pub fn endpoint(field: &str, configured: Option<&str>, default: &str) -> Result<String, SettingError> {
+pub fn validate_endpoint(
+    field: &str,
+    configured: Option<&str>,
+    default: &str,
+) -> Result<String, SettingError> {
     let text = configured.unwrap_or(default);
     let is_valid = text.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https"))
@@ -86,7 +90,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_http_urls_without_credentials() {
-        let checked = |text| endpoint("field", Some(text), "").map_err(|error| error.to_string());
+        let checked = |text| validate_endpoint("field", Some(text), "").map_err(|error| error.to_string());
         assert_eq!(checked("http://127.0.0.1:1/").as_deref(), Ok("http://127.0.0.1:1"));
         assert_eq!(checked("https://[::1]/v1/").as_deref(), Ok("https://[::1]/v1"));
         for text in

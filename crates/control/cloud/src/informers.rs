@@ -15,11 +15,11 @@ pub(crate) struct Informers {
 
 impl Informers {
     pub(crate) fn start(context: &Context) -> Self {
-        Self { nodes: follow(context), services: follow(context) }
+        Self { nodes: start_informer(context), services: start_informer(context) }
     }
 }
 
-pub(crate) fn follow<K>(context: &Context) -> Informer<K>
+pub(crate) fn start_informer<K>(context: &Context) -> Informer<K>
 where
     K: Object + kube::Resource<DynamicType = ()>,
 {

@@ -83,7 +83,7 @@ impl ProviderBackoff {
     }
 
     /// Converts a reconciler's result to the workqueue's next step.
-    pub(crate) fn settle(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
+    pub(crate) fn next_step(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         match result {
             Ok(next) => {
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn provider_errors_back_off_and_honour_throttling() {
         let retries = ProviderBackoff::new(Duration::from_secs(5));
-        let wait = |error: ProviderError| match retries.settle("k", Err(error.into())) {
+        let wait = |error: ProviderError| match retries.next_step("k", Err(error.into())) {
             Ok(Next::After(delay)) => delay.as_secs(),
             other => panic!("{other:?}"),
         };
@@ -130,7 +130,7 @@ mod tests {
         };
         assert_eq!([wait(throttled(42)), wait(throttled(1))], [42, 5]);
         assert_eq!(wait(ProviderError::Permanent("x".to_owned())), 300);
-        assert!(matches!(retries.settle("k", Ok(Next::Done)), Ok(Next::Done)));
+        assert!(matches!(retries.next_step("k", Ok(Next::Done)), Ok(Next::Done)));
         let refusals =
             [ProviderError::Unauthenticated, ProviderError::Forbidden, ProviderError::QuotaExceeded];
         assert_eq!(refusals.map(|refusal| wait(refusal("x".to_owned()))), [5, 10, 20]);

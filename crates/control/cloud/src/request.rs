@@ -153,7 +153,7 @@ pub fn escape(text: &str) -> String {
 }
 
 /// Encodes a form or a query.
-pub fn form(fields: &[(&str, &str)]) -> String {
+pub fn encode_form(fields: &[(&str, &str)]) -> String {
     let pairs: Vec<String> =
         fields.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value))).collect();
     pairs.join("&")

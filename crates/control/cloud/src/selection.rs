@@ -33,7 +33,7 @@ impl Selection {
         Ok(Self { disabled: KNOWN.into_iter().filter(is_disabled).map(|(name, _)| name).collect() })
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
         !self.disabled.contains(&name)
     }
 }
@@ -47,7 +47,7 @@ mod tests {
         let running = |list: &str| {
             let selection = Selection::new(&list.split(',').map(str::to_owned).collect::<Vec<_>>());
             selection
-                .map(|selection| KNOWN.map(|(name, _)| selection.has(name)))
+                .map(|selection| KNOWN.map(|(name, _)| selection.is_enabled(name)))
                 .map_err(|error| error.to_string())
         };
         assert_eq!(running("*,-route,node-route-controller"), Ok([true, true, false, true, true]));

@@ -48,17 +48,17 @@ pub trait AnyInformer: Send + Sync {
     fn reached(&self, revision: u64) -> BoxFuture<'_, ()>;
 }
 
-fn any<K: Object>(object: Arc<K>) -> Arc<dyn AnyObject> {
+fn erase_type<K: Object>(object: Arc<K>) -> Arc<dyn AnyObject> {
     object
 }
 
 impl<K: Object> AnyInformer for Informer<K> {
     fn get(&self, key: &ObjectKey) -> Option<Arc<dyn AnyObject>> {
-        self.get(key).map(any)
+        self.get(key).map(erase_type)
     }
 
     fn list(&self) -> Vec<Arc<dyn AnyObject>> {
-        self.list().into_iter().map(any).collect()
+        self.list().into_iter().map(erase_type).collect()
     }
 
     fn count(&self, namespace: &str) -> usize {
@@ -67,8 +67,8 @@ impl<K: Object> AnyInformer for Informer<K> {
 
     fn on_change(&self, handler: Handler) {
         self.on_change(move |change| {
-            let old = change.old.cloned().map(any);
-            let new = change.new.cloned().map(any);
+            let old = change.old.cloned().map(erase_type);
+            let new = change.new.cloned().map(erase_type);
             handler(Change { old: old.as_ref(), new: new.as_ref() });
         });
     }

@@ -28,7 +28,7 @@ pub(crate) fn is_conflict(error: &kube::Error) -> bool {
 }
 
 /// The namespace is terminating and rejects new objects.
-pub(crate) fn namespace_terminates(error: &kube::Error) -> bool {
+pub(crate) fn is_namespace_terminating(error: &kube::Error) -> bool {
     let kube::Error::Api(status) = error else { return false };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
     causes.any(|cause| cause.reason == "NamespaceTerminating")

@@ -35,19 +35,19 @@ impl Batching {
         Self { max_delay, due: Mutex::default() }
     }
 
-    fn due(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Instant>> {
+    fn deadlines(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Instant>> {
         self.due.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How long the key's write must still wait; `None` if it is due. The wait starts with the first call, so further
     /// changes do not prolong it. The caller requeues the key.
-    pub(crate) fn wait(&self, key: &ObjectKey, urgent: bool) -> Option<Duration> {
-        let mut all = self.due();
+    pub(crate) fn remaining_delay(&self, key: &ObjectKey, urgent: bool) -> Option<Duration> {
+        let mut all = self.deadlines();
         let now = Instant::now();
         match all.get(key).copied() {
             Some(due) if !urgent && due > now => Some(due - now),
             None if !urgent => {
-                let delay = times(DELAY_PER_OBJECT, all.len()).clamp(MIN_DELAY, self.max_delay);
+                let delay = multiply(DELAY_PER_OBJECT, all.len()).clamp(MIN_DELAY, self.max_delay);
                 all.insert(key.clone(), now + delay);
                 Some(delay)
             }
@@ -60,18 +60,18 @@ impl Batching {
 
     /// Forgets a key that has nothing to write.
     pub(crate) fn forget(&self, key: &ObjectKey) {
-        self.due().remove(key);
+        self.deadlines().remove(key);
     }
 }
 
-fn times(duration: Duration, count: usize) -> Duration {
+fn multiply(duration: Duration, count: usize) -> Duration {
     duration.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 /// Spaces the reconciles of a key that reads `size` pods or nodes, so that their cost does not grow with its square.
 pub(crate) fn pace(queue: &WorkQueue<ObjectKey>, key: &ObjectKey, size: usize) {
     if size >= MIN_PACED_SIZE {
-        queue.rest(key, times(REST_PER_ITEM, size).min(MAX_REST));
+        queue.rest(key, multiply(REST_PER_ITEM, size).min(MAX_REST));
     }
 }
 
@@ -86,21 +86,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_waits_once_unless_it_is_urgent() {
         let batching = Batching::new(MAX_STATUS_DELAY);
-        assert_eq!(batching.wait(&key(0), true), None);
-        assert_eq!(batching.wait(&key(0), false), Some(MIN_DELAY));
+        assert_eq!(batching.remaining_delay(&key(0), true), None);
+        assert_eq!(batching.remaining_delay(&key(0), false), Some(MIN_DELAY));
         tokio::time::advance(MIN_DELAY / 2).await;
-        assert_eq!(batching.wait(&key(0), false), Some(MIN_DELAY / 2), "further changes do not prolong it");
+        assert_eq!(
+            batching.remaining_delay(&key(0), false),
+            Some(MIN_DELAY / 2),
+            "further changes do not prolong it"
+        );
         tokio::time::advance(MIN_DELAY / 2).await;
-        assert_eq!(batching.wait(&key(0), false), None);
-        assert_eq!(batching.wait(&key(0), false), Some(MIN_DELAY));
-        assert_eq!(batching.wait(&key(0), true), None);
-        assert!(batching.due().is_empty());
+        assert_eq!(batching.remaining_delay(&key(0), false), None);
+        assert_eq!(batching.remaining_delay(&key(0), false), Some(MIN_DELAY));
+        assert_eq!(batching.remaining_delay(&key(0), true), None);
+        assert!(batching.deadlines().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_grows_with_the_burst_up_to_a_limit() {
         let batching = Batching::new(MAX_ENDPOINT_DELAY);
-        let delays: Vec<_> = (0..200).filter_map(|number| batching.wait(&key(number), false)).collect();
+        let delays: Vec<_> =
+            (0..200).filter_map(|number| batching.remaining_delay(&key(number), false)).collect();
         assert_eq!(
             [delays[0], delays[20], delays[199]],
             [MIN_DELAY, Duration::from_secs(1), MAX_ENDPOINT_DELAY]

@@ -1,7 +1,7 @@
 //! Adoption and release by controller reference: an owner adopts orphans that its selector matches, and releases
 //! dependents that it no longer matches.
 //!
-//! [`sort`] decides. The patches include the dependent's UID, so they never affect another object of the same name.
+//! [`group_by_ownership`] decides. The patches include the dependent's UID, so they never affect another object of the same name.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
 }
 
 /// Whether two states are of one object, with the same labels and owners.
-pub(crate) fn same_claim(old: &ObjectMeta, new: &ObjectMeta) -> bool {
+pub(crate) fn same_for_ownership(old: &ObjectMeta, new: &ObjectMeta) -> bool {
     old.uid == new.uid && old.owner_references == new.owner_references && old.labels == new.labels
 }
 
@@ -70,19 +70,19 @@ pub(crate) fn ownership(owner: &ObjectMeta, selector: &LabelSelector, object: &O
 
 /// Objects grouped by [`Ownership`].
 #[derive(Debug, PartialEq)]
-pub(crate) struct Claims<K> {
+pub(crate) struct OwnershipGroups<K> {
     pub owned: Vec<Arc<K>>,
     pub adopt: Vec<Arc<K>>,
     pub release: Vec<Arc<K>>,
 }
 
 /// Groups objects by their relation to an owner.
-pub(crate) fn sort<'a, K: kube::Resource + 'a>(
+pub(crate) fn group_by_ownership<'a, K: kube::Resource + 'a>(
     owner: &ObjectMeta,
     selector: &LabelSelector,
     objects: impl IntoIterator<Item = &'a Arc<K>>,
-) -> Claims<K> {
-    let mut claims = Claims { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+) -> OwnershipGroups<K> {
+    let mut claims = OwnershipGroups { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in objects {
         match ownership(owner, selector, object.meta()) {
             Ownership::Owned => claims.owned.push(object.clone()),
@@ -96,7 +96,7 @@ pub(crate) fn sort<'a, K: kube::Resource + 'a>(
 
 /// Why adoption failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CannotAdopt {
+pub(crate) enum AdoptionError {
     /// The cache is stale: the owner was replaced or is being deleted.
     #[error("cannot adopt: the owner was deleted or replaced")]
     OwnerChanged,
@@ -107,36 +107,36 @@ pub(crate) enum CannotAdopt {
 
 /// Adopts and releases, calling `record_write` for each write, and returns the owner's dependents. Before adopting, it checks
 /// with a live read that the owner still exists.
-pub(crate) async fn settle<O, K>(
+pub(crate) async fn adopt_and_release<O, K>(
     owners: &Api<O>,
     owner: &O,
     objects: &Api<K>,
-    claims: Claims<K>,
+    claims: OwnershipGroups<K>,
     record_write: impl Fn(&K),
-) -> Result<Vec<Arc<K>>, CannotAdopt>
+) -> Result<Vec<Arc<K>>, AdoptionError>
 where
     O: Object + kube::Resource<DynamicType = ()>,
     K: Object,
 {
-    settle_with(owners, owner, objects, claims, None, record_write).await
+    adopt_and_release_with(owners, owner, objects, claims, None, record_write).await
 }
 
-/// As [`settle`], also adding a finalizer on adoption and removing it on release.
-pub(crate) async fn settle_with<O, K>(
+/// As [`adopt_and_release`], also adding a finalizer on adoption and removing it on release.
+pub(crate) async fn adopt_and_release_with<O, K>(
     owners: &Api<O>,
     owner: &O,
     objects: &Api<K>,
-    claims: Claims<K>,
+    claims: OwnershipGroups<K>,
     finalizer: Option<&str>,
     record_write: impl Fn(&K),
-) -> Result<Vec<Arc<K>>, CannotAdopt>
+) -> Result<Vec<Arc<K>>, AdoptionError>
 where
     O: Object + kube::Resource<DynamicType = ()>,
     K: Object,
 {
     let mut owned = claims.owned;
     if !claims.adopt.is_empty() {
-        recheck(owners, owner.meta()).await?;
+        confirm_can_adopt(owners, owner.meta()).await?;
     }
     let reference = owner_reference(owner);
     // One object that cannot be written holds up its owner, but not the adoption or release of the others.
@@ -174,7 +174,7 @@ where
     failure.map_or(Ok(owned), |error| Err(error.into()))
 }
 
-async fn recheck<K>(owners: &Api<K>, owner: &ObjectMeta) -> Result<(), CannotAdopt>
+async fn confirm_can_adopt<K>(owners: &Api<K>, owner: &ObjectMeta) -> Result<(), AdoptionError>
 where
     K: Object,
 {

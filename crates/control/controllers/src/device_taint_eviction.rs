@@ -74,7 +74,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
     });
     let queue = claim_queue.clone();
     let by_pool = claims.index(|claim| {
-        let pools = results(claim).iter().map(|result| pool_key(&result.driver, &result.pool));
+        let pools = allocation_results(claim).iter().map(|result| pool_key(&result.driver, &result.pool));
         pools.collect_btree::<BTreeSet<_>>().into_iter().collect()
     });
     slices.on_change(move |change: Change<'_, ResourceSlice>| {
@@ -111,11 +111,11 @@ fn pool_key(driver: &str, pool: &str) -> String {
     format!("{driver}/{pool}")
 }
 
-fn results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
+fn allocation_results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
     resource_claims::allocation(claim).map(resource_claims::results).unwrap_or_default()
 }
 
-fn selects(rule: &DeviceTaintRule, result: &DeviceRequestAllocationResult) -> bool {
+fn rule_selects(rule: &DeviceTaintRule, result: &DeviceRequestAllocationResult) -> bool {
     device_taints::selects(rule, &result.driver, &result.pool, &result.device)
 }
 
@@ -125,7 +125,7 @@ fn eviction_time(taint: &DeviceTaint, result: &DeviceRequestAllocationResult) ->
 
 impl Controller {
     /// The scheduled pods that use a claim and are not terminating.
-    fn users(&self, claim: &ResourceClaim) -> Vec<Arc<PartialPod>> {
+    fn pods_using(&self, claim: &ResourceClaim) -> Vec<Arc<PartialPod>> {
         let namespace = ObjectKey::of(claim).namespace;
         let pods = resource_claims::consumers(claim).iter().filter_map(|consumer| {
             let pod = self.pods.get(&ObjectKey::new(namespace.as_str(), consumer.name.as_str()));
@@ -135,7 +135,7 @@ impl Controller {
     }
 
     /// When the first of a device's taints evicts.
-    fn deadline(
+    fn eviction_deadline(
         &self,
         result: &DeviceRequestAllocationResult,
         rules: &[Arc<DeviceTaintRule>],
@@ -147,14 +147,17 @@ impl Controller {
         let own = devices
             .filter(|device| device.name == result.device)
             .flat_map(|device| device.taints.iter().flatten());
-        let added = rules.iter().filter(|rule| selects(rule, result)).map(|rule| &rule.spec.taint);
+        let added = rules.iter().filter(|rule| rule_selects(rule, result)).map(|rule| &rule.spec.taint);
         own.chain(added).filter_map(|taint| eviction_time(taint, result)).min()
     }
 
     async fn sync_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(claim) = self.claims.get(key) else { return Ok(Next::Done) };
         let rules = self.rules.list();
-        let deadline = results(&claim).iter().filter_map(|result| self.deadline(result, &rules)).min();
+        let deadline = allocation_results(&claim)
+            .iter()
+            .filter_map(|result| self.eviction_deadline(result, &rules))
+            .min();
         let Some(deadline) = deadline else { return Ok(Next::Done) };
         let now = self.context.clock.now();
         if deadline > now {
@@ -164,8 +167,8 @@ impl Controller {
         }
         // A pod whose deletion is refused must not keep the others on the device.
         let mut result = Ok(Next::Done);
-        for pod in self.users(&claim) {
-            result = finalizers::written(self.evict(&pod, now).await).and(result);
+        for pod in self.pods_using(&claim) {
+            result = finalizers::next_after_write(self.evict(&pod, now).await).and(result);
         }
         result
     }
@@ -203,11 +206,11 @@ impl Controller {
         let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
         let mut claims = self.claims.list();
         claims.retain(|claim| {
-            results(claim)
+            allocation_results(claim)
                 .iter()
-                .any(|result| selects(&rule, result) && eviction_time(&taint, result).is_some())
+                .any(|result| rule_selects(&rule, result) && eviction_time(&taint, result).is_some())
         });
-        let pods = claims.iter().flat_map(|claim| self.users(claim)).map(|pod| ObjectKey::of(&*pod));
+        let pods = claims.iter().flat_map(|claim| self.pods_using(claim)).map(|pod| ObjectKey::of(&*pod));
         let pods = pods.collect_btree::<BTreeSet<_>>().len();
         let (status, reason, message) = match (evicts, pods) {
             (false, _) => {
@@ -231,7 +234,7 @@ impl Controller {
             let mut rule = DeviceTaintRule::clone(&rule);
             rule.status.get_or_insert_default().conditions = Some(conditions);
             let api: Api<DeviceTaintRule> = Api::all(self.context.client.clone());
-            finalizers::written(api.replace_status(&key.name, &PostParams::default(), &rule).await)?;
+            finalizers::next_after_write(api.replace_status(&key.name, &PostParams::default(), &rule).await)?;
         }
         // A pod with a temporary toleration can be scheduled to a tainted device at any time.
         Ok(if evicts { Next::After(STATUS_INTERVAL) } else { Next::Done })

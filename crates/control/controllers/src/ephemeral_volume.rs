@@ -106,7 +106,7 @@ impl Controller {
         }
         let mut done = Ok(Next::Done);
         for (volume, template) in templates(&pod) {
-            if let Err(error) = self.ensure(&pod, &claim_for(&pod, volume, template)).await {
+            if let Err(error) = self.ensure_pvc(&pod, &claim_for(&pod, volume, template)).await {
                 let note = format!("ephemeral volume {volume}: {error}");
                 self.events.event(&reference(&*pod), EventType::Warning, "FailedBinding", note);
                 if let Error::Create { .. } = error {
@@ -117,7 +117,7 @@ impl Controller {
         done
     }
 
-    async fn ensure(&self, pod: &PartialPod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn ensure_pvc(&self, pod: &PartialPod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
         let key = ObjectKey::of(wanted);
         if let Some(known) = self.claims.get(&key) {
             return volumes::made_for(pod, &known).map_err(Error::Foreign);
@@ -126,7 +126,7 @@ impl Controller {
         let create_error = |source| Error::Create { claim: key.name.clone(), source };
         match api.create(&PostParams::default(), wanted).await {
             Ok(_) => Ok(()),
-            Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
+            Err(error) if api_errors::is_namespace_terminating(&error) => Ok(()),
             // Created by us and not yet observed, or by another client.
             Err(error) if api_errors::is_already_exists(&error) => {
                 match api.get_opt(&key.name).await.map_err(create_error)? {

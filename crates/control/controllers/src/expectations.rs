@@ -2,7 +2,7 @@
 //! update is observed when the cache reaches its revision; a delete, when the object is missing or terminating in the
 //! cache.
 //!
-//! A write whose response was lost may have taken effect. [`Expectations::resolve`] then reads the API and waits for
+//! A write whose response was lost may have taken effect. [`Expectations::resolve_unknown_writes`] then reads the API and waits for
 //! the result as if the response had arrived. Not covered: requests that the server executes only after that read; and
 //! updates, whose resourceVersion precondition rejects a repeat.
 //!
@@ -26,7 +26,7 @@ use crate::{api_errors, controller_ref};
 pub(crate) const AWAIT_CACHE: Next = Next::After(Duration::from_secs(30));
 
 /// The body for [`Expectations::create_encoded`].
-pub(crate) fn encoded(object: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode_body(object: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(object).expect("a typed object is always JSON")
 }
 
@@ -47,15 +47,15 @@ struct UnknownWrites {
 }
 
 impl Expectations {
-    fn deleted(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, BTreeSet<String>>> {
+    fn pending_deletions(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, BTreeSet<String>>> {
         self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn unknown(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, UnknownWrites>> {
+    fn unknown_writes(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, UnknownWrites>> {
         self.unknown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates an object for the key. If the response is lost, [`Expectations::resolve`] looks it up before the next
+    /// Creates an object for the key. If the response is lost, [`Expectations::resolve_unknown_writes`] looks it up before the next
     /// reconcile.
     pub(crate) async fn create<K>(&self, key: &ObjectKey, api: &Api<K>, object: &K) -> kube::Result<K>
     where
@@ -82,7 +82,7 @@ impl Expectations {
         match version {
             Ok(version) => self.written.note(key.clone(), version.as_deref()),
             Err(error) if api_errors::outcome_is_unknown(error) => {
-                self.unknown().entry(key.clone()).or_default().created = true;
+                self.unknown_writes().entry(key.clone()).or_default().created = true;
             }
             Err(_) => {}
         }
@@ -107,17 +107,21 @@ impl Expectations {
             Err(error) if api_errors::is_not_found(&error) => {}
             Err(error) => {
                 if api_errors::outcome_is_unknown(&error) {
-                    self.unknown().entry(key.clone()).or_default().deleted.insert(name.to_owned(), uid);
+                    self.unknown_writes()
+                        .entry(key.clone())
+                        .or_default()
+                        .deleted
+                        .insert(name.to_owned(), uid);
                 }
                 return Err(error);
             }
         }
-        self.deleted_uid(key, uid);
+        self.expect_deletion(key, uid);
         Ok(())
     }
 
     /// Writes the status of the key's own object, and returns whether it did. After a conflict the cache is stale, and
-    /// [`Expectations::met`] waits for the current revision.
+    /// [`Expectations::are_satisfied`] waits for the current revision.
     pub(crate) async fn write_status<K>(
         &self,
         key: &ObjectKey,
@@ -128,11 +132,11 @@ impl Expectations {
         K: Object + Serialize,
     {
         match api.put_status(&key.name, changed).await {
-            Ok(written) => self.note(key, &written),
+            Ok(written) => self.expect_written(key, &written),
             Err(error) if api_errors::is_not_found(&error) => return Ok(false),
             Err(error) if api_errors::is_conflict(&error) => {
                 if let Some(live) = api.get_opt(&key.name).await? {
-                    self.wrote(key, &live);
+                    self.expect_write(key, &live);
                 }
                 return Ok(false);
             }
@@ -141,10 +145,10 @@ impl Expectations {
         Ok(true)
     }
 
-    /// Reads the outcome of the key's writes whose responses were lost, for [`Expectations::met`] to wait for. `owner`
+    /// Reads the outcome of the key's writes whose responses were lost, for [`Expectations::are_satisfied`] to wait for. `owner`
     /// is the UID of the key's object, and `selector` matches the objects that it creates. If the reads fail, the
     /// outcome stays unknown.
-    pub(crate) async fn resolve<K>(
+    pub(crate) async fn resolve_unknown_writes<K>(
         &self,
         key: &ObjectKey,
         api: &Api<K>,
@@ -154,12 +158,12 @@ impl Expectations {
     where
         K: Object,
     {
-        let Some(writes) = self.unknown().get(key).cloned() else { return Ok(()) };
+        let Some(writes) = self.unknown_writes().get(key).cloned() else { return Ok(()) };
         // Neither read names a resourceVersion, so both show all that was written before them.
         for (name, uid) in writes.deleted {
             match crate::live::get(api, &name).await? {
-                Some(object) if object.meta().uid.as_ref() == Some(&uid) => self.wrote(key, &object),
-                Some(_) | None => self.deleted_uid(key, uid),
+                Some(object) if object.meta().uid.as_ref() == Some(&uid) => self.expect_write(key, &object),
+                Some(_) | None => self.expect_deletion(key, uid),
             }
         }
         if writes.created {
@@ -167,32 +171,32 @@ impl Expectations {
             let owned =
                 live.items.iter().filter(|object| controller_ref::is_controlled_by(object.meta(), owner));
             for object in owned {
-                self.wrote(key, object);
+                self.expect_write(key, object);
             }
         }
-        self.unknown().remove(key);
+        self.unknown_writes().remove(key);
         Ok(())
     }
 
     /// Records the response to a create or update.
-    pub(crate) fn wrote<K: kube::Resource>(&self, key: &ObjectKey, object: &K) {
+    pub(crate) fn expect_write<K: kube::Resource>(&self, key: &ObjectKey, object: &K) {
         self.written.note(key.clone(), object.meta().resource_version.as_deref());
     }
 
-    /// As [`Expectations::wrote`], for a response that was not decoded.
-    pub(crate) fn note(&self, key: &ObjectKey, written: &Written) {
+    /// As [`Expectations::expect_write`], for a response that was not decoded.
+    pub(crate) fn expect_written(&self, key: &ObjectKey, written: &Written) {
         self.written.note(key.clone(), written.resource_version.as_deref());
     }
 
     /// Records the deletion of the object with this UID.
-    pub(crate) fn deleted_uid(&self, key: &ObjectKey, uid: impl Into<String>) {
-        self.deleted().entry(key.clone()).or_default().insert(uid.into());
+    pub(crate) fn expect_deletion(&self, key: &ObjectKey, uid: impl Into<String>) {
+        self.pending_deletions().entry(key.clone()).or_default().insert(uid.into());
     }
 
     /// Whether a cache at `revision` shows all writes. `alive` tells whether the cache still has a UID as not deleted;
     /// it must use objects that were read after `revision`.
-    pub(crate) fn met(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
-        let mut deleted = self.deleted();
+    pub(crate) fn are_satisfied(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
+        let mut deleted = self.pending_deletions();
         let deletions_observed = deleted.get_mut(key).is_none_or(|uids| {
             uids.retain(|uid| alive(uid));
             uids.is_empty()
@@ -204,16 +208,16 @@ impl Expectations {
         self.written.ready(key, revision) && deletions_observed
     }
 
-    /// As [`Expectations::met`], for a reconciler that deletes nothing through these expectations.
+    /// As [`Expectations::are_satisfied`], for a reconciler that deletes nothing through these expectations.
     pub(crate) fn are_writes_observed(&self, key: &ObjectKey, revision: u64) -> bool {
-        self.met(key, revision, |_| false)
+        self.are_satisfied(key, revision, |_| false)
     }
 
     /// Forgets a deleted key.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.written.forget(key);
-        self.deleted().remove(key);
-        self.unknown().remove(key);
+        self.pending_deletions().remove(key);
+        self.unknown_writes().remove(key);
     }
 }
 
@@ -234,15 +238,15 @@ mod tests {
         let key = ObjectKey::new("n", "a");
         let mut pod = Pod::default();
         pod.metadata.resource_version = Some("7".to_owned());
-        expectations.wrote(&key, &pod);
-        expectations.deleted_uid(&key, "x");
-        assert!(!expectations.met(&key, 7, |_| true), "the cache shows what was deleted");
-        assert!(expectations.met(&key, 7, |_| false));
-        expectations.wrote(&key, &pod);
-        assert!(!expectations.met(&key, 6, |_| false), "the cache does not show what was created");
-        assert!(expectations.met(&ObjectKey::new("n", "b"), 0, |_| true), "others do not wait");
+        expectations.expect_write(&key, &pod);
+        expectations.expect_deletion(&key, "x");
+        assert!(!expectations.are_satisfied(&key, 7, |_| true), "the cache shows what was deleted");
+        assert!(expectations.are_satisfied(&key, 7, |_| false));
+        expectations.expect_write(&key, &pod);
+        assert!(!expectations.are_satisfied(&key, 6, |_| false), "the cache does not show what was created");
+        assert!(expectations.are_satisfied(&ObjectKey::new("n", "b"), 0, |_| true), "others do not wait");
         expectations.forget(&key);
-        assert!(expectations.met(&key, 0, |_| true));
+        assert!(expectations.are_satisfied(&key, 0, |_| true));
     }
 
     /// A server whose object has revision 9, and that rejects every write with a conflict.
@@ -268,7 +272,10 @@ mod tests {
         let api: Api<Pod> = Api::namespaced(changed_meanwhile(), "n");
         let written = expectations.write_status(&key, &api, &pod).await.expect("the next pass does it");
         assert!(!written);
-        assert!(!expectations.met(&key, 8, |_| false), "something of another object was seen meanwhile");
-        assert!(expectations.met(&key, 9, |_| false));
+        assert!(
+            !expectations.are_satisfied(&key, 8, |_| false),
+            "something of another object was seen meanwhile"
+        );
+        assert!(expectations.are_satisfied(&key, 9, |_| false));
     }
 }

@@ -15,7 +15,7 @@ pub enum Step {
 }
 
 /// The step that an object needs.
-pub fn step(metadata: &ObjectMeta, finalizer: &str) -> Step {
+pub fn next_step(metadata: &ObjectMeta, finalizer: &str) -> Step {
     let held = metadata.finalizers.iter().flatten().any(|one| one == finalizer);
     match (metadata.deletion_timestamp.is_some(), held) {
         (true, true) => Step::Remove,
@@ -25,7 +25,7 @@ pub fn step(metadata: &ObjectMeta, finalizer: &str) -> Step {
 }
 
 /// The metadata with a finalizer or without it.
-pub fn changed(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectMeta {
+pub fn apply_step(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectMeta {
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
     match step {
         Step::Add => finalizers.push(finalizer.to_owned()),
@@ -36,7 +36,7 @@ pub fn changed(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectMeta
 }
 
 /// The result of a conditional write. After a conflict, the change that caused it requeues the key.
-pub fn written<K>(response: kube::Result<K>) -> kube::Result<Next> {
+pub fn next_after_write<K>(response: kube::Result<K>) -> kube::Result<Next> {
     match response {
         Ok(_) => Ok(Next::Done),
         Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),

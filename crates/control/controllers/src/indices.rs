@@ -55,7 +55,7 @@ fn orphans_of(namespace: &str) -> String {
 
 impl<K: Object> ByOwner<K> {
     /// Adds the index to an informer.
-    pub(crate) fn of(objects: &Informer<K>) -> Self {
+    pub(crate) fn add_to(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| {
             let meta = object.meta();
             match controller_ref::controller_of(meta) {
@@ -68,7 +68,7 @@ impl<K: Object> ByOwner<K> {
     }
 
     /// The dependents of the owner with this UID. A copy of one in another namespace has the same reference, but no owner.
-    pub(crate) fn controlled(&self, namespace: &str, uid: &str) -> Vec<Arc<K>> {
+    pub(crate) fn controlled_by(&self, namespace: &str, uid: &str) -> Vec<Arc<K>> {
         let mut dependents = self.0.get(uid);
         dependents.retain(|dependent| dependent.meta().namespace.as_deref() == Some(namespace));
         dependents
@@ -78,9 +78,9 @@ impl<K: Object> ByOwner<K> {
     pub(crate) fn claimable(&self, owner: &ObjectMeta, selector: &LabelSelector) -> Vec<Arc<K>> {
         let namespace = owner.namespace.as_deref().unwrap_or_default();
         let keys = selector.requirements().iter().map(|requirement| requirement.key());
-        let required = keys.filter_map(|key| Some(labelled(namespace, key, selector.exact(key)?)));
+        let required = keys.filter_map(|key| Some(label_index_value(namespace, key, selector.exact(key)?)));
         let rarest = required.min_by_key(|value| self.0.count(value));
-        let mut all = self.controlled(namespace, owner.uid.as_deref().unwrap_or_default());
+        let mut all = self.controlled_by(namespace, owner.uid.as_deref().unwrap_or_default());
         all.extend(self.0.get(&rarest.unwrap_or_else(|| orphans_of(namespace))));
         all
     }
@@ -95,36 +95,45 @@ impl<K> Clone for ByLabel<K> {
     }
 }
 
-fn labelled(namespace: &str, key: &str, value: &str) -> String {
+fn label_index_value(namespace: &str, key: &str, value: &str) -> String {
     [namespace, "/", key, "=", value].concat()
 }
 
 fn labels_of(meta: &ObjectMeta) -> impl Iterator<Item = String> {
     let namespace = meta.namespace.as_deref().unwrap_or_default();
-    meta.labels.iter().flatten().map(move |(key, value)| labelled(namespace, key, value))
+    meta.labels.iter().flatten().map(move |(key, value)| label_index_value(namespace, key, value))
 }
 
 impl<K: Object> ByLabel<K> {
     /// Adds the index to an informer.
-    pub(crate) fn of(objects: &Informer<K>) -> Self {
+    pub(crate) fn add_to(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| labels_of(object.meta()).collect()))
     }
 
     /// A superset of the namespace's objects with these labels: those with the rarest of them. `None` without any
     /// label.
     pub(crate) fn candidates(&self, namespace: &str, labels: Option<&Labels>) -> Option<Vec<Arc<K>>> {
-        let values = labels.into_iter().flatten().map(|(key, value)| labelled(namespace, key, value));
+        let values =
+            labels.into_iter().flatten().map(|(key, value)| label_index_value(namespace, key, value));
         let rarest = values.min_by_key(|value| self.0.count(value))?;
         Some(self.0.get(&rarest))
     }
 
     /// As [`ByLabel::candidates`], by the rarest requirement of a selector that names values.
-    pub(crate) fn selectable(&self, namespace: &str, selector: &LabelSelector) -> Option<Vec<Arc<K>>> {
+    pub(crate) fn candidates_for_selector(
+        &self,
+        namespace: &str,
+        selector: &LabelSelector,
+    ) -> Option<Vec<Arc<K>>> {
         if selector.is_nothing() {
             return Some(Vec::new());
         }
         let values = |requirement: &Requirement| -> Vec<String> {
-            requirement.values().iter().map(|value| labelled(namespace, requirement.key(), value)).collect()
+            requirement
+                .values()
+                .iter()
+                .map(|value| label_index_value(namespace, requirement.key(), value))
+                .collect()
         };
         let named = selector.requirements().iter().filter(|requirement| {
             matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
@@ -181,7 +190,7 @@ impl<K> Clone for BySelector<K> {
 
 impl<K: Object> BySelector<K> {
     /// Adds the index to an informer.
-    pub(crate) fn of(objects: &Informer<K>, selector_of: SelectorOf<K>) -> Self {
+    pub(crate) fn add_to(objects: &Informer<K>, selector_of: SelectorOf<K>) -> Self {
         let index = objects.index(move |object| {
             let namespace = object.meta().namespace.as_deref().unwrap_or_default();
             selector_of(object).map(|selector| selector.index_values(namespace)).unwrap_or_default()
@@ -210,5 +219,5 @@ pub(crate) fn service_selector(service: &Service) -> Option<&Labels> {
 }
 
 pub(crate) fn by_service_selector(services: &Informer<Service>) -> BySelector<Service> {
-    BySelector::of(services, |service| service_selector(service).map(Selector::Labels))
+    BySelector::add_to(services, |service| service_selector(service).map(Selector::Labels))
 }

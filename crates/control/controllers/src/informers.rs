@@ -117,22 +117,22 @@ impl Informers {
         Self {
             client: context.client.clone(),
             pods_by_node: indices::by_node(&pods),
-            pods_by_owner: ByOwner::of(&pods),
-            pods_by_label: ByLabel::of(&pods),
+            pods_by_owner: ByOwner::add_to(&pods),
+            pods_by_label: ByLabel::add_to(&pods),
             pods_by_claim: indices::by_pvc(&pods),
             pods,
-            replica_sets_by_owner: ByOwner::of(&replica_sets),
+            replica_sets_by_owner: ByOwner::add_to(&replica_sets),
             replica_sets,
-            replication_controllers_by_owner: ByOwner::of(&replication_controllers),
+            replication_controllers_by_owner: ByOwner::add_to(&replication_controllers),
             replication_controllers,
             deployments: watch_packed(context),
             daemon_sets: watch_all(context),
             stateful_sets: watch_all(context),
-            jobs_by_owner: ByOwner::of(&jobs),
+            jobs_by_owner: ByOwner::add_to(&jobs),
             jobs,
             cron_jobs: watch_all(context),
             autoscalers: watch_all(context),
-            controller_revisions_by_owner: ByOwner::of(&controller_revisions),
+            controller_revisions_by_owner: ByOwner::add_to(&controller_revisions),
             controller_revisions,
             persistent_volumes: watch_all(context),
             persistent_volume_claims: watch_all(context),
@@ -164,7 +164,7 @@ impl Informers {
     }
 
     /// The unfiltered informers of high-volume kinds, by their discovery name.
-    pub(crate) fn numerous(&self) -> BTreeMap<&'static str, Arc<dyn AnyInformer>> {
+    pub(crate) fn high_volume_kinds(&self) -> BTreeMap<&'static str, Arc<dyn AnyInformer>> {
         let all: [(_, Arc<dyn AnyInformer>); _] = [
             ("deployments.apps", Arc::new(self.deployments.clone())),
             ("endpoints", Arc::new(self.endpoints.clone())),

@@ -50,7 +50,7 @@ pub struct Config {
 
 impl Config {
     /// The context for the named controller, if it is enabled.
-    fn of(&self, context: &Context, name: &str) -> Option<Context> {
+    fn context_for(&self, context: &Context, name: &str) -> Option<Context> {
         let mut own = context.clone();
         // For joining nodes these two do more than upstream's roles allow: create `cluster-info`, and approve further signers.
         let join_controllers =
@@ -58,16 +58,16 @@ impl Config {
         if let Some(accounts) =
             self.accounts.as_ref().filter(|_| self.server.is_none() || !join_controllers.contains(&name))
         {
-            own.client = accounts.client(selection::account(name));
+            own.client = accounts.client(selection::service_account_of(name));
         }
-        self.controllers.has(name).then_some(own)
+        self.controllers.is_enabled(name).then_some(own)
     }
 }
 
 /// Starts the controllers on one shared cache per kind, and runs until `context.shutdown`.
 pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
-    let context_if_enabled = |name: &str| config.of(&context, name);
+    let context_if_enabled = |name: &str| config.context_for(&context, name);
     type Start = fn(&Context, &Informers);
     let simple: [(&str, Start); 22] = [
         ("replicaset-controller", replica_set::start),
@@ -108,7 +108,7 @@ pub async fn run(context: Context, config: Config) {
         root_ca::start(&context, &informers, &config.root_ca);
     }
     // As upstream, this one uses the shared client: no controller's service account may request these tokens.
-    if config.controllers.has("serviceaccount-token-controller") {
+    if config.controllers.is_enabled("serviceaccount-token-controller") {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
     start_certificates(&context, &informers, &config);
@@ -124,18 +124,18 @@ pub async fn run(context: Context, config: Config) {
 /// Starts the controllers of nodes.
 fn start_for_nodes(context: &Context, informers: &Informers, config: &Config) {
     if let Some(allocations) = &config.node_ranges
-        && let Some(context) = config.of(context, "node-ipam-controller")
+        && let Some(context) = config.context_for(context, "node-ipam-controller")
     {
         node_ipam::start(&context, informers, allocations.clone());
     }
-    if let Some(context) = config.of(context, "node-lifecycle-controller") {
+    if let Some(context) = config.context_for(context, "node-lifecycle-controller") {
         node_lifecycle::start(&context, informers, &config.node_lifecycle);
     }
     if config.node_lifecycle.evicts {
         // It comes with the node lifecycle controller unless it is disabled by name, and also runs without it.
         if let Some(context) = config
-            .of(context, "node-lifecycle-controller")
-            .or_else(|| config.of(context, "taint-eviction-controller"))
+            .context_for(context, "node-lifecycle-controller")
+            .or_else(|| config.context_for(context, "taint-eviction-controller"))
         {
             node_lifecycle::start_taint_eviction(&context, informers);
         }
@@ -153,7 +153,7 @@ fn start_tuned(context: &Context, informers: &Informers, config: &Config) {
         ("persistentvolume-attach-detach-controller", attach_detach::start),
     ];
     for (name, start) in all {
-        if let Some(context) = config.of(context, name) {
+        if let Some(context) = config.context_for(context, name) {
             start(&context, informers, &config.tuning);
         }
     }
@@ -167,9 +167,9 @@ fn start_certificates(context: &Context, informers: &Informers, config: &Config)
         authorities.extend(names.map(|name| (name, authority.clone())));
     }
     let signer_context = config
-        .of(context, "certificatesigningrequest-signing-controller")
+        .context_for(context, "certificatesigningrequest-signing-controller")
         .filter(|_| !authorities.is_empty());
-    if let Some(context) = config.of(context, "certificatesigningrequest-approving-controller") {
+    if let Some(context) = config.context_for(context, "certificatesigningrequest-approving-controller") {
         let own_signer = signer_context.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
         certificates::approver::start(&context, informers, config.api_servers.clone(), own_signer);
     }
@@ -201,8 +201,10 @@ fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config
             storage_migration::start(context, resources);
         }),
     ];
-    let wanted: Vec<(Context, Start)> =
-        all.into_iter().filter_map(|(name, start)| Some((config.of(context, name)?, start))).collect();
+    let wanted: Vec<(Context, Start)> = all
+        .into_iter()
+        .filter_map(|(name, start)| Some((config.context_for(context, name)?, start)))
+        .collect();
     if wanted.is_empty() {
         return;
     }

@@ -11,8 +11,8 @@ use kube::api::DeleteParams;
 use pod_rules::partial::PartialPod;
 
 use crate::api_errors;
-use crate::controller_ref::CannotAdopt;
-use crate::expectations::{Expectations, encoded};
+use crate::controller_ref::AdoptionError;
+use crate::expectations::{Expectations, encode_body};
 
 /// Why some pods were not created or deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Api(#[from] kube::Error),
     #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
+    Adopt(#[from] AdoptionError),
     #[error("spec.selector: {0}")]
     Selector(#[from] SelectorError),
     #[error(transparent)]
@@ -56,7 +56,7 @@ impl PodControl {
         owner: &ObjectReference,
         pods: &[Pod],
     ) -> Result<(), Failure> {
-        let bodies: Vec<Vec<u8>> = pods.iter().map(encoded).collect();
+        let bodies: Vec<Vec<u8>> = pods.iter().map(encode_body).collect();
         self.create_encoded(key, owner, &Vec::from_iter(&bodies)).await
     }
 
@@ -68,7 +68,7 @@ impl PodControl {
         pod: &Pod,
         count: usize,
     ) -> Result<(), Failure> {
-        let body = encoded(pod);
+        let body = encode_body(pod);
         self.create_encoded(key, owner, &vec![&body; count]).await
     }
 
@@ -97,7 +97,9 @@ impl PodControl {
                         let note = format!("Created pod: {}", pod.name);
                         self.events.event(owner, EventType::Normal, "SuccessfulCreate", note);
                     }
-                    Err(error) if api_errors::namespace_terminates(&error) => namespace_terminating = true,
+                    Err(error) if api_errors::is_namespace_terminating(&error) => {
+                        namespace_terminating = true
+                    }
                     Err(error) => {
                         let message = api_errors::message(&error);
                         let note = format!("Error creating: {message}");

@@ -33,7 +33,7 @@ const REDISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The CRD resource, named as by [`Discovered::name`].
+/// The CRD resource, named as by [`DiscoveredKind::name`].
 const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 /// The APIService resource. Those of CRDs and built-in kinds have a label.
 const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
@@ -44,7 +44,7 @@ const NOT_WATCHED: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "event
 
 /// One kind as discovery describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Discovered {
+pub struct DiscoveredKind {
     /// Its names.
     pub api: ApiResource,
     /// Whether its objects live in namespaces.
@@ -59,14 +59,14 @@ pub struct Discovered {
 #[derive(Debug, Default)]
 pub struct Discovery {
     /// Each kind once, in its group's preferred version where it has it; by group and plural.
-    pub kinds: Vec<Discovered>,
+    pub kinds: Vec<DiscoveredKind>,
     /// Group versions whose discovery failed.
     pub missing: Vec<String>,
 }
 
 impl Discovery {
     /// Whether a kind is served in the same version and scope as before.
-    pub fn still_serves(&self, known: &Discovered) -> bool {
+    pub fn still_serves(&self, known: &DiscoveredKind) -> bool {
         self.kinds.iter().any(|kind| kind.api == known.api && kind.namespaced == known.namespaced)
     }
 
@@ -81,7 +81,7 @@ fn group_of(api_version: &str) -> &str {
     api_version.split_once('/').map_or("", |(group, _)| group)
 }
 
-impl Discovered {
+impl DiscoveredKind {
     /// Whether a reference means this kind, in any version. Upstream's REST mapper also accepts the kind in lower case.
     fn is_named(&self, api_version: &str, kind: &str) -> bool {
         let lower_case = self.api.kind.bytes().map(|byte| byte.to_ascii_lowercase());
@@ -99,7 +99,7 @@ impl Discovered {
     }
 
     /// Access to the objects of a namespace; to all of them for cluster-scoped kinds.
-    pub fn access(&self, client: &kube::Client, namespace: &str) -> Api<DynamicObject> {
+    pub fn dynamic_api(&self, client: &kube::Client, namespace: &str) -> Api<DynamicObject> {
         if self.namespaced {
             Api::namespaced_with(client.clone(), namespace, &self.api)
         } else {
@@ -107,9 +107,9 @@ impl Discovered {
         }
     }
 
-    /// Like [`Discovered::access`], but decodes only metadata, which works for every stored object.
+    /// Like [`DiscoveredKind::dynamic_api`], but decodes only metadata, which works for every stored object.
     pub fn metadata_api(&self, client: &kube::Client, namespace: &str) -> MetadataApi {
-        self.access(client, namespace).into()
+        self.dynamic_api(client, namespace).into()
     }
 
     /// Whether it gets an informer.
@@ -127,7 +127,7 @@ pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
     for group in core.items.into_iter().chain(others.items) {
         read_group(group, &mut found);
     }
-    let name = |kind: &Discovered| (kind.api.group.clone(), kind.api.plural.clone());
+    let name = |kind: &DiscoveredKind| (kind.api.group.clone(), kind.api.plural.clone());
     found.kinds.stable_sort_by_key(name);
     Ok(found)
 }
@@ -135,7 +135,7 @@ pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
 /// Takes each resource of a group from the first version that has it: the most preferred.
 fn read_group(group: APIGroupDiscovery, found: &mut Discovery) {
     let name = group.metadata.and_then(|metadata| metadata.name).unwrap_or_default();
-    let mut kinds: BTreeMap<String, Discovered> = BTreeMap::new();
+    let mut kinds: BTreeMap<String, DiscoveredKind> = BTreeMap::new();
     for version in group.versions {
         let number = version.version.unwrap_or_default();
         let api_version = if name.is_empty() { number.clone() } else { format!("{name}/{number}") };
@@ -160,8 +160,8 @@ fn read_resource(
     api_version: &str,
     plural: String,
     resource: APIResourceDiscovery,
-) -> Discovered {
-    Discovered {
+) -> DiscoveredKind {
+    DiscoveredKind {
         api: ApiResource {
             group: group.to_owned(),
             version: version.to_owned(),
@@ -178,7 +178,7 @@ fn read_resource(
 /// An object of a watched kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Item {
-    /// Its kind, as [`Discovered::name`] has it.
+    /// Its kind, as [`DiscoveredKind::name`] has it.
     pub kind: Arc<str>,
     /// Its namespace and name.
     pub key: ObjectKey,
@@ -192,10 +192,10 @@ impl fmt::Display for Item {
 
 /// A kind and its metadata informer.
 pub struct WatchedKind {
-    /// As [`Discovered::name`] has it.
+    /// As [`DiscoveredKind::name`] has it.
     pub name: Arc<str>,
     /// Its discovery entry.
-    pub kind: Discovered,
+    pub kind: DiscoveredKind,
     /// Its objects.
     pub objects: Arc<dyn AnyInformer>,
     /// Stops its informer.
@@ -219,7 +219,7 @@ pub struct Resources {
 struct State {
     kinds: BTreeMap<Arc<str>, Arc<WatchedKind>>,
     /// The last discovery's kinds, including those that cannot be watched.
-    served: Vec<Arc<Discovered>>,
+    served: Vec<Arc<DiscoveredKind>>,
     listeners: Vec<Listener>,
     retirement_listeners: Vec<RetirementListener>,
 }
@@ -227,7 +227,7 @@ struct State {
 impl Resources {
     /// Starts discovery, and informers for all present and future kinds.
     pub fn start(context: &Context, informers: &Informers) -> Self {
-        let shared = Arc::new(informers.numerous());
+        let shared = Arc::new(informers.high_volume_kinds());
         let discovered = Arc::new(watch::Sender::new(false));
         let resources = Self { context: context.clone(), shared, state: Arc::default(), discovered };
         let rediscovery = resources.clone().discover_forever();
@@ -281,7 +281,7 @@ impl Resources {
     /// Starts informers for new kinds, and stops those of removed or changed kinds.
     fn update_informers(&self, found: Discovery) {
         // A version whose discovery failed is taken to be unchanged.
-        let is_stale = |kind: &Discovered| found.missing.contains(&kind.api.api_version);
+        let is_stale = |kind: &DiscoveredKind| found.missing.contains(&kind.api.api_version);
         let mut state = self.state_mut();
         let mut retired = Vec::new();
         state.kinds.retain(|_, watched| {
@@ -319,7 +319,7 @@ impl Resources {
         }
     }
 
-    fn start_informer(&self, name: Arc<str>, kind: Discovered) -> WatchedKind {
+    fn start_informer(&self, name: Arc<str>, kind: DiscoveredKind) -> WatchedKind {
         let stop = self.context.shutdown.child_token();
         let objects = match self.shared.get(&*name) {
             Some(shared) => shared.clone(),
@@ -382,12 +382,12 @@ impl Resources {
     }
 
     /// Like [`Resources::of_kind`], but also finds kinds that are not watched.
-    pub fn served_kind(&self, api_version: &str, kind: &str) -> Option<Arc<Discovered>> {
+    pub fn served_kind(&self, api_version: &str, kind: &str) -> Option<Arc<DiscoveredKind>> {
         self.state().served.iter().find(|served| served.is_named(api_version, kind)).cloned()
     }
 
     /// Waits until discovery has succeeded once.
-    pub async fn discovered(&self) {
+    pub async fn wait_for_discovery(&self) {
         let mut discovered = self.discovered.subscribe();
         if discovered.wait_for(|discovered| *discovered).await.is_err() {
             unreachable!("this handle keeps the sender");
@@ -396,7 +396,7 @@ impl Resources {
 
     /// Waits for discovery, and then at most `timeout` for its informers to sync. Returns the kinds that have not.
     pub async fn wait_for_sync(&self, timeout: Duration) -> Vec<Arc<str>> {
-        self.discovered().await;
+        self.wait_for_discovery().await;
         let deadline = tokio::time::Instant::now() + timeout;
         let kinds: Vec<Arc<WatchedKind>> = self.state().kinds.values().cloned().collect();
         let mut unsynced = Vec::new();

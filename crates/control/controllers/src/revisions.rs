@@ -18,7 +18,7 @@ use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
 use small_code::StableSort;
 
-use crate::controller_ref::{self, CannotAdopt};
+use crate::controller_ref::{self, AdoptionError};
 use crate::expectations::Expectations;
 use crate::indices::ByOwner;
 use crate::{Informers, api_errors, deployment};
@@ -27,7 +27,7 @@ use crate::{Informers, api_errors, deployment};
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// A template as a revision holds it: a patch of its owner.
-fn data(template: &PodTemplateSpec) -> Value {
+fn template_patch(template: &PodTemplateSpec) -> Value {
     let mut template = serde_json::to_value(template).expect("a typed object is always JSON");
     template["$patch"] = "replace".into();
     json!({"spec": {"template": template}})
@@ -45,7 +45,7 @@ pub(crate) fn name(revision: &ControllerRevision) -> &str {
 
 /// The write that makes the newest revision hold the owner's template.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Newest {
+pub(crate) enum RevisionWrite {
     /// Nothing: this one does.
     UpToDate(Arc<ControllerRevision>),
     /// An older one does, and gets this number: the template was rolled back.
@@ -62,14 +62,14 @@ pub(crate) fn sort(revisions: &mut [Arc<ControllerRevision>]) {
 }
 
 /// Finds the revision of a template among those of its owner, sorted.
-pub(crate) fn newest(
+pub(crate) fn plan_newest(
     owner: &ObjectMeta,
     reference: OwnerReference,
     template: &PodTemplateSpec,
     revisions: &[Arc<ControllerRevision>],
     collisions: i32,
     hash_label: &str,
-) -> Newest {
+) -> RevisionWrite {
     let equal = |revision: &Arc<ControllerRevision>| {
         self::template(revision).is_some_and(|known| deployment::same_template(&known, template))
     };
@@ -93,7 +93,7 @@ pub(crate) fn newest(
                     ..ObjectMeta::default()
                 },
                 revision: Some(next),
-                data: RawExtension(data(template)),
+                data: RawExtension(template_patch(template)),
             }))
         }
     }
@@ -109,7 +109,7 @@ pub(crate) struct History {
 
 /// The result of syncing the newest revision.
 #[derive(Debug)]
-pub(crate) enum Synced {
+pub(crate) enum SyncOutcome {
     History(History),
     /// The new revision's name is taken: the owner increments its collision count and retries.
     Collision,
@@ -136,7 +136,7 @@ impl RevisionStore {
         }
     }
 
-    pub(crate) fn met(&self, key: &ObjectKey) -> bool {
+    pub(crate) fn are_writes_observed(&self, key: &ObjectKey) -> bool {
         self.writes.are_writes_observed(key, self.revisions.revision())
     }
 
@@ -154,24 +154,24 @@ impl RevisionStore {
         selector: &LabelSelector,
         template: &PodTemplateSpec,
         collisions: i32,
-    ) -> Result<Synced, CannotAdopt>
+    ) -> Result<SyncOutcome, AdoptionError>
     where
         O: Object + kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
     {
         let api: Api<ControllerRevision> = Api::namespaced(self.client.clone(), &key.namespace);
         let known = self.by_owner.claimable(owner.meta(), selector);
-        let claims = controller_ref::sort(owner.meta(), selector, &known);
-        let wrote = |revision: &ControllerRevision| self.writes.wrote(key, revision);
+        let claims = controller_ref::group_by_ownership(owner.meta(), selector, &known);
+        let wrote = |revision: &ControllerRevision| self.writes.expect_write(key, revision);
         let owners = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut all = controller_ref::settle(&owners, owner, &api, claims, wrote).await?;
+        let mut all = controller_ref::adopt_and_release(&owners, owner, &api, claims, wrote).await?;
         sort(&mut all);
         let reference = controller_ref::owner_reference(owner);
-        let newest = match newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
+        let newest = match plan_newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
             Newest::UpToDate(newest) => newest,
             Newest::Renumber { revision, number } => {
                 let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
                 let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
-                self.writes.wrote(key, &written);
+                self.writes.expect_write(key, &written);
                 let written = Arc::new(written);
                 all.retain(|one| one.metadata.name != written.metadata.name);
                 all.push(written.clone());
@@ -189,10 +189,10 @@ impl RevisionStore {
         api: &Api<ControllerRevision>,
         revision: &ControllerRevision,
         mut all: Vec<Arc<ControllerRevision>>,
-    ) -> kube::Result<Synced> {
+    ) -> kube::Result<SyncOutcome> {
         let stored = match api.create(&PostParams::default(), revision).await {
             Ok(created) => created,
-            Err(error) if api_errors::namespace_terminates(&error) => {
+            Err(error) if api_errors::is_namespace_terminating(&error) => {
                 return Ok(Synced::NamespaceTerminating);
             }
             Err(error) if api_errors::is_already_exists(&error) => {
@@ -206,7 +206,7 @@ impl RevisionStore {
             }
             Err(error) => return Err(error),
         };
-        self.writes.wrote(key, &stored);
+        self.writes.expect_write(key, &stored);
         let newest = Arc::new(stored);
         all.push(newest.clone());
         Ok(Synced::History(History { all, newest }))
@@ -229,7 +229,7 @@ impl RevisionStore {
 }
 
 /// The unused revisions beyond `limit`, oldest first.
-pub(crate) fn forgettable(
+pub(crate) fn beyond_history_limit(
     revisions: &[Arc<ControllerRevision>],
     used: &BTreeSet<String>,
     limit: i32,
@@ -251,9 +251,9 @@ mod tests {
         .expect("a template")
     }
 
-    fn find(image: &str, known: &[Arc<ControllerRevision>]) -> Newest {
+    fn find(image: &str, known: &[Arc<ControllerRevision>]) -> RevisionWrite {
         let owner = ObjectMeta { name: Some("db".to_owned()), ..ObjectMeta::default() };
-        newest(&owner, OwnerReference::default(), &template_of(image), known, 0, "hash")
+        plan_newest(&owner, OwnerReference::default(), &template_of(image), known, 0, "hash")
     }
 
     fn created(image: &str, known: &[Arc<ControllerRevision>]) -> Arc<ControllerRevision> {
@@ -287,7 +287,7 @@ Arc::new(serde_json::from_value(revision).expect("a revision"))
     fn a_revision_has_the_annotations_of_its_owner() {
         let annotations = Some([("kubernetes.io/change-cause".to_owned(), "first".to_owned())].into());
         let owner = ObjectMeta { annotations, ..ObjectMeta::default() };
-        let found = newest(&owner, OwnerReference::default(), &template_of("x:1"), &[], 0, "hash");
+        let found = plan_newest(&owner, OwnerReference::default(), &template_of("x:1"), &[], 0, "hash");
         let Newest::Create(revision) = found else { panic!("there is no revision yet") };
         assert_eq!(revision.metadata.annotations, owner.annotations);
     }
@@ -301,9 +301,9 @@ Arc::new(serde_json::from_value(revision).expect("a revision"))
         }
         let name = |index: usize| known[index].metadata.name.clone().expect("named");
         let used = BTreeSet::from([name(0), name(4)]);
-        let gone: Vec<_> = forgettable(&known, &used, 1).iter().map(|one| one.revision).collect();
+        let gone: Vec<_> = beyond_history_limit(&known, &used, 1).iter().map(|one| one.revision).collect();
         assert_eq!(gone, [Some(2), Some(3)]);
-        assert!(forgettable(&known, &used, 3).is_empty());
-        assert!(forgettable(&known, &used, -1).is_empty(), "a negative limit retains all");
+        assert!(beyond_history_limit(&known, &used, 3).is_empty());
+        assert!(beyond_history_limit(&known, &used, -1).is_empty(), "a negative limit retains all");
     }
 }

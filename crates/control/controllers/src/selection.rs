@@ -83,7 +83,7 @@ const ACCOUNTS: [(&str, &str); 25] = [
     ("token-cleaner-controller", "token-cleaner"),
 ];
 
-pub(crate) fn account(controller: &str) -> &str {
+pub(crate) fn service_account_of(controller: &str) -> &str {
     ACCOUNTS.iter().find(|(name, _)| *name == controller).map_or(controller, |(_, account)| account)
 }
 
@@ -124,7 +124,7 @@ impl Selection {
         entry.is_none_or(|entry| !entry.starts_with('-'))
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
         let entry = self.0.iter().find(|entry| entry.strip_prefix('-').unwrap_or(entry) == name);
         entry.map_or_else(|| self.0.iter().any(|entry| entry == "*"), |entry| !entry.starts_with('-'))
     }
@@ -150,8 +150,8 @@ mod tests {
             ("-namespace", false, false),
         ] {
             let selection = selection(entries).expect("known");
-            assert_eq!(selection.has("deployment-controller"), deployment, "{entries}");
-            assert_eq!(selection.has("namespace-controller"), namespace, "{entries}");
+            assert_eq!(selection.is_enabled("deployment-controller"), deployment, "{entries}");
+            assert_eq!(selection.is_enabled("namespace-controller"), namespace, "{entries}");
         }
         let error = selection("*,-weather").expect_err("there is none");
         assert_eq!(error, "\"weather\" is not in the list of known controllers");

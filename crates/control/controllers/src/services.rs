@@ -30,7 +30,7 @@ fn selects(service: &Service, pod: &PartialPod) -> bool {
 }
 
 /// A superset of the Service's pods.
-pub(crate) fn candidates(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<Arc<PartialPod>> {
+pub(crate) fn candidate_pods(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<Arc<PartialPod>> {
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     pods.candidates(namespace, selector(service)).unwrap_or_default()
 }
@@ -38,7 +38,7 @@ pub(crate) fn candidates(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<A
 /// The Service's pods that have an address and are not terminal.
 pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<PartialPod>> {
     let is_endpoint = |pod: &&Arc<PartialPod>| {
-        !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod)
+        !status::is_terminal(pod) && !pod_addresses(pod).is_empty() && selects(service, pod)
     };
     pods.iter().filter(is_endpoint).cloned().collect()
 }
@@ -59,12 +59,12 @@ pub(crate) fn is_urgent(
         return true;
     }
     let ready = pods().filter(|pod| publishes_not_ready(service) || is_ready(pod));
-    let ready: BTreeSet<&str> = ready.flat_map(|pod| addresses(pod)).collect_btree();
+    let ready: BTreeSet<&str> = ready.flat_map(|pod| pod_addresses(pod)).collect_btree();
     published.into_iter().flatten().any(|address| !ready.contains(address))
 }
 
 /// The pod's addresses, the main one first.
-pub(crate) fn addresses(pod: &PartialPod) -> Vec<&str> {
+pub(crate) fn pod_addresses(pod: &PartialPod) -> Vec<&str> {
     let Some(status) = &pod.status else { return Vec::new() };
     let all: Vec<&str> = status.pod_ips.iter().flatten().map(|address| address.ip.as_str()).collect();
     let all = if all.is_empty() { status.pod_ip.iter().map(String::as_str).collect() } else { all };
@@ -153,7 +153,7 @@ pub(crate) fn hostname(service: &Service, pod: &PartialPod) -> Option<String> {
 }
 
 /// An endpoint's `targetRef`.
-pub(crate) fn reference(pod: &PartialPod) -> ObjectReference {
+pub(crate) fn target_ref(pod: &PartialPod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
         namespace: pod.metadata.namespace.clone(),
@@ -169,13 +169,13 @@ pub(crate) fn zone(node: &Node) -> Option<&str> {
 }
 
 /// Queues a Service when it changes, or when its pods change in a way that affects endpoints.
-pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+pub(crate) fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_on_change(queue, &informers.services);
     let keys = queue.clone();
     let services = informers.services_by_selector.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         // A pod without an address is in no endpoints.
-        let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !addresses(pod).is_empty()));
+        let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !pod_addresses(pod).is_empty()));
         let old = match (old, new) {
             (Some(old), Some(new)) if endpoint_fields(old) == endpoint_fields(new) => return,
             (Some(old), Some(new)) if old.metadata.labels == new.metadata.labels => None,
@@ -188,7 +188,7 @@ pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
 }
 
 /// Queues the Services of a node's pods when the node is added, deleted or changes its zone.
-pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+pub(crate) fn enqueue_by_node(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let keys = queue.clone();
     let services = informers.services.clone();
     let pods = informers.pods.clone();
@@ -213,7 +213,7 @@ fn endpoint_fields(pod: &PartialPod) -> impl PartialEq {
     (
         (&pod.metadata.uid, &pod.metadata.labels, status::is_deleting(pod)),
         (status::is_ready(pod), status::is_terminal(pod)),
-        addresses(pod),
+        pod_addresses(pod),
         pod.spec.as_ref().map(|spec| (&spec.node_name, &spec.hostname, &spec.subdomain)),
     )
 }

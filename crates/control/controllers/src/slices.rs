@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use kube::api::DeleteParams;
 use small_code::StableSort;
 
-use crate::expectations::{Expectations, encoded};
+use crate::expectations::{Expectations, encode_body};
 use crate::services;
 
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -44,7 +44,11 @@ fn service_of<'a>(slice: &'a EndpointSlice, manager: &str) -> Option<&'a str> {
 }
 
 /// Queues the Service of each changed slice that `manager` manages or managed.
-pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, slices: &Informer<EndpointSlice>, manager: &'static str) {
+pub(crate) fn register_handlers(
+    queue: &WorkQueue<ObjectKey>,
+    slices: &Informer<EndpointSlice>,
+    manager: &'static str,
+) {
     let keys = queue.clone();
     slices.on_change(move |change: Change<'_, EndpointSlice>| {
         for slice in [change.old, change.new].into_iter().flatten() {
@@ -55,7 +59,7 @@ pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, slices: &Informer<EndpointSlice
     });
 }
 
-pub(crate) fn comparable(ports: Option<&Vec<EndpointPort>>) -> Ports {
+pub(crate) fn comparable_ports(ports: Option<&Vec<EndpointPort>>) -> Ports {
     let mut ports: Ports = ports
         .into_iter()
         .flatten()
@@ -73,7 +77,7 @@ pub(crate) fn comparable(ports: Option<&Vec<EndpointPort>>) -> Ports {
     ports
 }
 
-pub(crate) fn written(ports: &Ports) -> Option<Vec<EndpointPort>> {
+pub(crate) fn to_api_ports(ports: &Ports) -> Option<Vec<EndpointPort>> {
     let port = |port: &SlicePort| EndpointPort {
         name: Some(port.name.clone()),
         protocol: Some(port.protocol.clone()),
@@ -127,24 +131,24 @@ impl ManagedSlices {
     ) -> kube::Result<Option<Vec<Arc<EndpointSlice>>>> {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         let selector = format!("{SERVICE_LABEL}={},{MANAGER_LABEL}={}", service.name, self.manager);
-        self.writes.resolve(service, &api, &selector, owner).await?;
+        self.writes.resolve_unknown_writes(service, &api, &selector, owner).await?;
         let cache_revision = self.slices.revision();
         let slices = self.by_service.get(&service.to_string());
         let is_alive = |uid: &str| {
             let has_uid = |slice: &Arc<EndpointSlice>| slice.metadata.uid.as_deref() == Some(uid);
             slices.iter().any(|slice| has_uid(slice) && slice.metadata.deletion_timestamp.is_none())
         };
-        Ok(self.writes.met(service, cache_revision, is_alive).then_some(slices))
+        Ok(self.writes.are_satisfied(service, cache_revision, is_alive).then_some(slices))
     }
 
     pub(crate) async fn apply(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         for slice in &plan.create {
-            self.writes.create_encoded(service, &api, encoded(slice)).await?;
+            self.writes.create_encoded(service, &api, encode_body(slice)).await?;
         }
         for slice in &plan.update {
             let name = slice.metadata.name.as_deref().unwrap_or_default();
-            self.writes.note(service, &api.put(name, slice).await?);
+            self.writes.expect_written(service, &api.put(name, slice).await?);
         }
         for slice in &plan.delete {
             self.writes.delete(service, &api, &**slice, DeleteParams::default()).await?;

@@ -24,7 +24,8 @@ pub(crate) fn repack(subsets: &[EndpointSubset]) -> Vec<EndpointSubset> {
     // `None` stands for a subset without ports, as headless Services have.
     let mut by_port: BTreeMap<Option<ResolvedPort>, Readiness<'_>> = BTreeMap::new();
     for subset in subsets {
-        let mut ports: Vec<_> = subset.ports.iter().flatten().map(|port| Some(comparable(port))).collect();
+        let mut ports: Vec<_> =
+            subset.ports.iter().flatten().map(|port| Some(comparable_port(port))).collect();
         if ports.is_empty() {
             ports.push(None);
         }
@@ -68,7 +69,7 @@ pub(crate) fn addresses_of(subset: &EndpointSubset) -> impl Iterator<Item = (&En
     ready.chain(subset.not_ready_addresses.iter().flatten().map(|address| (address, false)))
 }
 
-fn comparable(port: &EndpointPort) -> ResolvedPort {
+fn comparable_port(port: &EndpointPort) -> ResolvedPort {
     let protocol = services::protocol(port.protocol.as_ref()).to_owned();
     ResolvedPort {
         name: port.name.clone().unwrap_or_default(),

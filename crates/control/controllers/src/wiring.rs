@@ -34,7 +34,7 @@ impl<K: Object> Cache for Informer<K> {
 impl Cache for Resources {
     fn wait_for_sync(&self) -> BoxFuture<'static, ()> {
         let resources = self.clone();
-        async move { resources.discovered().await }.boxed()
+        async move { resources.wait_for_discovery().await }.boxed()
     }
 }
 
@@ -147,11 +147,11 @@ pub(crate) fn enqueue_owners_if<O, D>(
     D: Object,
 {
     let keys = queue.clone();
-    let adopters = BySelector::of(owners, selector_of);
+    let adopters = BySelector::add_to(owners, selector_of);
     dependents.on_change(move |change: Change<'_, D>| {
         // The old state counts only if it may have had another owner.
         let old = match (change.old, change.new) {
-            (Some(old), Some(new)) if controller_ref::same_claim(old.meta(), new.meta()) => {
+            (Some(old), Some(new)) if controller_ref::same_for_ownership(old.meta(), new.meta()) => {
                 if !matters(old, new) {
                     return;
                 }

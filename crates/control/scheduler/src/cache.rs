@@ -70,12 +70,12 @@ pub struct Placement<'a> {
 
 impl SchedulerCache {
     /// The number of slots, including those without a node.
-    pub fn slots(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// How many nodes there are.
-    pub fn present(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.present
     }
 
@@ -85,7 +85,7 @@ impl SchedulerCache {
     }
 
     /// The name that a slot belongs to.
-    pub fn name(&self, slot: usize) -> &str {
+    pub fn node_name(&self, slot: usize) -> &str {
         &self.names[slot]
     }
 
@@ -120,17 +120,17 @@ impl SchedulerCache {
     }
 
     /// Starts a scheduling cycle: prepares the topology columns and the memos that it reads.
-    pub fn learn(&mut self, pending: &PendingPod) {
-        self.learn_topologies(pending);
-        let slots = self.slots();
-        self.node_matches.learn(pending, MatchKey::by(&pending.pod), slots);
-        self.fits.learn(pending, FitKey::by(pending), slots);
+    pub fn begin_cycle(&mut self, pending: &PendingPod) {
+        self.prepare_topologies(pending);
+        let slots = self.slot_count();
+        self.node_matches.prepare_for(pending, MatchKey::of(&pending.pod), slots);
+        self.fits.prepare_for(pending, FitKey::of(pending), slots);
         self.cycles = self.cycles.wrapping_add(1);
     }
 
     /// Prepares the topology columns of a pod's constraints, and of those of the scheduled pods.
-    pub(crate) fn learn_topologies(&mut self, pending: &PendingPod) {
-        self.pod_index.learn(&pending.topologies(), &self.nodes);
+    pub(crate) fn prepare_topologies(&mut self, pending: &PendingPod) {
+        self.pod_index.build_columns(&pending.topology_keys(), &self.nodes);
     }
 
     /// The number of the current scheduling cycle.
@@ -150,7 +150,7 @@ impl SchedulerCache {
         pending: &PendingPod,
         part: impl Fn(&NodeMatch) -> R,
     ) -> impl Fn(usize) -> R {
-        let known = self.node_matches.about(pending);
+        let known = self.node_matches.view_for(pending);
         move |slot| {
             self.node(slot)
                 .map_or_else(R::default, |node| known.read(slot, || NodeMatch::of(node, pending), &part))
@@ -159,18 +159,18 @@ impl SchedulerCache {
 
     /// Returns a function from a slot to a part of the pod's [`Fit`] there.
     pub fn fit<R>(&self, pending: &PendingPod, part: impl Fn(&Fit) -> R) -> impl Fn(usize) -> R {
-        let known = self.fits.about(pending);
+        let known = self.fits.view_for(pending);
         move |slot| known.read(slot, || Fit::of(&self.resources, slot, pending), &part)
     }
 
     /// Invalidates the memoized results of a node.
-    fn forget(&mut self, slot: usize) {
-        self.node_matches.forget(slot);
-        self.fits.forget(slot);
+    fn invalidate_memos(&mut self, slot: usize) {
+        self.node_matches.invalidate(slot);
+        self.fits.invalidate(slot);
     }
 
     /// Host ports in use on a node.
-    pub fn ports(&self, slot: usize) -> &[HostPort] {
+    pub fn host_ports(&self, slot: usize) -> &[HostPort] {
         &self.ports[slot]
     }
 
@@ -212,12 +212,12 @@ impl SchedulerCache {
     }
 
     /// The requests and constraints of a bound or assumed pod.
-    pub fn usage(&self, key: &ObjectKey) -> Option<&PodInfo> {
+    pub fn pod_info(&self, key: &ObjectKey) -> Option<&PodInfo> {
         self.pods.get(key).map(|pod| &pod.info)
     }
 
-    /// As [`SchedulerCache::usage`], if that pod has this UID and is on this node.
-    pub(crate) fn usage_on(&self, key: &ObjectKey, uid: &str, node: &str) -> Option<&PodInfo> {
+    /// As [`SchedulerCache::pod_info`], if that pod has this UID and is on this node.
+    pub(crate) fn pod_infos_on(&self, key: &ObjectKey, uid: &str, node: &str) -> Option<&PodInfo> {
         let pod = self.pods.get(key)?;
         (pod.uid == uid && self.names[pod.slot] == node).then_some(&pod.info)
     }
@@ -240,7 +240,7 @@ impl SchedulerCache {
     }
 
     /// Frees a slot that has neither a node nor pods.
-    fn vacate(&mut self, slot: usize) {
+    fn free_slot_if_unused(&mut self, slot: usize) {
         if self.nodes[slot].is_none() && self.resources.pod_count.requested[slot] == 0 {
             self.slots_by_name.remove(&self.names[slot]);
             self.names[slot].clear();
@@ -251,14 +251,14 @@ impl SchedulerCache {
     /// Adds or updates a node. If the change matters to scheduling, returns its slot and its previous state.
     pub fn set_node(&mut self, name: &str, node: Arc<Node>) -> Option<(usize, Option<Arc<Node>>)> {
         let slot = self.slot_for(name);
-        self.images.change(slot, self.nodes[slot].as_deref(), Some(&node));
-        if let Some(known) = self.nodes[slot].as_mut().filter(|known| same(known, &node)) {
+        self.images.update_node(slot, self.nodes[slot].as_deref(), Some(&node));
+        if let Some(known) = self.nodes[slot].as_mut().filter(|known| same_for_scheduling(known, &node)) {
             *known = node;
             return None;
         }
         self.resources.set_node(slot, Some(&node));
         self.pod_index.set_node(slot, Some(&node));
-        self.forget(slot);
+        self.invalidate_memos(slot);
         let before = self.nodes[slot].replace(node);
         if before.is_none() {
             self.present += 1;
@@ -270,17 +270,17 @@ impl SchedulerCache {
     pub fn remove_node(&mut self, name: &str) {
         let Some(slot) = self.slot(name) else { return };
         if let Some(node) = self.nodes[slot].take() {
-            self.images.change(slot, Some(&node), None);
+            self.images.update_node(slot, Some(&node), None);
             self.present -= 1;
         }
         self.pod_index.set_node(slot, None);
-        self.forget(slot);
+        self.invalidate_memos(slot);
         self.resources.set_node(slot, None);
-        self.vacate(slot);
+        self.free_slot_if_unused(slot);
     }
 
     /// Adds or updates a bound or `assumed` pod. Returns the slot where capacity may have been freed.
-    pub fn place(
+    pub fn set_pod(
         &mut self,
         key: &ObjectKey,
         uid: &str,
@@ -302,8 +302,8 @@ impl SchedulerCache {
         }
         let freed_slot = self.remove_pod(key);
         let slot = self.slot_for(node);
-        self.pod_index.share(&mut info.identity, &mut info.constraints);
-        self.count(slot, &info, 1);
+        self.pod_index.intern(&mut info.identity, &mut info.constraints);
+        self.count_pod(slot, &info, 1);
         self.ports[slot].extend(info.ports.iter().cloned());
         let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
@@ -315,29 +315,29 @@ impl SchedulerCache {
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<usize> {
         let ScheduledPod { slot, info, .. } = *self.pods.remove(key)?;
         self.pods_on[slot].remove(key);
-        self.count(slot, &info, -1);
+        self.count_pod(slot, &info, -1);
         for port in &info.ports {
             let ports = &mut self.ports[slot];
             if let Some(at) = ports.iter().position(|taken| taken == port) {
                 ports.swap_remove(at);
             }
         }
-        self.vacate(slot);
+        self.free_slot_if_unused(slot);
         Some(slot)
     }
 
     /// Adds (`sign` 1) or subtracts (-1) a pod.
-    fn count(&mut self, slot: usize, info: &PodInfo, sign: i64) {
-        self.fits.forget(slot);
-        self.volumes.count(&info.claims, sign);
-        self.pod_index.count(slot, &info.identity, info.constraints.as_ref(), sign);
+    fn count_pod(&mut self, slot: usize, info: &PodInfo, sign: i64) {
+        self.fits.invalidate(slot);
+        self.volumes.count_pod(&info.claims, sign);
+        self.pod_index.count_pod(slot, &info.identity, info.constraints.as_ref(), sign);
         self.resources.count(slot, info, sign);
         self.priorities[slot].count(info, sign);
     }
 }
 
 /// Whether two states of a node are equal for scheduling. Heartbeats are ignored.
-fn same(a: &Node, b: &Node) -> bool {
+fn same_for_scheduling(a: &Node, b: &Node) -> bool {
     fn allocatable(node: &Node) -> Option<&resources::List> {
         node.status.as_ref()?.allocatable.as_ref()
     }

@@ -93,13 +93,13 @@ impl AffinityTerm {
         }
         namespaces.stable_sort();
         namespaces.dedup();
-        let mut selector = compile(term.label_selector.as_ref());
+        let mut selector = compile_selector(term.label_selector.as_ref());
         if term.label_selector.is_some() {
             let own = |keys: &Option<Vec<String>>, operator| with_own(keys, operator, &pod.labels);
             let more = own(&term.match_label_keys, Operator::In);
             selector = selector.and(more.into_iter().chain(own(&term.mismatch_label_keys, Operator::NotIn)));
         }
-        let namespace_selector = compile(term.namespace_selector.as_ref());
+        let namespace_selector = compile_selector(term.namespace_selector.as_ref());
         let nothing = [namespace_selector.is_nothing(), selector.is_nothing()];
         let canonical = format!(
             "{};{selector};{namespace_selector};{nothing:?};{}",
@@ -133,7 +133,7 @@ impl AffinityTerm {
 }
 
 /// The API server rejects invalid selectors. One that is stored anyway selects nothing.
-fn compile(selector: Option<&LabelSelector>) -> CompiledSelector {
+fn compile_selector(selector: Option<&LabelSelector>) -> CompiledSelector {
     labels::compile(selector).unwrap_or_else(|_| CompiledSelector::nothing())
 }
 
@@ -196,7 +196,7 @@ impl Spread {
 
     fn of(constraint: &TopologySpreadConstraint, pod: &PodIdentity) -> Spread {
         let more = with_own(&constraint.match_label_keys, Operator::In, &pod.labels);
-        let selector = Some(compile(constraint.label_selector.as_ref()).and(more));
+        let selector = Some(compile_selector(constraint.label_selector.as_ref()).and(more));
         Spread { selector, ..Spread::by_default(constraint) }
     }
 
@@ -245,9 +245,9 @@ impl PodConstraints {
     pub fn of(pod: &PartialPod, identity: &PodIdentity) -> Option<Arc<PodConstraints>> {
         let spec = pod.spec.as_ref()?;
         let constraints = PodConstraints {
-            spread: spreads(spec, identity, true),
-            soft_spread: spreads(spec, identity, false),
-            ..terms(spec, identity)
+            spread: compile_spreads(spec, identity, true),
+            soft_spread: compile_spreads(spec, identity, false),
+            ..compile_affinity_terms(spec, identity)
         };
         (constraints != PodConstraints::default()).then(|| Arc::new(constraints))
     }
@@ -261,7 +261,7 @@ impl PodConstraints {
     }
 }
 
-fn terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
+fn compile_affinity_terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
     let mut constraints = PodConstraints::default();
     let Some(affinity) = &spec.affinity else { return constraints };
     let term = |term: &PodAffinityTerm| AffinityTerm::of(term, identity);
@@ -284,7 +284,7 @@ fn terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
     constraints
 }
 
-fn spreads(spec: &PartialPodSpec, identity: &PodIdentity, required: bool) -> Vec<Spread> {
+fn compile_spreads(spec: &PartialPodSpec, identity: &PodIdentity, required: bool) -> Vec<Spread> {
     let constraints = spec.topology_spread_constraints.iter().flatten();
     let wanted = constraints.filter(|constraint| Spread::is_required(constraint) == required);
     wanted.map(|constraint| Spread::of(constraint, identity)).collect()

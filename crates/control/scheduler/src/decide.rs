@@ -49,9 +49,9 @@ pub fn decide_with(
     before_scoring: impl FnOnce(),
 ) -> Decision {
     let inter_pod = InterPodState::of(cache, pending);
-    let feasible = search(cache, pending, &inter_pod, nominated);
+    let feasible = find_feasible_slots(cache, pending, &inter_pod, nominated);
     if feasible.is_empty() {
-        let mut nodes = refusals(cache, pending);
+        let mut nodes = rejected_nodes(cache, pending);
         nodes.extend(nominated.reserved.clone());
         nodes.stable_sort_by_key(|(slot, _)| *slot);
         return Decision::Refuse(FitError { nodes });
@@ -60,7 +60,7 @@ pub fn decide_with(
         return Decision::Assign(vec![own]);
     }
     before_scoring();
-    Decision::Assign(score::best(cache, pending, &inter_pod, &feasible))
+    Decision::Assign(score::best_slots(cache, pending, &inter_pod, &feasible))
 }
 
 /// How many feasible nodes are enough. Without a configured percentage, all are scored if a few may be far better than
@@ -70,14 +70,14 @@ fn nodes_to_score(cache: &SchedulerCache, pending: &PendingPod, inter_pod: &Inte
     let prefers = pending.has_node_preference || profile.added_affinity.is_some() || inter_pod.is_attracted();
     match profile.percentage_to_score {
         // An error about its devices on one node keeps the pod off all.
-        _ if pending.claims_devices => cache.slots(),
-        0 if prefers || profile.strategy != Strategy::LeastAllocated => cache.slots(),
-        percentage => (cache.present() * percentage / 100).max(MIN_NODES_TO_SCORE),
+        _ if pending.claims_devices => cache.slot_count(),
+        0 if prefers || profile.strategy != Strategy::LeastAllocated => cache.slot_count(),
+        percentage => (cache.node_count() * percentage / 100).max(MIN_NODES_TO_SCORE),
     }
 }
 
 /// Enough feasible slots to choose from, the pod's nominated one among them if it is feasible. Empty only if there is none.
-pub fn search(
+pub fn find_feasible_slots(
     cache: &SchedulerCache,
     pending: &PendingPod,
     inter_pod: &InterPodState<'_>,
@@ -97,11 +97,11 @@ pub fn search(
         return feasible_among(&mut slots.into_iter());
     }
     let enough = nodes_to_score(cache, pending, inter_pod);
-    if enough >= cache.slots() {
-        return feasible_among(&mut (0..cache.slots()));
+    if enough >= cache.slot_count() {
+        return feasible_among(&mut (0..cache.slot_count()));
     }
     let mut feasible = feasible_among(&mut nominated.own.into_iter());
-    let mut order = scattered(cache.slots(), cache.cycle().wrapping_mul(enough));
+    let mut order = scattered(cache.slot_count(), cache.cycle().wrapping_mul(enough));
     while feasible.len() < enough && order.len() > 0 {
         feasible.extend(feasible_among(&mut order.by_ref().take(enough)));
     }
@@ -109,10 +109,10 @@ pub fn search(
 }
 
 /// The nodes that cannot run a pod and why, even if others can.
-pub fn refusals(cache: &SchedulerCache, pending: &PendingPod) -> Vec<(usize, Reject)> {
+pub fn rejected_nodes(cache: &SchedulerCache, pending: &PendingPod) -> Vec<(usize, Reject)> {
     let inter_pod = InterPodState::of(cache, pending);
     let mut rejections = Vec::new();
-    feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |slot, reject| {
+    feasible_nodes(cache, 0..cache.slot_count(), pending, &inter_pod, |slot, reject| {
         rejections.push((slot, reject))
     });
     rejections.stable_sort_by_key(|(slot, _)| *slot);

@@ -36,44 +36,44 @@ pub fn feasible_nodes(
     chain.feasible.retain(|slot| cache.node(*slot).is_some());
     let has_filter = |filter| pending.profile.has_filter(filter);
     if has_filter(Plugin::NodeAffinity) && pending.node_names.as_ref().is_some_and(Vec::is_empty) {
-        chain.pass(|_| Some(Reject::PreFilter("pod affinity terms conflict".to_owned())));
+        chain.apply(|_| Some(Reject::PreFilter("pod affinity terms conflict".to_owned())));
     }
-    if let Some(reason) = cache.volumes().refusal(pending) {
-        chain.pass(|_| Some(Reject::PreFilter(reason.clone())));
+    if let Some(reason) = cache.volumes().unschedulable_reason(pending) {
+        chain.apply(|_| Some(Reject::PreFilter(reason.clone())));
     }
     if pending.claims_devices
-        && let Some(reason) = cache.dra.refusal(&pending.pod)
+        && let Some(reason) = cache.dra.unschedulable_reason(&pending.pod)
     {
-        chain.pass(|_| Some(Reject::PreFilter(reason.clone())));
+        chain.apply(|_| Some(Reject::PreFilter(reason.clone())));
     }
-    chain.pass(cache.node_match(pending, |node| node.reject.clone()));
+    chain.apply(cache.node_match(pending, |node| node.reject.clone()));
     let ports = &pending.info.ports;
     if !ports.is_empty() && has_filter(Plugin::NodePorts) {
-        chain.pass(|slot| ports::conflict(ports, cache.ports(slot)).then_some(Reject::Ports));
+        chain.apply(|slot| ports::conflict(ports, cache.host_ports(slot)).then_some(Reject::Ports));
     }
     if has_filter(Plugin::NodeResourcesFit) {
-        chain.pass(
+        chain.apply(
             cache.fit(pending, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
         );
     }
     if !pending.info.disks.is_empty() && has_filter(Plugin::VolumeRestrictions) {
-        chain.pass(|slot| {
+        chain.apply(|slot| {
             let mut in_use = cache.pods_on(slot).flat_map(|(_, pod)| pod.info.disks.iter());
             let is_taken = in_use.any(|used| pending.info.disks.iter().any(|disk| disk.conflicts_with(used)));
             is_taken.then_some(Reject::Volumes(Conflict::Disk))
         });
     }
     if !pending.info.claims.is_empty() {
-        chain.pass(|slot| {
+        chain.apply(|slot| {
             let on_node = cache.pods_on(slot).flat_map(|(_, pod)| pod.info.claims.iter());
             cache.volumes().conflict(pending, cache.node(slot)?, on_node).map(Reject::Volumes)
         });
     }
     if inter_pod.has_spread() && has_filter(Plugin::PodTopologySpread) {
-        chain.pass(|slot| inter_pod.against_spread(slot).map(Reject::Pods));
+        chain.apply(|slot| inter_pod.spread_conflict(slot).map(Reject::Pods));
     }
     if inter_pod.has_affinity() && has_filter(Plugin::InterPodAffinity) {
-        chain.pass(|slot| inter_pod.against_affinity(slot).map(Reject::Pods));
+        chain.apply(|slot| inter_pod.affinity_conflict(slot).map(Reject::Pods));
     }
     if pending.claims_devices {
         let shortfall = |slot: usize| cache.dra.shortfall(&pending.pod, cache.node(slot)?);
@@ -83,7 +83,7 @@ pub fn feasible_nodes(
             .iter()
             .filter_map(|slot| shortfall(*slot))
             .find(|shortfall| matches!(shortfall, Shortfall::Error(_)));
-        chain.pass(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
+        chain.apply(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
     }
     chain.feasible
 }
@@ -95,7 +95,7 @@ struct FilterChain<F> {
 }
 
 impl<F: FnMut(usize, Reject)> FilterChain<F> {
-    fn pass(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
+    fn apply(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
         self.feasible.retain(|slot| {
             let Some(reject) = filter(*slot) else { return true };
             (self.on_reject)(*slot, reject);

@@ -32,7 +32,7 @@ pub struct FitKey {
 
 impl FitKey {
     /// Extracts them.
-    pub fn by(pending: &PendingPod) -> FitKey {
+    pub fn of(pending: &PendingPod) -> FitKey {
         let info = &pending.info;
         FitKey {
             requests: info.requests.clone(),
@@ -48,8 +48,8 @@ impl Fit {
         let evaluation = Evaluation { resources, slot, pending };
         Fit {
             shortage: Shortage::of(resources, slot, pending, &PodTotals::default()),
-            allocation: evaluation.allocation(),
-            balance: evaluation.balance(),
+            allocation: evaluation.allocation_score(),
+            balance: evaluation.balance_score(),
         }
     }
 }
@@ -131,7 +131,7 @@ struct Evaluation<'a> {
 impl Evaluation<'_> {
     /// The allocatable amount of a resource, and the requested amount including the pod. `with_defaults` applies the default
     /// CPU and memory requests. `None` if the resource is not scored.
-    fn taken(&self, resource: &str, with_defaults: bool) -> Option<(i64, i64)> {
+    fn allocatable_and_requested(&self, resource: &str, with_defaults: bool) -> Option<(i64, i64)> {
         let resources = self.resources;
         let slot = self.slot;
         let info = &self.pending.info;
@@ -156,18 +156,20 @@ impl Evaluation<'_> {
         (allocatable > 0).then(|| (allocatable, taken.saturating_add(requested)))
     }
 
-    fn allocation(&self) -> i64 {
+    fn allocation_score(&self) -> i64 {
         let profile = &self.pending.profile;
         let points = |allocatable: i64, taken: i64| match &profile.strategy {
             Strategy::LeastAllocated => (MILLION - fraction(taken, allocatable)) * MAX_SCORE / MILLION,
             Strategy::MostAllocated => fraction(taken, allocatable) * MAX_SCORE / MILLION,
-            Strategy::Ratio(shape) => along(shape, fraction(taken, allocatable) * 100 / MILLION),
+            Strategy::Ratio(shape) => interpolate(shape, fraction(taken, allocatable) * 100 / MILLION),
         };
         let is_ratio = matches!(profile.strategy, Strategy::Ratio(_));
         let mut sum = 0;
         let mut weights = 0;
         for scored in &profile.resources {
-            let Some((allocatable, taken)) = self.taken(&scored.resource, true) else { continue };
+            let Some((allocatable, taken)) = self.allocatable_and_requested(&scored.resource, true) else {
+                continue;
+            };
             let points = points(allocatable, taken);
             // RequestedToCapacityRatio alone leaves resources without points out of the mean, and rounds it.
             if points > 0 || !is_ratio {
@@ -179,9 +181,9 @@ impl Evaluation<'_> {
         if weights > 0 { (sum + rounding) / weights } else { 0 }
     }
 
-    fn balance(&self) -> i64 {
+    fn balance_score(&self) -> i64 {
         let balanced = &self.pending.profile.balanced;
-        let taken = balanced.iter().filter_map(|resource| self.taken(resource, false));
+        let taken = balanced.iter().filter_map(|resource| self.allocatable_and_requested(resource, false));
         (MILLION - deviation(taken.map(|(allocatable, taken)| fraction(taken, allocatable)))) * MAX_SCORE
             / MILLION
     }
@@ -202,7 +204,7 @@ fn fraction(part: i64, whole: i64) -> i64 {
 }
 
 /// Linear interpolation at `x` between points sorted by `x`.
-fn along(points: &[(i64, i64)], x: i64) -> i64 {
+fn interpolate(points: &[(i64, i64)], x: i64) -> i64 {
     let after = points.iter().position(|(at, _)| x <= *at);
     match after {
         None => points.last().map_or(0, |(_, value)| *value),

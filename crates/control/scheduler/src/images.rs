@@ -35,15 +35,15 @@ fn with_tag(name: &str) -> String {
     if last.contains(':') { name.to_owned() } else { format!("{name}:latest") }
 }
 
-fn listed(node: Option<&Node>) -> &[ContainerImage] {
+fn node_images(node: Option<&Node>) -> &[ContainerImage] {
     node.and_then(|node| node.status.as_ref()?.images.as_deref()).unwrap_or_default()
 }
 
 impl Images {
     /// Adds, updates or removes a node.
-    pub fn change(&mut self, slot: usize, before: Option<&Node>, after: Option<&Node>) {
-        let before = listed(before);
-        let after = listed(after);
+    pub fn update_node(&mut self, slot: usize, before: Option<&Node>, after: Option<&Node>) {
+        let before = node_images(before);
+        let after = node_images(after);
         if before == after {
             return;
         }
@@ -66,7 +66,7 @@ impl Images {
 
     /// The score (0 to 100) of each slot for these images, in a cluster of `nodes` nodes; `None` if it makes no
     /// difference.
-    pub fn points(&self, images: &[String], slots: &[usize], nodes: usize) -> Option<Vec<i64>> {
+    pub fn scores(&self, images: &[String], slots: &[usize], nodes: usize) -> Option<Vec<i64>> {
         let known: Vec<&Image> = images.iter().filter_map(|name| self.0.get(name)).collect();
         if known.iter().all(|image| image.slots.len() == nodes) {
             return None;

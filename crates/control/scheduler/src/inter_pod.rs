@@ -19,19 +19,19 @@ struct DomainCounts<'a> {
 
 impl<'a> DomainCounts<'a> {
     fn new(topology: &'a Topology) -> Self {
-        Self { topology, counts: vec![0; topology.bound()] }
+        Self { topology, counts: vec![0; topology.domain_limit()] }
     }
 
     fn add(&mut self, slots: &PodCounts, weight: i64) {
         for (slot, pods) in slots {
-            if let Some(value) = self.topology.value(*slot) {
+            if let Some(value) = self.topology.domain_of(*slot) {
                 self.counts[value] = self.counts[value].saturating_add(pods.saturating_mul(weight));
             }
         }
     }
 
     fn at(&self, slot: usize) -> Option<i64> {
-        self.topology.value(slot).map(|value| self.counts[value])
+        self.topology.domain_of(slot).map(|value| self.counts[value])
     }
 }
 
@@ -85,12 +85,12 @@ impl<'a> InterPodState<'a> {
         for ExistingTerm { term, slots, .. } in
             existing.iter().filter(|existing| existing.role == TermRole::AntiAffinity)
         {
-            inter_pod.existing_anti_affinity.extend(sum(cache, &term.topology, [(*slots, 1)]));
+            inter_pod.existing_anti_affinity.extend(count_by_domain(cache, &term.topology, [(*slots, 1)]));
         }
         let Some(constraints) = pending.info.constraints.as_deref() else { return inter_pod };
         for term in &constraints.anti_affinity {
             let pods = matching_pods(cache, term).into_iter().map(|slots| (slots, 1));
-            inter_pod.anti_affinity.extend(sum(cache, &term.topology, pods));
+            inter_pod.anti_affinity.extend(count_by_domain(cache, &term.topology, pods));
         }
         inter_pod.count_affinity(cache, &constraints.affinity_terms, &pending.info.identity);
         inter_pod
@@ -111,19 +111,25 @@ impl<'a> InterPodState<'a> {
             match role {
                 TermRole::AntiAffinity => {}
                 TermRole::Affinity => {
-                    self.prefer(cache, term, vec![slots], pending.profile.hard_affinity_weight)
+                    self.add_preferred_term(cache, term, vec![slots], pending.profile.hard_affinity_weight)
                 }
-                TermRole::Preferred(weight) => self.prefer(cache, term, vec![slots], weight),
+                TermRole::Preferred(weight) => self.add_preferred_term(cache, term, vec![slots], weight),
             }
         }
         for (term, weight) in own_terms {
-            self.prefer(cache, term, matching_pods(cache, term), *weight);
+            self.add_preferred_term(cache, term, matching_pods(cache, term), *weight);
         }
     }
 
-    fn prefer(&mut self, cache: &'a SchedulerCache, term: &AffinityTerm, pods: Vec<&PodCounts>, weight: i64) {
+    fn add_preferred_term(
+        &mut self,
+        cache: &'a SchedulerCache,
+        term: &AffinityTerm,
+        pods: Vec<&PodCounts>,
+        weight: i64,
+    ) {
         self.attracted |= weight > 0 && !pods.is_empty();
-        self.preferred_terms.extend(sum(
+        self.preferred_terms.extend(count_by_domain(
             cache,
             &term.topology,
             pods.into_iter().map(|slots| (slots, weight)),
@@ -145,7 +151,7 @@ impl<'a> InterPodState<'a> {
         let Some(first) = affinity_terms.first() else { return };
         let pod_index = cache.pod_index();
         let wanted = |pod: &PodIdentity| {
-            let namespace = pod_index.namespace(&pod.namespace);
+            let namespace = pod_index.namespace_labels(&pod.namespace);
             affinity_terms.iter().all(|term| term.matches_pod(pod, namespace))
         };
         let matching: Vec<_> = pod_index
@@ -156,7 +162,7 @@ impl<'a> InterPodState<'a> {
             .collect();
         self.affinity_terms = affinity_terms
             .iter()
-            .filter_map(|term| sum(cache, &term.topology, matching.iter().copied()))
+            .filter_map(|term| count_by_domain(cache, &term.topology, matching.iter().copied()))
             .collect();
         let no_match =
             self.affinity_terms.iter().all(|domains| domains.counts.iter().all(|count| *count == 0));
@@ -176,9 +182,9 @@ impl<'a> InterPodState<'a> {
     }
 
     /// The spread constraint that rejects a node.
-    pub fn against_spread(&self, slot: usize) -> Option<PodConflict> {
+    pub fn spread_conflict(&self, slot: usize) -> Option<PodConflict> {
         for domains in &self.spread {
-            match domains.pods.topology.value(slot) {
+            match domains.pods.topology.domain_of(slot) {
                 None => return Some(PodConflict::SpreadLabel),
                 Some(value) if domains.too_many(value) => return Some(PodConflict::Spread),
                 Some(_) => {}
@@ -188,7 +194,7 @@ impl<'a> InterPodState<'a> {
     }
 
     /// The affinity rule that rejects a node, in the order of upstream's messages.
-    pub fn against_affinity(&self, slot: usize) -> Option<PodConflict> {
+    pub fn affinity_conflict(&self, slot: usize) -> Option<PodConflict> {
         // A node without the topology label never matches, not even for the first pod of a group.
         let unmatched = |domains: &DomainCounts<'_>| {
             domains.at(slot).is_none_or(|count| count == 0 && !self.is_first_of_group)
@@ -233,7 +239,7 @@ impl<'a> InterPodState<'a> {
 
 /// The terms of scheduled pods that match a pod.
 fn existing_terms<'a>(cache: &'a SchedulerCache, pod: &PodIdentity) -> Vec<ExistingTerm<'a>> {
-    let namespace = cache.pod_index().namespace(&pod.namespace);
+    let namespace = cache.pod_index().namespace_labels(&pod.namespace);
     let mut terms = cache.pod_index().candidate_terms(pod);
     terms.retain(|existing| existing.term.matches_pod(pod, namespace));
     terms
@@ -243,11 +249,11 @@ fn existing_terms<'a>(cache: &'a SchedulerCache, pod: &PodIdentity) -> Vec<Exist
 fn matching_pods<'a>(cache: &'a SchedulerCache, term: &AffinityTerm) -> Vec<&'a PodCounts> {
     let pod_index = cache.pod_index();
     let groups = pod_index.candidates_for(term).into_iter();
-    let groups = groups.filter(|(pod, _)| term.matches_pod(pod, pod_index.namespace(&pod.namespace)));
+    let groups = groups.filter(|(pod, _)| term.matches_pod(pod, pod_index.namespace_labels(&pod.namespace)));
     groups.map(|(_, slots)| slots).collect()
 }
 
-fn sum<'a, 's>(
+fn count_by_domain<'a, 's>(
     cache: &'a SchedulerCache,
     label: &str,
     pods: impl IntoIterator<Item = (&'s PodCounts, i64)>,
@@ -285,13 +291,14 @@ impl<'a> SpreadState<'a> {
             other_topologies.filter_map(|other| pod_index.topology(&other.topology)).collect();
         let restricted = spread.honors_taints || pending.has_node_constraints;
         let is_eligible = |slot: usize| {
-            other_topologies.iter().all(|other| other.value(slot).is_some())
-                && (!restricted || cache.node(slot).is_some_and(|node| counts(spread, pending, node)))
+            other_topologies.iter().all(|other| other.domain_of(slot).is_some())
+                && (!restricted
+                    || cache.node(slot).is_some_and(|node| is_node_included(spread, pending, node)))
         };
         let mut pods = DomainCounts::new(topology);
         let groups = pod_index.candidates_among(peers).into_iter();
         for (slot, count) in groups.filter(|(pod, _)| peers.contains(pod)).flat_map(|(_, slots)| slots) {
-            if let Some(value) = topology.value(*slot).filter(|_| is_eligible(*slot)) {
+            if let Some(value) = topology.domain_of(*slot).filter(|_| is_eligible(*slot)) {
                 pods.counts[value] += count;
             }
         }
@@ -314,13 +321,13 @@ impl<'a> SpreadState<'a> {
     /// less than with many (hosts).
     fn pod_weight(&self, scored: &[usize]) -> i64 {
         if self.spread.topology == "kubernetes.io/hostname" {
-            return log(scored.len() + 2);
+            return ln_thousandths(scored.len() + 2);
         }
         let mut domains: Vec<Option<usize>> =
-            scored.iter().map(|slot| self.pods.topology.value(*slot)).collect();
+            scored.iter().map(|slot| self.pods.topology.domain_of(*slot)).collect();
         domains.stable_sort();
         domains.dedup();
-        log(domains.len() + 2)
+        ln_thousandths(domains.len() + 2)
     }
 
     /// In thousandths.
@@ -345,7 +352,7 @@ fn global_minimum(counts: impl Iterator<Item = i64>, min_domains: usize) -> i64 
 }
 
 /// Whether a node passes the constraint's inclusion policies.
-fn counts(spread: &Spread, pending: &PendingPod, node: &Node) -> bool {
+fn is_node_included(spread: &Spread, pending: &PendingPod, node: &Node) -> bool {
     let allowed = !spread.honors_affinity
         || !pending.has_node_constraints
         || affinity::matches_required(&pending.pod, node);
@@ -355,7 +362,7 @@ fn counts(spread: &Spread, pending: &PendingPod, node: &Node) -> bool {
 }
 
 /// The natural logarithm in thousandths. Integer arithmetic gives the same result on every platform.
-fn log(number: usize) -> i64 {
+fn ln_thousandths(number: usize) -> i64 {
     /// The logarithm of two in millionths.
     const LN_2: i64 = 693_147;
     let whole = number.max(1).ilog2();
@@ -378,7 +385,11 @@ mod tests {
     #[test]
     fn logarithms() {
         for (number, expected) in [(1, 0), (2, 693), (3, 1098), (5, 1609), (10, 2302), (5002, 8517)] {
-            assert!((super::log(number) - expected).abs() <= 1, "{number}: {}", super::log(number));
+            assert!(
+                (super::ln_thousandths(number) - expected).abs() <= 1,
+                "{number}: {}",
+                super::ln_thousandths(number)
+            );
         }
     }
 }

@@ -31,7 +31,7 @@ impl<A, T> Default for NodeMemo<A, T> {
 
 impl<A: PartialEq, T> NodeMemo<A, T> {
     /// Makes it the memo of a pod. The results of the last one stay if its inputs were the same.
-    pub fn learn(&mut self, pending: &PendingPod, key: A, slots: usize) {
+    pub fn prepare_for(&mut self, pending: &PendingPod, key: A, slots: usize) {
         let has_same_inputs = self
             .subject
             .as_ref()
@@ -44,14 +44,14 @@ impl<A: PartialEq, T> NodeMemo<A, T> {
     }
 
     /// Invalidates the result of a slot.
-    pub fn forget(&mut self, slot: usize) {
+    pub fn invalidate(&mut self, slot: usize) {
         if let Some(known) = self.slots.get_mut(slot) {
             known.take();
         }
     }
 
-    /// The memoized results: empty unless this is the pod last passed to [`Self::learn`].
-    pub fn about(&self, pending: &PendingPod) -> MemoView<'_, T> {
+    /// The memoized results: empty unless this is the pod last passed to [`Self::prepare_for`].
+    pub fn view_for(&self, pending: &PendingPod) -> MemoView<'_, T> {
         let is_current = self.subject.as_ref().is_some_and(|Subject { pod, profile, .. }| {
             Arc::ptr_eq(pod, &pending.pod) && Arc::ptr_eq(profile, &pending.profile)
         });

@@ -20,15 +20,15 @@ pub(crate) struct Movements {
 
 impl Movements {
     /// Notes a pod that was added, or its state after a change.
-    pub(crate) fn arrived(&mut self, info: &PodInfo) {
+    pub(crate) fn record_arrival(&mut self, info: &PodInfo) {
         if self.pods.len() < MAX_MOVED && self.pods.last() != Some(&info.identity) {
             self.pods.push(info.identity.clone());
         }
     }
 
     /// Notes a pod that was removed, or its state before a change.
-    pub(crate) fn departed(&mut self, info: &PodInfo) {
-        self.arrived(info);
+    pub(crate) fn record_departure(&mut self, info: &PodInfo) {
+        self.record_arrival(info);
         if let Some(constraints) = &info.constraints
             && !constraints.anti_affinity.is_empty()
             && self.lifted.len() < MAX_MOVED
@@ -48,7 +48,7 @@ impl Movements {
     }
 
     /// Whether the changes may have changed the result of the inter-pod filters for a pod.
-    pub(crate) fn concern(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
+    pub(crate) fn may_affect(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
         (pending.is_relational() && self.concern_own_constraints(pending, index))
             || self.concern_anti_affinity_of_others(&pending.info.identity, index)
     }
@@ -59,9 +59,9 @@ impl Movements {
         }
         let constraints = pending.info.constraints.iter();
         let mut terms = constraints.flat_map(|own| own.affinity_terms.iter().chain(&own.anti_affinity));
-        if terms
-            .any(|term| self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace(&pod.namespace))))
-        {
+        if terms.any(|term| {
+            self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace_labels(&pod.namespace)))
+        }) {
             return true;
         }
         let own = &pending.info.identity;
@@ -73,7 +73,7 @@ impl Movements {
     fn concern_anti_affinity_of_others(&self, own: &PodIdentity, index: &PodTopologyIndex) -> bool {
         let mut lifted = self.lifted.iter().flat_map(|constraints| &constraints.anti_affinity);
         if self.lifted.len() >= MAX_MOVED
-            || lifted.any(|term| term.matches_pod(own, index.namespace(&own.namespace)))
+            || lifted.any(|term| term.matches_pod(own, index.namespace_labels(&own.namespace)))
         {
             return true;
         }

@@ -45,7 +45,7 @@ pub struct MatchKey {
 
 impl MatchKey {
     /// Extracts them.
-    pub fn by(pod: &PartialPod) -> MatchKey {
+    pub fn of(pod: &PartialPod) -> MatchKey {
         let spec = pod.spec.as_ref();
         MatchKey {
             selector: spec.and_then(|spec| spec.node_selector.clone()),

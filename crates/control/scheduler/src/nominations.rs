@@ -117,16 +117,16 @@ impl Nominations {
         slot: usize,
         pending: &PendingPod,
     ) -> Option<Reject> {
-        let nominees = self.ahead_of(pending, cache.name(slot));
+        let nominees = self.ahead_of(pending, cache.node_name(slot));
         if nominees.is_empty() {
             return None;
         }
-        let node = cache.name(slot).to_owned();
+        let node = cache.node_name(slot).to_owned();
         for (key, nominee) in &nominees {
-            cache.place(key, nominee.uid(), &node, nominee.info.clone(), true);
+            cache.set_pod(key, nominee.uid(), &node, nominee.info.clone(), true);
         }
         // The nominees' anti-affinity may use further topology keys.
-        cache.learn_topologies(pending);
+        cache.prepare_topologies(pending);
         let reject = first_reject(cache, slot, pending, &InterPodState::for_filters(cache, pending));
         for (key, _) in nominees {
             cache.remove_pod(key);

@@ -26,7 +26,7 @@ pub struct PvcReference {
     pub ephemeral: bool,
 }
 
-fn claims(pod: &PartialPod) -> Vec<PvcReference> {
+fn pvc_references(pod: &PartialPod) -> Vec<PvcReference> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let claim = |used: volumes::PvcUse| PvcReference {
         key: ObjectKey::new(namespace, used.claim),
@@ -78,7 +78,7 @@ impl PodInfo {
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
             started: start_time(pod),
             is_preempted: is_preempted(pod),
-            claims: claims(pod),
+            claims: pvc_references(pod),
             disks: InlineDisk::all_of(pod),
             constraints: PodConstraints::of(pod, &identity),
             identity: Arc::new(identity),
@@ -210,7 +210,7 @@ impl PendingPod {
     }
 
     /// The topology keys of its constraints.
-    pub fn topologies(&self) -> Vec<&str> {
+    pub fn topology_keys(&self) -> Vec<&str> {
         let terms = self.info.constraints.iter().flat_map(|own| own.terms());
         let spreads =
             self.hard_spreads().iter().chain(self.soft_spreads()).map(|spread| spread.topology.as_str());
@@ -218,13 +218,13 @@ impl PendingPod {
     }
 
     /// `status.nominatedNodeName`, which preemption sets.
-    pub fn nominated(&self) -> Option<&str> {
+    pub fn nominated_node(&self) -> Option<&str> {
         let node = self.pod.status.as_ref()?.nominated_node_name.as_deref()?;
         Some(node).filter(|node| !node.is_empty())
     }
 
     /// Whether an update of the pod changes how it is scheduled.
-    pub fn differs(&self, later: &PartialPod) -> bool {
+    pub fn is_changed_by(&self, later: &PartialPod) -> bool {
         self.pod.spec != later.spec
             || self.pod.metadata.labels != later.metadata.labels
             || !resource_claims::references(&self.pod).eq(resource_claims::references(later))

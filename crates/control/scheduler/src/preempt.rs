@@ -82,7 +82,7 @@ impl PotentialVictim {
     }
 
     fn restore(&self, cache: &mut SchedulerCache, node: &str) {
-        cache.place(&self.victim.key, &self.victim.uid, node, self.info.clone(), self.assumed);
+        cache.set_pod(&self.victim.key, &self.victim.uid, node, self.info.clone(), self.assumed);
     }
 }
 
@@ -105,7 +105,7 @@ struct Cost {
 }
 
 /// Looks for victims.
-pub fn attempt(
+pub fn find_victims(
     cache: &mut SchedulerCache,
     pending: &PendingPod,
     rejections: &[(usize, Reject)],
@@ -195,7 +195,7 @@ fn remaining_shortage(
     pending: &PendingPod,
 ) -> Option<Shortage> {
     let lower = cache.pods_below(slot, pending.info.priority);
-    let reserved = nominations.reserved_from(pending, cache.name(slot));
+    let reserved = nominations.reserved_from(pending, cache.node_name(slot));
     cache.shortage_after(slot, pending, lower, &reserved)
 }
 
@@ -227,7 +227,7 @@ impl DryRun<'_> {
             })
             .collect();
         lower.stable_sort_by_key(PotentialVictim::importance);
-        let node = self.cache.name(self.slot).to_owned();
+        let node = self.cache.node_name(self.slot).to_owned();
         for pod in &lower {
             self.cache.remove_pod(&pod.victim.key);
         }

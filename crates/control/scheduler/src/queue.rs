@@ -83,7 +83,7 @@ impl Default for Backoff {
 
 impl Backoff {
     /// When a pod's backoff expires.
-    fn ends(self, entry: &Entry, now: Instant) -> Instant {
+    fn expires_at(self, entry: &Entry, now: Instant) -> Instant {
         let doublings = entry.attempts.saturating_sub(1).min(16);
         let delay = transport::retry::Backoff::new(self.initial, self.max).delay(doublings);
         entry.attempted.map_or(now, |attempted| attempted + delay)
@@ -113,7 +113,7 @@ impl Queue {
     }
 
     /// Adds or updates a pod, and retries it if the update may help.
-    pub fn offer(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
+    pub fn add_or_update(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
         let same = |known: &Entry| known.pending.uid() == pending.uid();
         if !self.pods.get(&key).is_some_and(same) {
             self.remove(&key);
@@ -121,7 +121,7 @@ impl Queue {
             return;
         }
         let Some(entry) = self.pods.get_mut(&key) else { return };
-        let changed = entry.pending.differs(&pending.pod);
+        let changed = entry.pending.is_changed_by(&pending.pod);
         let priority = Reverse(pending.info.priority);
         entry.pending = pending;
         if changed {
@@ -160,13 +160,13 @@ impl Queue {
     /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, key: &ObjectKey) {
         if self.pods.contains_key(key) {
-            self.leave(key);
+            self.leave_sub_queue(key);
             self.pods.remove(key);
         }
     }
 
     /// Removes a pod from its sub-queue.
-    fn leave(&mut self, key: &ObjectKey) {
+    fn leave_sub_queue(&mut self, key: &ObjectKey) {
         let Some(entry) = self.pods.get(key) else { return };
         match entry.sub_queue {
             SubQueue::Active => {
@@ -185,8 +185,8 @@ impl Queue {
         }
     }
 
-    fn enter(&mut self, key: &ObjectKey, sub_queue: SubQueue) {
-        self.leave(key);
+    fn enter_sub_queue(&mut self, key: &ObjectKey, sub_queue: SubQueue) {
+        self.leave_sub_queue(key);
         let Some(entry) = self.pods.get_mut(key) else { return };
         entry.sub_queue = sub_queue;
         match sub_queue {
@@ -213,7 +213,7 @@ impl Queue {
             SubQueue::Active | SubQueue::InFlight(_) => "active",
         };
         INCOMING_PODS.with([event, queue]).inc();
-        self.enter(key, sub_queue);
+        self.enter_sub_queue(key, sub_queue);
     }
 
     /// When a pod entered the queue, and how often it has been taken.
@@ -226,7 +226,7 @@ impl Queue {
         self.pods.get(key).map(|entry| &entry.pending)
     }
 
-    /// The next pod, which is taken until [`Queue::refused`], [`Queue::failed`] or [`Queue::remove`].
+    /// The next pod, which is taken until [`Queue::mark_unschedulable`], [`Queue::retry_after_backoff`] or [`Queue::remove`].
     pub fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
         let key = self.active.first_key_value()?.1.clone();
         self.take_one(key, now)
@@ -247,7 +247,7 @@ impl Queue {
     }
 
     fn take_one(&mut self, key: ObjectKey, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
-        self.enter(&key, SubQueue::InFlight(QueueingHint::None));
+        self.enter_sub_queue(&key, SubQueue::InFlight(QueueingHint::None));
         let entry = self.pods.get_mut(&key)?;
         entry.attempts += 1;
         entry.attempted = Some(now);
@@ -256,12 +256,12 @@ impl Queue {
     }
 
     /// Notes that a taken pod has a node, so that events no longer concern it.
-    pub(crate) fn assumed(&mut self, key: &ObjectKey) {
+    pub(crate) fn mark_assumed(&mut self, key: &ObjectKey) {
         self.in_flight.remove(key);
     }
 
     /// Marks a taken pod as unschedulable.
-    pub fn refused(&mut self, key: &ObjectKey, now: Instant) {
+    pub fn mark_unschedulable(&mut self, key: &ObjectKey, now: Instant) {
         let Some(Entry { sub_queue: SubQueue::InFlight(hint), attempted, .. }) = self.pods.get(key) else {
             return;
         };
@@ -275,7 +275,7 @@ impl Queue {
     }
 
     /// Retries a taken pod after its backoff.
-    pub fn failed(&mut self, key: &ObjectKey, now: Instant) {
+    pub fn retry_after_backoff(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.pods.get_mut(key) else { return };
         if matches!(entry.sub_queue, SubQueue::InFlight(_)) {
             entry.failed = true;
@@ -288,7 +288,7 @@ impl Queue {
     /// Makes a pod active, after any remaining backoff.
     fn back_off(&mut self, key: &ObjectKey, now: Instant, hint: QueueingHint, event: &str) {
         let Some(entry) = self.pods.get(key) else { return };
-        let due = self.backoff_policy.ends(entry, now);
+        let due = self.backoff_policy.expires_at(entry, now);
         let rank = entry.rank;
         if due <= now {
             return self.requeue(key, SubQueue::Active, event);
@@ -313,7 +313,7 @@ impl Queue {
     }
 
     /// Requeues every unschedulable pod that an event may help.
-    pub fn wake(&mut self, now: Instant, hint_for: impl Fn(&PendingPod) -> QueueingHint) {
+    pub fn requeue_unschedulable(&mut self, now: Instant, hint_for: impl Fn(&PendingPod) -> QueueingHint) {
         let waiting =
             self.unschedulable.iter().chain(&self.backoff).map(|(_, key)| key).chain(&self.in_flight);
         let helped: Vec<(ObjectKey, QueueingHint)> = waiting
@@ -328,7 +328,7 @@ impl Queue {
     }
 
     /// Activates the pods that are due.
-    pub fn promote(&mut self, now: Instant) {
+    pub fn activate_due(&mut self, now: Instant) {
         while let Some((due, key)) = self.backoff.first().cloned()
             && due <= now
         {
@@ -342,7 +342,7 @@ impl Queue {
         }
     }
 
-    /// When [`Queue::promote`] has something to do.
+    /// When [`Queue::activate_due`] has something to do.
     pub fn next_due(&self) -> Option<Instant> {
         let first = |set: &BTreeSet<(Instant, ObjectKey)>| set.first().map(|(due, _)| *due);
         [first(&self.backoff), first(&self.unschedulable)].into_iter().flatten().min()

@@ -13,18 +13,18 @@ pub(crate) struct PodResources(pub Informer<PartialPod>);
 
 impl Collector for PodResources {
     fn collect(&self, page: &mut Page) {
-        write(&self.0.list(), page);
+        write_page(&self.0.list(), page);
     }
 }
 
-fn write(pods: &[Arc<PartialPod>], page: &mut Page) {
+fn write_page(pods: &[Arc<PartialPod>], page: &mut Page) {
     page.family("kube_pod_resource_limit", Kind::Gauge, "[STABLE] The effective limits of a pod.");
     for pod in pods.iter() {
-        add(page, pod, &limits(pod));
+        write_samples(page, pod, &limits(pod));
     }
     page.family("kube_pod_resource_request", Kind::Gauge, "[STABLE] The effective requests of a pod.");
     for pod in pods.iter() {
-        add(page, pod, &amounts(resources::requests(&**pod)));
+        write_samples(page, pod, &amounts(resources::requests(&**pod)));
     }
 }
 
@@ -62,7 +62,7 @@ fn limits(pod: &PartialPod) -> Vec<(String, f64)> {
     limits
 }
 
-fn add(page: &mut Page, pod: &PartialPod, amounts: &[(String, f64)]) {
+fn write_samples(page: &mut Page, pod: &PartialPod, amounts: &[(String, f64)]) {
     let Some(spec) = &pod.spec else { return };
     let priority = spec.priority.map(|priority| priority.to_string()).unwrap_or_default();
     for (resource, amount) in amounts {
@@ -98,7 +98,7 @@ mod tests {
         let spec = json!({"containers": [container, container], "overhead": {"cpu": "1", "memory": "2"}, "priority": 7});
         let pod = serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n"}, "spec": spec}));
         let mut page = Page::default();
-        write(&[Arc::new(pod.expect("a pod"))], &mut page);
+        write_page(&[Arc::new(pod.expect("a pod"))], &mut page);
         let line = |kind: &str, resource: &str, unit: &str, value: &str| {
             format!(
                 "kube_pod_resource_{kind}{{namespace=\"n\",node=\"\",pod=\"p\",priority=\"7\",resource=\"{resource}\",\

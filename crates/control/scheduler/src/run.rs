@@ -22,14 +22,14 @@ use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
+use crate::dra::bind::{self as dra, ClaimWriter, ReserveOutcome, Watches};
 use crate::metrics::{self, ALGORITHM_DURATION, Attempt, VOLUME_DURATION};
 use crate::pod_info::{PREEMPTION_REASON, PendingPod, update_matters};
 use crate::preempt::{Budget, Victim};
 use crate::resource_metrics::PodResources;
-use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
+use crate::scheduler::{Action, ConditionWrite, Report, ReportOutcome, Scheduler, Settings};
 use crate::volumes::Choice;
-use crate::volumes::bind::{self as volumes, Changed, Storage, Target};
+use crate::volumes::bind::{self as volumes, ChangedObject, Storage, Target};
 
 /// The most concurrent API requests.
 const MAX_IN_FLIGHT: usize = 128;
@@ -61,7 +61,7 @@ enum Outcome {
         pending: Arc<PendingPod>,
         node: String,
         volumes: Vec<Choice>,
-        reserved: Reserved,
+        reserved: ReserveOutcome,
     },
     /// An unschedulable pod gave up this ResourceClaim, or failed to.
     Released {
@@ -82,13 +82,13 @@ enum Outcome {
     },
     Report {
         report: Box<Report>,
-        outcome: Reported,
+        outcome: ReportOutcome,
     },
 }
 
 /// The keys of objects that changed since the last cycle. Bounded by the number of objects.
 #[derive(Default)]
-struct Dirty {
+struct DirtyKeys {
     keys: Mutex<Keys>,
     changed: Notify,
 }
@@ -100,11 +100,11 @@ struct Keys {
     budgets: BTreeSet<ObjectKey>,
     services: BTreeSet<ObjectKey>,
     pods: BTreeSet<ObjectKey>,
-    storage: BTreeSet<Changed>,
-    dra: BTreeSet<dra::Changed>,
+    storage: BTreeSet<ChangedObject>,
+    dra: BTreeSet<dra::ChangedObject>,
 }
 
-impl Dirty {
+impl DirtyKeys {
     fn mark(&self, add: impl FnOnce(&mut Keys)) {
         add(&mut self.keys.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_one();
@@ -126,7 +126,7 @@ fn watch_packed<K: Pack<DynamicType = ()>>(context: &Context, selection: Selecti
 }
 
 fn mark_changed<K: Object>(
-    dirty: &Arc<Dirty>,
+    dirty: &Arc<DirtyKeys>,
     objects: &Informer<K>,
     insert_key: fn(&mut Keys, ObjectKey) -> bool,
 ) {
@@ -165,7 +165,7 @@ struct Runner {
     storage: Storage,
     dra: Watches,
     claim_writer: ClaimWriter,
-    dirty: Arc<Dirty>,
+    dirty: Arc<DirtyKeys>,
     /// One per profile, because the profile's name is the event source.
     recorders: BTreeMap<String, Recorder>,
     requests: JoinSet<Outcome>,
@@ -178,7 +178,7 @@ struct Runner {
 
 impl Runner {
     fn start(context: Context, settings: Settings) -> Runner {
-        let dirty: Arc<Dirty> = Arc::default();
+        let dirty: Arc<DirtyKeys> = Arc::default();
         let nodes: Informer<Node> = watch_all(&context);
         // Finished pods use no node resources.
         let not_terminal = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
@@ -237,37 +237,37 @@ impl Runner {
         self.namespaces.synced().await;
         self.budgets.synced().await;
         self.services.synced().await;
-        self.storage.synced().await;
+        self.storage.wait_for_sync().await;
         self.pods.synced().await;
         loop {
-            self.look().await;
+            self.apply_changes().await;
             while let Some(outcome) = self.requests.try_join_next().or_else(|| self.preparing.try_join_next())
             {
-                self.finish(outcome);
+                self.handle_outcome(outcome);
             }
             let now = Instant::now();
-            self.scheduler.wake(now);
+            self.scheduler.requeue_pods(now);
             let mut cycles = 0;
-            while cycles < CYCLES_PER_YIELD && self.decide(now) {
+            while cycles < CYCLES_PER_YIELD && self.schedule_next(now) {
                 cycles += 1;
             }
             metrics::set_pending(self.scheduler.pending_counts());
             match cycles {
-                0 => self.wait().await,
+                0 => self.wait_for_work().await,
                 _ => tokio::task::yield_now().await,
             }
         }
     }
 
     /// Schedules the next pod, if there is one and the request limit allows it.
-    fn decide(&mut self, now: Instant) -> bool {
+    fn schedule_next(&mut self, now: Instant) -> bool {
         let entropy = &self.context.entropy;
         let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
         let started = Instant::now();
         let action = if self.requests.len() < MAX_IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
         let Some(action) = action else { return false };
         self.record_cycle(&action, started);
-        self.act(action);
+        self.start_action(action);
         true
     }
 
@@ -287,7 +287,7 @@ impl Runner {
     }
 
     /// Applies the current state of the changed objects.
-    async fn look(&mut self) {
+    async fn apply_changes(&mut self) {
         let keys = self.dirty.take();
         for name in &keys.nodes {
             let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
@@ -307,8 +307,8 @@ impl Runner {
             let selector = service.as_ref().and_then(|service| service.spec.as_ref()?.selector.as_ref());
             self.scheduler.service_changed(key, selector);
         }
-        self.storage.look(&keys.storage, self.scheduler.volumes_mut());
-        self.dra.apply(&keys.dra, self.scheduler.dra_mut());
+        self.storage.apply_changes(&keys.storage, self.scheduler.volumes_mut());
+        self.dra.apply_changes(&keys.dra, self.scheduler.dra_mut());
         let now = Instant::now();
         for (done, key) in keys.pods.iter().enumerate() {
             self.scheduler.pod_changed(key, self.pods.get(key), now);
@@ -319,7 +319,7 @@ impl Runner {
     }
 
     /// Waits for a change, a response or a deadline.
-    async fn wait(&mut self) {
+    async fn wait_for_work(&mut self) {
         let due = self.scheduler.next_due();
         let deadline = async {
             match due {
@@ -335,13 +335,13 @@ impl Runner {
             () = deadline => None,
         };
         if let Some(outcome) = finished {
-            self.finish(outcome);
+            self.handle_outcome(outcome);
         }
     }
 
     /// Starts the requests of an action. A binding has up to three stages: ResourceClaims, PVCs and then the pod. The
     /// outcome of each starts the next.
-    fn act(&mut self, action: Action) {
+    fn start_action(&mut self, action: Action) {
         match action {
             Action::Bind { key, pending, node, volumes, claims } if !claims.is_empty() => {
                 let writer = self.claim_writer.clone();
@@ -416,7 +416,7 @@ impl Runner {
     }
 
     fn publish(&self, report: &Report) {
-        self.event(
+        self.record_event(
             &report.pending,
             &report.pending.pod,
             EventType::Warning,
@@ -426,7 +426,14 @@ impl Runner {
     }
 
     /// Records an event about a pod, from the profile of the pending pod.
-    fn event(&self, pending: &PendingPod, regarding: &PartialPod, kind: EventType, reason: &str, text: &str) {
+    fn record_event(
+        &self,
+        pending: &PendingPod,
+        regarding: &PartialPod,
+        kind: EventType,
+        reason: &str,
+        text: &str,
+    ) {
         if let Some(recorder) = self.recorders.get(&pending.profile.name) {
             recorder.event(&reference(regarding), kind, reason, text);
         }
@@ -441,7 +448,7 @@ impl Runner {
         for victim in victims {
             let pod = self.pods.get(&victim.key);
             if let Some(pod) = pod.filter(|pod| pod.metadata.uid.as_deref() == Some(&*victim.uid)) {
-                self.event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
+                self.record_event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
                 victim_pods.push(pod);
             }
         }
@@ -479,7 +486,7 @@ impl Runner {
         });
     }
 
-    fn condition(&self, report: &Report, write: &Write) -> PodCondition {
+    fn condition(&self, report: &Report, write: &ConditionWrite) -> PodCondition {
         let before = write.before.as_ref().filter(|before| before.status == "False");
         let since = before.and_then(|before| before.last_transition_time.clone());
         PodCondition {
@@ -494,37 +501,43 @@ impl Runner {
     }
 
     /// Continues with a pod whose ResourceClaims have been written.
-    fn reserved(
+    fn continue_after_reserve(
         &mut self,
         key: ObjectKey,
         pending: Arc<PendingPod>,
         node: String,
         volumes: Vec<Choice>,
-        reserved: Reserved,
+        reserved: ReserveOutcome,
     ) {
-        let Reserved { writes, unready, result } = reserved;
+        let ReserveOutcome { writes, unready, result } = reserved;
         for (claim, outcome) in writes {
-            self.scheduler.dra_mut().finish(&claim, outcome, Instant::now());
+            self.scheduler.dra_mut().finish_write(&claim, outcome, Instant::now());
         }
         match result.map_err(BindError::Claims) {
             Ok(()) if unready.is_empty() => {
-                self.act(Action::Bind { key, pending, node, volumes, claims: Vec::new() })
+                self.start_action(Action::Bind { key, pending, node, volumes, claims: Vec::new() })
             }
             Ok(()) => {
                 let note = format!("waiting for binding conditions for device on node {node}");
-                self.event(&pending, &pending.pod, EventType::Normal, "BindingConditionsPending", &note);
+                self.record_event(
+                    &pending,
+                    &pending.pod,
+                    EventType::Normal,
+                    "BindingConditionsPending",
+                    &note,
+                );
                 let writer = self.claim_writer.clone();
                 self.preparing.spawn_boxed(async move {
                     let result = writer.await_binding_conditions(&pending.pod, unready).await;
-                    let reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result };
+                    let reserved = ReserveOutcome { writes: Vec::new(), unready: Vec::new(), result };
                     Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
             }
-            result => self.finish(Ok(Outcome::Bind { key, pending, node, result })),
+            result => self.handle_outcome(Ok(Outcome::Bind { key, pending, node, result })),
         }
     }
 
-    fn finish(&mut self, outcome: Result<Outcome, JoinError>) {
+    fn handle_outcome(&mut self, outcome: Result<Outcome, JoinError>) {
         let now = Instant::now();
         if let Ok(Outcome::Bind { key, pending, result, .. }) = &outcome
             && let Some(attempt) = self.attempts.remove(key)
@@ -533,7 +546,7 @@ impl Runner {
         }
         match outcome {
             Ok(Outcome::Reserved { key, pending, node, volumes, reserved }) => {
-                self.reserved(key, pending, node, volumes, reserved)
+                self.continue_after_reserve(key, pending, node, volumes, reserved)
             }
             Ok(Outcome::Released { result: Ok(()), .. }) => {}
             Ok(Outcome::Released { claim, result: Err(error) }) => {
@@ -542,9 +555,9 @@ impl Runner {
             }
             Ok(Outcome::Prepared { key, pending, node }) => self.bind(key, pending, node),
             Ok(Outcome::Bind { key, pending, node, result: Ok(()) }) => {
-                self.scheduler.bound(&key, pending.uid());
+                self.scheduler.bind_succeeded(&key, pending.uid());
                 let text = format!("Successfully assigned {key} to {node}");
-                self.event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
+                self.record_event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
             }
             Ok(Outcome::Bind { key, pending, node, result: Err(error) }) => {
                 let message = worth_reporting(&error);
@@ -562,7 +575,7 @@ impl Runner {
                     keys.pods.insert(key);
                 });
             }
-            Ok(Outcome::Report { report, outcome }) => self.scheduler.reported(&report, outcome, now),
+            Ok(Outcome::Report { report, outcome }) => self.scheduler.report_finished(&report, outcome, now),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // Requests are only cancelled when the set is dropped.
             Err(error) => tracing::warn!(%error, "a scheduler request was cancelled"),
@@ -579,7 +592,7 @@ fn status_of<E>(result: &Result<(), E>) -> &'static str {
 fn worth_reporting(error: &BindError) -> Option<String> {
     match error {
         BindError::Api(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => None,
-        BindError::Api(kube::Error::Api(status)) => Some(rejected(&status.message)),
+        BindError::Api(kube::Error::Api(status)) => Some(rejection_message(&status.message)),
         // A PVC or PV changed concurrently: the pod is retried.
         BindError::Volumes(volumes::Error::Api(kube::Error::Api(status)))
             if matches!(status.code, 404 | 409) =>
@@ -588,11 +601,11 @@ fn worth_reporting(error: &BindError) -> Option<String> {
         }
         BindError::Claims(dra::Error::Changed(_)) | BindError::Volumes(volumes::Error::PodGone) => None,
         BindError::Volumes(_) | BindError::Claims(_) => Some(error.to_string()),
-        other => Some(rejected(&other.to_string())),
+        other => Some(rejection_message(&other.to_string())),
     }
 }
 
-fn rejected(message: &str) -> String {
+fn rejection_message(message: &str) -> String {
     format!("binding rejected: running Bind plugin \"DefaultBinder\": {message}")
 }
 
@@ -636,7 +649,7 @@ fn is_unknown(error: &kube::Error) -> bool {
 async fn write_condition(
     client: kube::Client,
     report: &Report,
-    write: &Write,
+    write: &ConditionWrite,
     condition: &PodCondition,
 ) -> kube::Result<Option<String>> {
     let api: Api<PartialPod> = Api::namespaced(client, &report.key.namespace);

@@ -16,7 +16,7 @@ use pod_rules::status;
 use tokio::time::Instant;
 
 use crate::cache::{Placement, SchedulerCache};
-use crate::decide::{Decision, FitError, decide_with, search};
+use crate::decide::{Decision, FitError, decide_with, find_feasible_slots};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
 use crate::inter_pod::InterPodState;
 use crate::metrics::{PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, VOLUME_DURATION, record_extension_point};
@@ -40,7 +40,7 @@ pub struct Settings {
 /// The result of [`Scheduler::next`].
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Bind the pod, then call [`Scheduler::bound`] or [`Scheduler::bind_failed`].
+    /// Bind the pod, then call [`Scheduler::bind_succeeded`] or [`Scheduler::bind_failed`].
     Bind {
         /// The pod.
         key: ObjectKey,
@@ -56,7 +56,7 @@ pub enum Action {
     /// Report that the pod is unschedulable.
     Report(Report),
     /// Report the pod and, once its nominated node is written, delete the victims. The outcome of both goes to
-    /// [`Scheduler::reported`].
+    /// [`Scheduler::report_finished`].
     Preempt {
         /// The event and condition.
         report: Report,
@@ -78,15 +78,15 @@ pub struct Report {
     pub reason: &'static str,
     /// Message of the event and the condition.
     pub message: String,
-    /// The condition to write, unless it is already set. The outcome goes to [`Scheduler::reported`].
-    pub write: Option<Write>,
+    /// The condition to write, unless it is already set. The outcome goes to [`Scheduler::report_finished`].
+    pub write: Option<ConditionWrite>,
     /// A ResourceClaim that the pod gives up, because its devices are on nodes where the pod cannot run.
     pub release: Option<Arc<ResourceClaim>>,
 }
 
 /// A conditional write of the `PodScheduled` condition.
 #[derive(Clone, Debug)]
-pub struct Write {
+pub struct ConditionWrite {
     /// The resourceVersion precondition.
     pub version: Option<String>,
     /// The current condition.
@@ -97,7 +97,7 @@ pub struct Write {
 
 /// The result of writing a condition.
 #[derive(Clone, Debug)]
-pub enum Reported {
+pub enum ReportOutcome {
     /// The pod has it now.
     Written {
         /// The `PodScheduled` condition.
@@ -113,7 +113,7 @@ pub enum Reported {
 
 /// The last condition written to a pending pod.
 #[derive(Debug)]
-struct Written {
+struct WrittenCondition {
     uid: String,
     version: Option<String>,
     condition: PodCondition,
@@ -125,11 +125,11 @@ pub struct Scheduler {
     profiles: Profiles,
     cache: SchedulerCache,
     queue: Queue,
-    /// What has changed since the last [`Scheduler::wake`].
+    /// What has changed since the last [`Scheduler::requeue_unschedulable`].
     changes: ClusterChanges,
     /// Pods whose nomination was taken or whose nominated node changed since then.
     displaced: BTreeSet<ObjectKey>,
-    written: BTreeMap<ObjectKey, Written>,
+    written: BTreeMap<ObjectKey, WrittenCondition>,
     nominations: Nominations,
     budgets: Budgets,
     /// This scheduler's pods that have scheduling gates, which keep them out of the queue.
@@ -163,7 +163,7 @@ impl Scheduler {
     pub fn node_changed(&mut self, name: &str, node: Option<Arc<Node>>) {
         match node {
             Some(node) => {
-                self.changes.has_first_node |= self.cache.present() == 0;
+                self.changes.has_first_node |= self.cache.node_count() == 0;
                 let Some((slot, before)) = self.cache.set_node(name, node) else { return };
                 let earliest = self.changes.improved.entry(slot).or_default();
                 *earliest = earliest.take().or(before);
@@ -188,7 +188,7 @@ impl Scheduler {
         let node = status::node_name(&pod);
         if !node.is_empty() {
             self.leave_queue(key);
-            self.place(key, uid, node, PodInfo::of(&pod), false);
+            self.place_pod(key, uid, node, PodInfo::of(&pod), false);
             return;
         }
         match self.cache.placement(key) {
@@ -199,7 +199,7 @@ impl Scheduler {
         if let Some(profile) = self.profile_of(&pod).cloned() {
             let pending = Arc::new(PendingPod::of(pod, profile));
             self.follow_nomination(key, &pending);
-            self.queue.offer(key.clone(), pending, now);
+            self.queue.add_or_update(key.clone(), pending, now);
         } else {
             self.leave_queue(key);
             let gated =
@@ -228,10 +228,10 @@ impl Scheduler {
     /// Takes over a pod's `nominatedNodeName` when it changes. Otherwise the nomination in memory is the newer one.
     fn follow_nomination(&mut self, key: &ObjectKey, pending: &Arc<PendingPod>) {
         let previous = self.queue.pending(key).filter(|previous| previous.uid() == pending.uid());
-        let node = if previous.is_some_and(|previous| previous.nominated() == pending.nominated()) {
+        let node = if previous.is_some_and(|previous| previous.nominated_node() == pending.nominated_node()) {
             self.nominations.node_of(key).map(str::to_owned)
         } else {
-            pending.nominated().map(str::to_owned)
+            pending.nominated_node().map(str::to_owned)
         };
         match node {
             Some(node) => self.set_nomination(key, &node, pending.clone()),
@@ -252,17 +252,17 @@ impl Scheduler {
     /// Offers the capacity that a nomination reserved to the waiting pods.
     fn release_reserved(&mut self, nomination: Option<Nomination>) {
         let Some(Nomination { node, pending }) = nomination else { return };
-        self.changes.movements.departed(&pending.info);
+        self.changes.movements.record_departure(&pending.info);
         self.capacity_freed(self.cache.slot(&node));
     }
 
-    fn place(&mut self, key: &ObjectKey, uid: &str, node: &str, info: PodInfo, assumed: bool) {
-        match self.cache.usage_on(key, uid, node) {
+    fn place_pod(&mut self, key: &ObjectKey, uid: &str, node: &str, info: PodInfo, assumed: bool) {
+        match self.cache.pod_infos_on(key, uid, node) {
             // Most updates, such as the start of a pod, help no other pod.
             Some(before) => {
                 if before.identity != info.identity {
-                    self.changes.movements.departed(before);
-                    self.changes.movements.arrived(&info);
+                    self.changes.movements.record_departure(before);
+                    self.changes.movements.record_arrival(&info);
                 }
                 if info.has_shrunk_from(before) {
                     self.capacity_freed(self.cache.slot(node));
@@ -270,15 +270,15 @@ impl Scheduler {
             }
             None => {
                 self.leave_node(key);
-                self.changes.movements.arrived(&info);
+                self.changes.movements.record_arrival(&info);
             }
         }
-        self.cache.place(key, uid, node, info, assumed);
+        self.cache.set_pod(key, uid, node, info, assumed);
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
-        let Some(info) = self.cache.usage(key) else { return };
-        self.changes.movements.departed(info);
+        let Some(info) = self.cache.pod_info(key) else { return };
+        self.changes.movements.record_departure(info);
         let freed_slot = self.cache.remove_pod(key);
         self.capacity_freed(freed_slot);
     }
@@ -334,44 +334,45 @@ impl Scheduler {
     }
 
     /// Requeues the pods that are due, or that the changes since the last call may help.
-    pub fn wake(&mut self, now: Instant) {
+    pub fn requeue_pods(&mut self, now: Instant) {
         let changes = ClusterChanges {
             has_volume_changes: self.cache.volumes_mut().take_moved(),
             devices: self.cache.dra.take_changes(now),
             ..std::mem::take(&mut self.changes)
         };
         if !changes.is_empty() {
-            self.queue.wake(now, |pending| changes.hint(&self.cache, &self.nominations, pending));
+            self.queue
+                .requeue_unschedulable(now, |pending| changes.hint(&self.cache, &self.nominations, pending));
         }
         for key in std::mem::take(&mut self.displaced) {
             self.queue.wake_one(&key, now, QueueingHint::Retry);
         }
-        self.queue.promote(now);
+        self.queue.activate_due(now);
     }
 
     /// The next active pod or, without one, a pod in backoff that fits.
-    fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
+    fn take_next_pod(&mut self, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
         if let Some(taken) = self.queue.take(now) {
             return Some(taken);
         }
         let cache = &mut self.cache;
         let fits = |pending: &PendingPod| {
-            cache.learn(pending);
+            cache.begin_cycle(pending);
             let inter_pod = InterPodState::for_filters(cache, pending);
-            !search(cache, pending, &inter_pod, &NominatedSlots::default()).is_empty()
+            !find_feasible_slots(cache, pending, &inter_pod, &NominatedSlots::default()).is_empty()
         };
         self.queue.take_early(now, fits)
     }
 
-    /// The next time at which [`Scheduler::wake`] has work without an event.
+    /// The next time at which [`Scheduler::requeue_unschedulable`] has work without an event.
     pub fn next_due(&self) -> Option<Instant> {
         self.queue.next_due()
     }
 
     /// Runs a scheduling cycle for the next pod. `pick(n)` chooses among `n` equally good nodes.
     pub fn next(&mut self, now: Instant, pick: impl FnOnce(usize) -> usize) -> Option<Action> {
-        let (key, pending) = self.take(now)?;
-        self.cache.learn(&pending);
+        let (key, pending) = self.take_next_pod(now)?;
+        self.cache.begin_cycle(&pending);
         let nominated = self.nominations.slots_for(&mut self.cache, &pending);
         match self.filter_and_score(&pending, &nominated) {
             Decision::Assign(best) => {
@@ -380,14 +381,14 @@ impl Scheduler {
             }
             Decision::Refuse(fit_error) => {
                 let attempt = self.post_filter(&pending, &fit_error);
-                Some(self.refuse(key, pending, &fit_error, attempt, now))
+                Some(self.handle_unschedulable(key, pending, &fit_error, attempt, now))
             }
         }
     }
 
     /// Assumes a pod on its node, with its volumes and devices.
     fn assume(&mut self, key: ObjectKey, pending: Arc<PendingPod>, slot: usize) -> Action {
-        let node = self.cache.name(slot).to_owned();
+        let node = self.cache.node_name(slot).to_owned();
         let started = (!pending.info.claims.is_empty()).then(Instant::now);
         // The filter made the same choice, and nothing has changed since.
         let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
@@ -398,10 +399,10 @@ impl Scheduler {
         }
         let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
         let claims = target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
-        self.place(&key, pending.uid(), &node, pending.info.clone(), true);
+        self.place_pod(&key, pending.uid(), &node, pending.info.clone(), true);
         let nomination = self.nominations.remove(&key);
         self.release_reserved(nomination.filter(|nomination| nomination.node != node));
-        self.queue.assumed(&key);
+        self.queue.mark_assumed(&key);
         Action::Bind { key, pending, node, volumes, claims }
     }
 
@@ -422,8 +423,13 @@ impl Scheduler {
     /// Looks for pods to preempt.
     fn post_filter(&mut self, pending: &PendingPod, fit_error: &FitError) -> Preemption {
         let started = Instant::now();
-        let attempt =
-            preempt::attempt(&mut self.cache, pending, &fit_error.nodes, &self.budgets, &self.nominations);
+        let attempt = preempt::find_victims(
+            &mut self.cache,
+            pending,
+            &fit_error.nodes,
+            &self.budgets,
+            &self.nominations,
+        );
         let status = match &attempt {
             Preemption::Off => return attempt,
             Preemption::Victims { victims, .. } => {
@@ -447,7 +453,7 @@ impl Scheduler {
         }
     }
 
-    fn refuse(
+    fn handle_unschedulable(
         &mut self,
         key: ObjectKey,
         pending: Arc<PendingPod>,
@@ -461,10 +467,10 @@ impl Scheduler {
             }
             _ => ("Unschedulable", fit_error.message(&pending, &attempt)),
         };
-        let mut report = self.report(key, pending, reason, message);
+        let mut report = self.build_report(key, pending, reason, message);
         match attempt {
             Preemption::Victims { slot, victims } => {
-                let node = self.cache.name(slot).to_owned();
+                let node = self.cache.node_name(slot).to_owned();
                 self.displace_nominees(&node, report.pending.info.priority);
                 self.set_nomination(&report.key, &node, report.pending.clone());
                 self.nominate(&mut report, &node);
@@ -483,23 +489,27 @@ impl Scheduler {
             _ => None,
         });
         if report.write.is_none() {
-            self.queue.refused(&report.key, now);
+            self.queue.mark_unschedulable(&report.key, now);
         }
         Action::Report(report)
     }
 
     /// Adds the nominated node to a report, unless the pod's status already has it.
     fn nominate(&self, report: &mut Report, node: &str) {
-        if report.pending.nominated().unwrap_or("") == node {
+        if report.pending.nominated_node().unwrap_or("") == node {
             return;
         }
-        let (version, before) = self.known(&report.key, &report.pending);
-        let write = report.write.get_or_insert(Write { version, before, nominated: None });
+        let (version, before) = self.latest_condition(&report.key, &report.pending);
+        let write = report.write.get_or_insert(ConditionWrite { version, before, nominated: None });
         write.nominated = Some(node.to_owned());
     }
 
     /// The latest known `PodScheduled` condition of a pod, and the resourceVersion that has it.
-    fn known(&self, key: &ObjectKey, pending: &PendingPod) -> (Option<String>, Option<PodCondition>) {
+    fn latest_condition(
+        &self,
+        key: &ObjectKey,
+        pending: &PendingPod,
+    ) -> (Option<String>, Option<PodCondition>) {
         let number =
             |version: &Option<String>| version.as_deref().and_then(|version| version.parse::<u64>().ok());
         let seen = &pending.pod.metadata.resource_version;
@@ -513,25 +523,25 @@ impl Scheduler {
         }
     }
 
-    fn report(
+    fn build_report(
         &self,
         key: ObjectKey,
         pending: Arc<PendingPod>,
         reason: &'static str,
         message: String,
     ) -> Report {
-        let (version, before) = self.known(&key, &pending);
+        let (version, before) = self.latest_condition(&key, &pending);
         let same = before.as_ref().is_some_and(|before| {
             before.status == "False"
                 && before.reason.as_deref() == Some(reason)
                 && before.message.as_deref() == Some(&message)
         });
-        let write = (!same).then_some(Write { version, before, nominated: None });
+        let write = (!same).then_some(ConditionWrite { version, before, nominated: None });
         Report { key, pending, reason, message, write, release: None }
     }
 
     /// Records a successful binding. The informer will confirm it.
-    pub fn bound(&mut self, key: &ObjectKey, uid: &str) {
+    pub fn bind_succeeded(&mut self, key: &ObjectKey, uid: &str) {
         if self.queue.pending(key).is_some_and(|pending| pending.uid() == uid) {
             self.leave_queue(key);
         }
@@ -550,20 +560,21 @@ impl Scheduler {
             self.leave_node(key);
         }
         let pending = self.queue.pending(key).filter(|pending| pending.uid() == uid)?.clone();
-        let mut report = message.map(|message| self.report(key.clone(), pending, "SchedulerError", message));
+        let mut report =
+            message.map(|message| self.build_report(key.clone(), pending, "SchedulerError", message));
         if let Some(report) = &mut report {
             // The nomination ended when the pod was assumed.
             self.nominate(report, "");
         }
         if report.as_ref().is_none_or(|report| report.write.is_none()) {
-            self.queue.failed(key, now);
+            self.queue.retry_after_backoff(key, now);
         }
         report
     }
 
     /// Records the result of writing a condition. An unschedulable pod then waits for a cluster event; any other is
     /// retried.
-    pub fn reported(&mut self, report: &Report, outcome: Reported, now: Instant) {
+    pub fn report_finished(&mut self, report: &Report, outcome: ReportOutcome, now: Instant) {
         let key = &report.key;
         let uid = report.pending.uid();
         if self.queue.pending(key).is_none_or(|pending| pending.uid() != uid) {
@@ -571,15 +582,16 @@ impl Scheduler {
         }
         match outcome {
             Reported::Written { condition, version } => {
-                self.written.insert(key.clone(), Written { uid: uid.to_owned(), version, condition });
+                self.written
+                    .insert(key.clone(), WrittenCondition { uid: uid.to_owned(), version, condition });
                 if report.reason == "Unschedulable" {
-                    self.queue.refused(key, now);
+                    self.queue.mark_unschedulable(key, now);
                 } else {
-                    self.queue.failed(key, now);
+                    self.queue.retry_after_backoff(key, now);
                 }
             }
-            Reported::Unchanged => self.queue.refused(key, now),
-            Reported::Failed => self.queue.failed(key, now),
+            Reported::Unchanged => self.queue.mark_unschedulable(key, now),
+            Reported::Failed => self.queue.retry_after_backoff(key, now),
         }
     }
 }

@@ -18,18 +18,18 @@ struct ScoreInput<'a> {
 type ScorePlugin = fn(&ScoreInput<'_>) -> Option<Vec<i64>>;
 
 const PLUGINS: [(Plugin, ScorePlugin); 8] = [
-    (Plugin::TaintToleration, taints),
-    (Plugin::NodeAffinity, preference),
+    (Plugin::TaintToleration, taint_score),
+    (Plugin::NodeAffinity, node_affinity_score),
     (Plugin::PodTopologySpread, spread_score),
     (Plugin::InterPodAffinity, affinity_score),
-    (Plugin::NodeResourcesFit, allocation),
-    (Plugin::NodeResourcesBalancedAllocation, balance),
-    (Plugin::ImageLocality, images),
-    (Plugin::DynamicResources, subrequests),
+    (Plugin::NodeResourcesFit, allocation_score),
+    (Plugin::NodeResourcesBalancedAllocation, balance_score),
+    (Plugin::ImageLocality, image_locality_score),
+    (Plugin::DynamicResources, subrequest_score),
 ];
 
 /// The best of the feasible slots; several if they are equally good.
-pub fn best(
+pub fn best_slots(
     cache: &SchedulerCache,
     pending: &PendingPod,
     inter_pod: &InterPodState<'_>,
@@ -52,26 +52,26 @@ pub fn best(
 }
 
 impl ScoreInput<'_> {
-    fn each(&self, value: impl Fn(usize) -> i64) -> Vec<i64> {
+    fn score_each(&self, value: impl Fn(usize) -> i64) -> Vec<i64> {
         self.feasible.iter().map(|slot| value(*slot)).collect()
     }
 }
 
 /// Fewer untolerated `PreferNoSchedule` taints score higher.
-fn taints(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn taint_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
-    let soft = input.each(cache.node_match(pending, |node| node.soft_taints));
+    let soft = input.score_each(cache.node_match(pending, |node| node.soft_taints));
     let highest = soft.iter().copied().max().filter(|highest| *highest > 0)?;
     Some(soft.into_iter().map(|soft| MAX_SCORE - soft * MAX_SCORE / highest).collect())
 }
 
 /// Preferred node affinity, the pod's and the profile's.
-fn preference(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn node_affinity_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     if !pending.has_node_preference && pending.profile.added_affinity.is_none() {
         return None;
     }
-    let preferred = input.each(cache.node_match(pending, |node| node.preference));
+    let preferred = input.score_each(cache.node_match(pending, |node| node.preference));
     let highest = preferred.iter().copied().max().filter(|highest| *highest > 0)?;
     Some(preferred.into_iter().map(|preferred| preferred * MAX_SCORE / highest).collect())
 }
@@ -104,14 +104,14 @@ fn normalize_scores(raw_scores: &[i64]) -> Option<Vec<i64>> {
 }
 
 /// The profile's resource scoring strategy.
-fn allocation(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn allocation_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
-    Some(input.each(cache.fit(pending, |fit| fit.allocation)))
+    Some(input.score_each(cache.fit(pending, |fit| fit.allocation)))
 }
 
 /// Even utilization of resources scores higher. Skipped for a pod that requests none of the balanced resources, since
 /// all such pods would go to the same node.
-fn balance(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn balance_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     let requests = &pending.info.requests;
     let is_requested = |resource: &String| match resource.as_str() {
@@ -121,22 +121,22 @@ fn balance(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
         other => requests.extended.get(other).is_some_and(|amount| *amount != 0),
     };
     let has_requests = pending.profile.balanced.iter().any(is_requested);
-    has_requests.then(|| input.each(cache.fit(pending, |fit| fit.balance)))
+    has_requests.then(|| input.score_each(cache.fit(pending, |fit| fit.balance)))
 }
 
-fn images(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn image_locality_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, feasible, .. } = input;
-    cache.images().points(&pending.images, feasible, cache.present())
+    cache.images().scores(&pending.images, feasible, cache.node_count())
 }
 
 /// Nodes that can satisfy earlier `firstAvailable` subrequests are better.
-fn subrequests(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+fn subrequest_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     if !pending.claims_devices {
         return None;
     }
-    let preferred = input.each(|slot| {
-        let preference = cache.node(slot).map_or(0, |node| cache.dra.preference(&pending.pod, node));
+    let preferred = input.score_each(|slot| {
+        let preference = cache.node(slot).map_or(0, |node| cache.dra.subrequest_score(&pending.pod, node));
         i64::try_from(preference).unwrap_or(0)
     });
     normalize_scores(&preferred)

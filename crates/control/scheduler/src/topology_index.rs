@@ -34,7 +34,7 @@ pub struct Topology {
 
 impl Topology {
     /// The domain number of a slot, if its node has the label.
-    pub fn value(&self, slot: usize) -> Option<usize> {
+    pub fn domain_of(&self, slot: usize) -> Option<usize> {
         self.slots.get(slot).copied().filter(|value| *value > 0)
     }
 
@@ -44,7 +44,7 @@ impl Topology {
     }
 
     /// One more than the highest number.
-    pub fn bound(&self) -> usize {
+    pub fn domain_limit(&self) -> usize {
         self.values.len() + 1
     }
 
@@ -153,7 +153,7 @@ pub struct PodTopologyIndex {
     services_by_selector: Postings<ObjectKey>,
 }
 
-fn count(slots: &mut PodCounts, slot: usize, sign: i64) {
+fn adjust_count(slots: &mut PodCounts, slot: usize, sign: i64) {
     match slots.binary_search_by_key(&slot, |(slot, _)| *slot) {
         Ok(at) if slots[at].1 + sign == 0 => {
             slots.remove(at);
@@ -163,11 +163,11 @@ fn count(slots: &mut PodCounts, slot: usize, sign: i64) {
     }
 }
 
-fn labelled(scope: &str, key: &str, value: &str) -> String {
+fn label_index_value(scope: &str, key: &str, value: &str) -> String {
     [scope, "/", key, "=", value].concat()
 }
 
-fn owned(namespace: &str, owner: &str) -> String {
+fn owner_index_value(namespace: &str, owner: &str) -> String {
     [namespace, " ", owner].concat()
 }
 
@@ -176,10 +176,10 @@ fn service_values(key: &ObjectKey, selector: &Labels) -> Vec<String> {
 }
 
 fn group_values(pod: &PodIdentity) -> Vec<String> {
-    let mut values = vec![owned(&pod.namespace, &pod.owner)];
+    let mut values = vec![owner_index_value(&pod.namespace, &pod.owner)];
     for scope in [pod.namespace.as_str(), ANY_NAMESPACE] {
         values.push(scope.to_owned());
-        values.extend(pod.labels.iter().map(|(key, value)| labelled(scope, key, value)));
+        values.extend(pod.labels.iter().map(|(key, value)| label_index_value(scope, key, value)));
     }
     values
 }
@@ -194,7 +194,7 @@ fn term_values(term: &AffinityTerm) -> Vec<String> {
 
 impl PodTopologyIndex {
     /// Adds (`sign` 1) or removes (-1) a pod in a slot.
-    pub fn count(
+    pub fn count_pod(
         &mut self,
         slot: usize,
         identity: &Arc<PodIdentity>,
@@ -209,7 +209,7 @@ impl PodTopologyIndex {
         let new =
             || Group { identity: identity.clone(), constraints: constraints.cloned(), pods: Vec::new() };
         let group = self.groups.entry(id).or_insert_with(new);
-        count(&mut group.pods, slot, sign);
+        adjust_count(&mut group.pods, slot, sign);
         if group.pods.is_empty() {
             self.groups.remove(&id);
             self.group_ids.remove(identity);
@@ -236,7 +236,7 @@ impl PodTopologyIndex {
                 *self.term_topologies.entry(term.topology.clone()).or_default() += 1;
             }
             Entry::Occupied(mut known) => {
-                count(known.get_mut(), slot, sign);
+                adjust_count(known.get_mut(), slot, sign);
                 if !known.get().is_empty() {
                     return;
                 }
@@ -253,7 +253,7 @@ impl PodTopologyIndex {
     }
 
     /// Replaces a pod's identity and constraints by the equal ones of its siblings.
-    pub fn share(&self, identity: &mut Arc<PodIdentity>, constraints: &mut Option<Arc<PodConstraints>>) {
+    pub fn intern(&self, identity: &mut Arc<PodIdentity>, constraints: &mut Option<Arc<PodConstraints>>) {
         let Some(group) = self.group_ids.get(&*identity).and_then(|id| self.groups.get(id)) else { return };
         identity.clone_from(&group.identity);
         if *constraints == group.constraints {
@@ -272,12 +272,16 @@ impl PodTopologyIndex {
     }
 
     /// The index values of the groups that meet the rarest requirement of a selector.
-    fn rarest(&self, scope: &str, selector: &LabelSelector) -> Vec<String> {
+    fn rarest_index_values(&self, scope: &str, selector: &LabelSelector) -> Vec<String> {
         if selector.is_nothing() {
             return Vec::new();
         }
         let values = |requirement: &Requirement| -> Vec<String> {
-            requirement.values().iter().map(|value| labelled(scope, requirement.key(), value)).collect()
+            requirement
+                .values()
+                .iter()
+                .map(|value| label_index_value(scope, requirement.key(), value))
+                .collect()
         };
         let named = selector.requirements().iter().filter(|requirement| {
             matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
@@ -290,8 +294,11 @@ impl PodTopologyIndex {
 
     /// A superset of the groups that a term matches.
     pub fn candidates_for(&self, term: &AffinityTerm) -> Vec<(&PodIdentity, &PodCounts)> {
-        let values: Vec<String> =
-            term.scopes().into_iter().flat_map(|scope| self.rarest(scope, &term.selector)).collect();
+        let values: Vec<String> = term
+            .scopes()
+            .into_iter()
+            .flat_map(|scope| self.rarest_index_values(scope, &term.selector))
+            .collect();
         self.groups_with(&values)
     }
 
@@ -328,8 +335,8 @@ impl PodTopologyIndex {
     /// A superset of the groups among the peers.
     pub fn candidates_among(&self, peers: &Peers<'_>) -> Vec<(&PodIdentity, &PodCounts)> {
         match peers.owner {
-            Some(owner) => self.groups_with(&[owned(peers.namespace, owner)]),
-            None => self.groups_with(&self.rarest(peers.namespace, &peers.selector)),
+            Some(owner) => self.groups_with(&[owner_index_value(peers.namespace, owner)]),
+            None => self.groups_with(&self.rarest_index_values(peers.namespace, &peers.selector)),
         }
     }
 
@@ -347,7 +354,7 @@ impl PodTopologyIndex {
     }
 
     /// The labels of a namespace.
-    pub fn namespace(&self, name: &str) -> Option<&Labels> {
+    pub fn namespace_labels(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
     }
 
@@ -374,13 +381,13 @@ impl PodTopologyIndex {
         true
     }
 
-    /// The column of a topology key that was passed to [`PodTopologyIndex::learn`].
+    /// The column of a topology key that was passed to [`PodTopologyIndex::build_columns`].
     pub fn topology(&self, label: &str) -> Option<&Topology> {
         self.topologies.get(label)
     }
 
     /// Builds the columns for these topology keys and for those of scheduled pods.
-    pub fn learn(&mut self, keys: &[&str], nodes: &[Option<Arc<Node>>]) {
+    pub fn build_columns(&mut self, keys: &[&str], nodes: &[Option<Arc<Node>>]) {
         let all = || keys.iter().copied().chain(self.term_topologies.keys().map(String::as_str));
         if all().all(|label| self.topologies.contains_key(label)) {
             return;

@@ -76,7 +76,7 @@ impl ClusterChanges {
     fn may_help_on_any_node(&self, cache: &SchedulerCache, pending: &PendingPod) -> bool {
         (self.has_volume_changes && !pending.info.claims.is_empty())
             || (pending.claims_devices && self.devices.affect(&pending.pod))
-            || self.movements.concern(pending, cache.pod_index())
+            || self.movements.may_affect(pending, cache.pod_index())
             || (self.concern_nodes_or_pods() && cache.volumes().is_exclusive(pending))
     }
 }
@@ -88,6 +88,6 @@ fn shortage_beside_nominees(
     slot: usize,
     pending: &PendingPod,
 ) -> Option<Reject> {
-    let reserved = nominations.reserved_from(pending, cache.name(slot));
+    let reserved = nominations.reserved_from(pending, cache.node_name(slot));
     cache.shortage_after(slot, pending, PodTotals::default(), &reserved).map(Reject::Resources)
 }

@@ -41,13 +41,13 @@ struct Allocations {
 impl Allocations {
     fn request_resize(&mut self, uid: &str, resize: PendingResize) -> ResizeOutcome {
         self.deferred.retain(|(other, _)| other != uid);
-        if let Some(message) = self.infeasible(&resize.requests) {
+        if let Some(message) = self.infeasible_message(&resize.requests) {
             return ResizeOutcome::Infeasible(message);
         }
         if !self.accepts_resizes {
             return ResizeOutcome::TooEarly;
         }
-        match self.insufficient(uid, &resize.requests) {
+        match self.shortage_message(uid, &resize.requests) {
             Some(message) => {
                 self.deferred.push((uid.to_owned(), resize));
                 ResizeOutcome::Deferred(message)
@@ -59,7 +59,7 @@ impl Allocations {
         }
     }
 
-    fn infeasible(&self, requests: &Resources) -> Option<String> {
+    fn infeasible_message(&self, requests: &Resources) -> Option<String> {
         let check = |name: &str, requested: i64, capacity: i64| {
             (requested > capacity).then(|| {
                 format!(
@@ -72,7 +72,7 @@ impl Allocations {
     }
 
     /// Why the requests do not fit beside the other pods. A pod may always keep its current allocation.
-    fn insufficient(&self, uid: &str, requests: &Resources) -> Option<String> {
+    fn shortage_message(&self, uid: &str, requests: &Resources) -> Option<String> {
         let mut others = Resources::default();
         for (_, granted) in self.granted.iter().filter(|(other, _)| *other != uid) {
             others.add(granted);
@@ -98,7 +98,7 @@ impl Allocations {
         deferred.stable_sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
         let mut granted_uids = Vec::new();
         for (uid, resize) in deferred {
-            if self.insufficient(&uid, &resize.requests).is_some() {
+            if self.shortage_message(&uid, &resize.requests).is_some() {
                 self.deferred.push((uid, resize));
             } else {
                 self.granted.insert(uid.clone(), resize.requests);
@@ -128,7 +128,7 @@ impl AllocationManager {
     }
 
     /// Starts granting resizes, once all pods of the node are recorded.
-    pub fn open(&self, uids: impl IntoIterator<Item = String>) {
+    pub fn start_granting_resizes(&self, uids: impl IntoIterator<Item = String>) {
         self.lock().accepts_resizes = true;
         for uid in uids {
             (self.wake)(&uid);
@@ -201,7 +201,7 @@ mod tests {
             ledger.record(uid, cpu(requests));
         }
         assert_eq!(ledger.request_resize("b", resize(200, 0)), ResizeOutcome::TooEarly);
-        ledger.open(["b".to_owned()]);
+        ledger.start_granting_resizes(["b".to_owned()]);
         assert_eq!(reported(), ["b"]);
         assert_eq!(ledger.request_resize("b", resize(200, 0)), ResizeOutcome::Granted);
         let full = "Node didn't have enough resource: cpu, requested: 400, used: 900, capacity: 1000";
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn an_overcommitted_node_lets_pods_shrink() {
         let ledger = AllocationManager::new(1000, 1000, |_: &str| {});
-        ledger.open([]);
+        ledger.start_granting_resizes([]);
         ledger.record("a", Resources { milli_cpu: 900, memory: 900, ..Resources::default() });
         ledger.record("b", Resources { milli_cpu: 900, memory: 900, ..Resources::default() });
         let requests = Resources { milli_cpu: 800, memory: 900, ..Resources::default() };

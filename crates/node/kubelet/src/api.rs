@@ -21,7 +21,9 @@ pub(crate) enum RequestError {
 }
 
 /// Sends a request with the deadline.
-pub(crate) async fn request<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+pub(crate) async fn with_request_timeout<T>(
+    call: impl Future<Output = kube::Result<T>>,
+) -> Result<T, RequestError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
         Ok(response) => Ok(response?),
         Err(_) => Err(RequestError::TimedOut),
@@ -36,7 +38,7 @@ pub(crate) async fn delete_pod(client: &Client, pod: &Pod, uid: Option<String>) 
         preconditions: Some(Preconditions { uid, resource_version: None }),
         ..DeleteParams::default()
     };
-    request(async {
+    with_request_timeout(async {
         match api.delete(name(pod), &parameters).await {
             // The pod is gone, or another pod has its name.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),

@@ -49,8 +49,8 @@ pub struct Image {
 impl Image {
     /// The archive, in OCI layout and with Docker's manifest, for `architecture` (Go's name). Equal images give equal bytes.
     pub fn pack(&self, architecture: &str) -> io::Result<Vec<u8>> {
-        let layer = self.layer()?;
-        let layer_digest = digest(&layer);
+        let layer = self.build_layer()?;
+        let layer_digest = sha256_digest(&layer);
         let config = json!({
             "architecture": architecture,
             "os": "linux",
@@ -62,11 +62,11 @@ impl Image {
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
-            "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
+            "config": oci_descriptor("application/vnd.oci.image.config.v1+json", &config),
+            "layers": [oci_descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
         });
         let manifest = manifest.to_string().into_bytes();
-        let mut index_entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
+        let mut index_entry = oci_descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
         let tag = self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag);
         index_entry["annotations"] = json!({
             "io.containerd.image.name": self.name,
@@ -76,18 +76,18 @@ impl Image {
         let index = json!({"schemaVersion": 2, "manifests": [index_entry]}).to_string().into_bytes();
 
         let mut archive = tar::Builder::new(Vec::new());
-        append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
-        append(&mut archive, "index.json", &index, 0o644)?;
-        let path = |blob: &[u8]| format!("blobs/{}", digest(blob).replace(':', "/"));
+        append_file(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
+        append_file(&mut archive, "index.json", &index, 0o644)?;
+        let path = |blob: &[u8]| format!("blobs/{}", sha256_digest(blob).replace(':', "/"));
         for blob in [&layer, &config, &manifest] {
-            append(&mut archive, &path(blob), blob, 0o644)?;
+            append_file(&mut archive, &path(blob), blob, 0o644)?;
         }
         let docker = json!([{"Config": path(&config), "RepoTags": [self.name], "Layers": [path(&layer)]}]);
-        append(&mut archive, "manifest.json", docker.to_string().as_bytes(), 0o644)?;
+        append_file(&mut archive, "manifest.json", docker.to_string().as_bytes(), 0o644)?;
         archive.into_inner()
     }
 
-    fn layer(&self) -> io::Result<Vec<u8>> {
+    fn build_layer(&self) -> io::Result<Vec<u8>> {
         let mut layer = tar::Builder::new(Vec::new());
         let mut directories = BTreeSet::new();
         for file in &self.files {
@@ -98,9 +98,9 @@ impl Image {
                 }
             }
             match &file.content {
-                Content::File { bytes, mode } => append(&mut layer, &file.path, bytes, *mode)?,
+                Content::File { bytes, mode } => append_file(&mut layer, &file.path, bytes, *mode)?,
                 Content::Link(target) => {
-                    let mut header = header(tar::EntryType::Symlink, 0o777, 0);
+                    let mut header = reproducible_header(tar::EntryType::Symlink, 0o777, 0);
                     layer.append_link(&mut header, &file.path, target)?;
                 }
                 Content::Directory(mode) => {
@@ -114,18 +114,18 @@ impl Image {
     }
 }
 
-fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut header = header(tar::EntryType::Regular, mode, bytes.len() as u64);
+fn append_file(archive: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let mut header = reproducible_header(tar::EntryType::Regular, mode, bytes.len() as u64);
     archive.append_data(&mut header, path, bytes)
 }
 
 fn append_directory(archive: &mut tar::Builder<Vec<u8>>, path: &str, mode: u32) -> io::Result<()> {
-    let mut header = header(tar::EntryType::Directory, mode, 0);
+    let mut header = reproducible_header(tar::EntryType::Directory, mode, 0);
     archive.append_data(&mut header, format!("{path}/"), io::empty())
 }
 
 /// No timestamps or owners, so that the archive is reproducible.
-fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
+fn reproducible_header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(mode);
@@ -136,14 +136,14 @@ fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     header
 }
 
-fn digest(bytes: &[u8]) -> String {
+fn sha256_digest(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
     let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("sha256:{hex}")
 }
 
-fn descriptor(media_type: &str, bytes: &[u8]) -> Value {
-    json!({"mediaType": media_type, "digest": digest(bytes), "size": bytes.len()})
+fn oci_descriptor(media_type: &str, bytes: &[u8]) -> Value {
+    json!({"mediaType": media_type, "digest": sha256_digest(bytes), "size": bytes.len()})
 }
 
 /// The name of the sandbox image. Its tag changes whenever the program does.
@@ -189,7 +189,7 @@ mod tests {
         let packed = pause_image("amd64").expect("packed");
         let found = entries(&packed);
         for (path, bytes) in found.iter().filter(|(path, _)| path.starts_with("blobs/")) {
-            assert_eq!(path.trim_start_matches("blobs/").replace('/', ":"), digest(bytes));
+            assert_eq!(path.trim_start_matches("blobs/").replace('/', ":"), sha256_digest(bytes));
         }
         let index: Value = serde_json::from_slice(&found["index.json"]).expect("json");
         let blob =

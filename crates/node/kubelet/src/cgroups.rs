@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::cpu_manager::CpuManager;
 use crate::metrics::CGROUP_DURATION;
 use crate::pod::{spec, uid};
-use crate::podspec::{PodGroups, cpu_shares, qos_class};
+use crate::podspec::{PodCgroupNames, cpu_shares, qos_class};
 
 pub(crate) struct CgroupManager {
     /// `None` in tests, which have no cgroups.
@@ -22,7 +22,7 @@ pub(crate) struct CgroupManager {
     pub burstable_shares: tokio::sync::Mutex<Option<u64>>,
     /// The node's allocatable millicores.
     pub allocatable_cpu: i64,
-    pub names: PodGroups,
+    pub names: PodCgroupNames,
     /// `cpuCFSQuota`: whether CPU limits are enforced.
     pub cpu_cfs_quota: bool,
     /// `podPidsLimit`
@@ -41,16 +41,16 @@ impl CgroupManager {
             "Burstable" => pod_rules::resources::spec_requests(spec(pod)).milli_cpu,
             _ => 0,
         };
-        let is_new = self.known().insert(uid(pod).to_owned(), burstable_millis).is_none();
+        let is_new = self.lock_known_pods().insert(uid(pod).to_owned(), burstable_millis).is_none();
         let started = Instant::now();
-        let result = cgroups.apply(&self.names.of(pod), &limits).await;
+        let result = cgroups.apply(&self.names.pod_cgroup(pod), &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
         result?;
         self.update_class_weights(cgroups).await;
         Ok(())
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
+    fn lock_known_pods(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -59,7 +59,7 @@ impl CgroupManager {
     /// next change tries again.
     async fn update_class_weights(&self, cgroups: &Groups) {
         let mut written = self.burstable_shares.lock().await;
-        let requested = self.known().values().copied().fold(0, i64::saturating_add);
+        let requested = self.lock_known_pods().values().copied().fold(0, i64::saturating_add);
         let burstable = cpu_shares(requested);
         if *written == Some(burstable) {
             return;
@@ -67,7 +67,7 @@ impl CgroupManager {
         let mut weights = vec![(self.names.burstable(), burstable)];
         if written.is_none() {
             weights.push((self.names.best_effort(), cpu_shares(0)));
-            weights.push((self.names.all(), cpu_shares(self.allocatable_cpu)));
+            weights.push((self.names.kubepods(), cpu_shares(self.allocatable_cpu)));
         }
         *written = None;
         for (group, shares) in weights {
@@ -84,7 +84,7 @@ impl CgroupManager {
     pub async fn remove(&self, uid: &str) -> io::Result<()> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
         let started = Instant::now();
-        for group in self.names.possible(uid) {
+        for group in self.names.in_every_qos_class(uid) {
             if let Err(error) = cgroups.remove(&group).await {
                 // Every container that the runtime knows has stopped, but not one that it was creating when it was killed.
                 cgroups.kill(&group)?;
@@ -92,7 +92,7 @@ impl CgroupManager {
             }
         }
         CGROUP_DURATION.with(["destroy"]).observe_duration(started.elapsed());
-        let was_known = self.known().remove(uid).is_some();
+        let was_known = self.lock_known_pods().remove(uid).is_some();
         if was_known {
             self.update_class_weights(cgroups).await;
         }
@@ -117,7 +117,7 @@ mod tests {
             known: Mutex::default(),
             burstable_shares: tokio::sync::Mutex::default(),
             allocatable_cpu: 4000,
-            names: PodGroups::new("/skiff-test-weights", Driver::Cgroupfs),
+            names: PodCgroupNames::new("/skiff-test-weights", Driver::Cgroupfs),
             cpu_cfs_quota: true,
             pids: None,
         };

@@ -132,7 +132,7 @@ pub(crate) fn read(path: &std::path::Path) -> std::io::Result<CpuSet> {
 
 /// The machine, with all its online CPUs. Those that the kubelet's own process may use are often fewer: it is confined to the
 /// reserved CPUs, or has a CPU quota, and neither applies to pods.
-pub(crate) fn machine() -> std::io::Result<host::system::Machine> {
+pub(crate) fn machine_with_online_cpus() -> std::io::Result<host::system::Machine> {
     let mut machine = host::system::machine()?;
     match read(&std::path::Path::new(SYSFS_DEVICES).join("cpu/online")) {
         Ok(online) => machine.cpus = online.len(),
@@ -161,6 +161,6 @@ mod tests {
         let mut only_one = rustix::thread::CpuSet::new();
         only_one.set(rustix::thread::sched_getcpu());
         rustix::thread::sched_setaffinity(None, &only_one).expect("a thread may narrow its affinity");
-        assert_eq!(machine().expect("a machine").cpus, online.len());
+        assert_eq!(machine_with_online_cpus().expect("a machine").cpus, online.len());
     }
 }

@@ -35,7 +35,7 @@ impl EventRecorder {
     }
 
     pub fn pod_event(&self, pod: &Pod, kind: EventType, reason: &str, note: impl Into<String>) {
-        self.recorder.event(&subject(pod), kind, reason, note);
+        self.recorder.event(&involved_object(pod), kind, reason, note);
     }
 
     pub fn object_event(&self, object: &ObjectReference, kind: EventType, reason: &str, note: &str) {
@@ -58,13 +58,13 @@ impl EventRecorder {
         } else {
             "spec.containers"
         };
-        let mut object = subject(pod);
+        let mut object = involved_object(pod);
         object.field_path = Some(format!("{field}{{{container}}}"));
         self.recorder.event(&object, kind, reason, note);
     }
 }
 
 /// The involved object. For a static pod it has the pod's own UID, which clients take from the mirror pod's annotation.
-fn subject(pod: &Pod) -> ObjectReference {
+fn involved_object(pod: &Pod) -> ObjectReference {
     ObjectReference { uid: Some(uid(pod).to_owned()), ..reference(pod) }
 }

@@ -54,13 +54,13 @@ impl ExternalRuntimeManager {
         };
         let directory = cni_directory(&status.info);
         tokio::join!(
-            self.provide_images(&version.runtime_name, &status.info),
+            self.import_images(&version.runtime_name, &status.info),
             self.verify_imports(),
-            self.provide_network(&directory)
+            self.sync_cni_config(&directory)
         );
     }
 
-    async fn provide_images(&self, runtime_name: &str, info: &StringMap) {
+    async fn import_images(&self, runtime_name: &str, info: &StringMap) {
         // Docker measures its whole directory for this call.
         let filesystems = match runtime_name {
             "containerd" => self.runtime.filesystems().await.ok(),
@@ -112,13 +112,14 @@ impl ExternalRuntimeManager {
     }
 
     /// Keeps the CNI configuration up to date. `directory` is where the runtime is expected to read it.
-    async fn provide_network(&self, directory: &Path) {
+    async fn sync_cni_config(&self, directory: &Path) {
         let mut pod_cidr = self.pod_cidr.clone();
         let mut backoff = RETRY;
         let mut reported = None;
         loop {
             let cidr = pod_cidr.borrow_and_update().clone();
-            let problem = self.write_network(cidr.as_deref(), directory).err().map(|error| error.to_string());
+            let problem =
+                self.write_cni_config(cidr.as_deref(), directory).err().map(|error| error.to_string());
             match &problem {
                 None => self.workers.raise_all(Signal::RuntimeRecovered),
                 Some(note) if problem != reported => {
@@ -136,23 +137,23 @@ impl ExternalRuntimeManager {
         }
     }
 
-    fn write_network(&self, cidr: Option<&str>, directory: &Path) -> anyhow::Result<()> {
+    fn write_cni_config(&self, cidr: Option<&str>, directory: &Path) -> anyhow::Result<()> {
         let config = &self.config;
         let own = Layout::under(&config.configured_data_dir).cni_config;
         if config.external_cni {
-            return network::uninstall(&own, directory).map_err(|error| failed(directory, &error));
+            return network::uninstall(&own, directory).map_err(|error| update_error(directory, &error));
         }
         let Some(cidr) = cidr else { return Ok(()) };
         let addresses = config.paths().ipam_dir();
         let write = |directory: &Path| {
             network::write(directory, cidr, config.pod_mtu, &addresses)
-                .map_err(|error| failed(directory, &error))
+                .map_err(|error| update_error(directory, &error))
         };
         write(&own)?;
         if !config.install_cni_config {
             return Ok(());
         }
-        match network::other_config(directory).map_err(|error| failed(directory, &error))? {
+        match network::conflicting_config(directory).map_err(|error| update_error(directory, &error))? {
             None => write(directory),
             Some(other) => Err(anyhow!(
                 "{other:?} configures another pod network. Remove it, or pass --flannel-backend=none to use it. \
@@ -162,7 +163,7 @@ impl ExternalRuntimeManager {
     }
 }
 
-fn failed(directory: &Path, error: &std::io::Error) -> anyhow::Error {
+fn update_error(directory: &Path, error: &std::io::Error) -> anyhow::Error {
     anyhow!("Failed to update {directory:?}: {error}")
 }
 

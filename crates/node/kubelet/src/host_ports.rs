@@ -49,7 +49,7 @@ struct HostPorts {
 
 impl HostPorts {
     /// Reads containerd's verbose information about a sandbox.
-    fn mappings(info: &Value) -> Vec<Value> {
+    fn parse_mappings(info: &Value) -> Vec<Value> {
         let all = info.array_at("/config/port_mappings").iter();
         let mapping = |port: &Value| {
             let protocol = match port["protocol"].as_u64() {
@@ -68,7 +68,7 @@ impl HostPorts {
     }
 
     /// How many DNAT rules the sandbox has in a family.
-    fn rules(&self, family: IpFamily) -> usize {
+    fn expected_rule_count(&self, family: IpFamily) -> usize {
         if !self.addresses.iter().any(|address| IpFamily::of(*address) == family) {
             return 0;
         }
@@ -84,7 +84,7 @@ impl HostPorts {
 }
 
 /// The number of DNAT rules by sandbox ID in a `nat` table. Rules that no packet reaches are not counted.
-fn installed(saved: &str) -> BTreeMap<&str, usize> {
+fn installed_rule_counts(saved: &str) -> BTreeMap<&str, usize> {
     let count_rules = |chain: &str, target: &str| {
         let start = format!("-A {chain} ");
         saved.lines().filter(|line| line.starts_with(&start) && line.contains(target)).count()
@@ -153,25 +153,25 @@ impl HostPortRestorer {
         known.retain(|id, _| ready.contains(id));
         for id in ready {
             if let Entry::Vacant(entry) = known.entry(id) {
-                let ports = self.read(entry.key()).await?;
+                let ports = self.read_host_ports(entry.key()).await?;
                 entry.insert(ports);
             }
         }
         let mut outcome = Ok(());
         for family in IpFamily::ALL {
-            if known.values().all(|ports| ports.rules(family) == 0) {
+            if known.values().all(|ports| ports.expected_rule_count(family) == 0) {
                 continue;
             }
             let saved = Iptables { backend: Backend::Default, family }.save(TABLE).await?;
-            let installed = installed(&saved);
+            let installed = installed_rule_counts(&saved);
             // Read after the rules: a sandbox has its address from before its rules are added until they are removed.
-            let allocated = self.allocated()?;
+            let allocated = self.sandboxes_with_address()?;
             for id in installed.keys().filter(|id| !allocated.contains(**id) && !known.contains_key(**id)) {
                 // Reloading saved rules brings back those of deleted pods, which hide a successor's.
                 outcome = outcome.and(self.remove(id).await);
             }
             for (id, ports) in known.iter() {
-                if installed.get(id.as_str()).copied().unwrap_or(0) < ports.rules(family) {
+                if installed.get(id.as_str()).copied().unwrap_or(0) < ports.expected_rule_count(family) {
                     outcome = outcome.and(self.restore(id, ports).await);
                 }
             }
@@ -179,7 +179,7 @@ impl HostPortRestorer {
         outcome
     }
 
-    async fn read(&self, id: &str) -> Result<HostPorts, Error> {
+    async fn read_host_ports(&self, id: &str) -> Result<HostPorts, Error> {
         let (info, status) = match tokio::try_join!(self.runtime.sandbox_info(id), self.runtime.sandbox(id)) {
             Err(error) if error.is_not_found() => return Ok(HostPorts::default()),
             both => both?,
@@ -190,11 +190,11 @@ impl HostPortRestorer {
         let network = status.network.unwrap_or_default();
         let addresses = [network.ip].into_iter().chain(network.additional_ips.into_iter().map(|one| one.ip));
         let addresses = addresses.filter_map(|address| address.parse().ok()).collect();
-        Ok(HostPorts { addresses, mappings: HostPorts::mappings(&info) })
+        Ok(HostPorts { addresses, mappings: HostPorts::parse_mappings(&info) })
     }
 
     /// The IDs of the sandboxes that have an address.
-    fn allocated(&self) -> std::io::Result<BTreeSet<String>> {
+    fn sandboxes_with_address(&self) -> std::io::Result<BTreeSet<String>> {
         let mut ids = BTreeSet::new();
         for path in files::list(&self.addresses)? {
             match std::fs::read_to_string(path) {
@@ -206,7 +206,7 @@ impl HostPortRestorer {
     }
 
     async fn restore(&self, id: &str, ports: &HostPorts) -> Result<(), Error> {
-        let added = self.portmap("ADD", id, ports).await;
+        let added = self.run_portmap("ADD", id, ports).await;
         // containerd stops a sandbox before it removes its rules. If that has begun, these may have come too late.
         match self.runtime.sandbox(id).await {
             Ok(status) if status.state() == PodSandboxState::SandboxReady => {
@@ -220,10 +220,10 @@ impl HostPortRestorer {
     async fn remove(&self, id: &str) -> Result<(), Error> {
         // The plugin finds the rules by the ID, but does nothing without any mapping.
         let mappings = vec![json!({"hostPort": 9, "containerPort": 9, "protocol": "tcp"})];
-        self.portmap("DEL", id, &HostPorts { addresses: Vec::new(), mappings }).await
+        self.run_portmap("DEL", id, &HostPorts { addresses: Vec::new(), mappings }).await
     }
 
-    async fn portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
+    async fn run_portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
         let cidrs = self.pod_cidr.borrow().clone().unwrap_or_default();
         let entry = |address: &IpAddr| {
             let (version, host_prefix) = IpFamily::of(*address).select(("4", 32), ("6", 128));
@@ -274,11 +274,11 @@ mod tests {
 
     #[test]
     fn a_sandbox_has_its_rules_only_if_no_line_is_missing() {
-        assert_eq!(installed(SAVED), BTreeMap::from([("abc", 1)]));
+        assert_eq!(installed_rule_counts(SAVED), BTreeMap::from([("abc", 1)]));
         for line in SAVED.lines() {
-            assert_ne!(installed(&SAVED.replace(line, "")).get("abc"), Some(&1), "{line}");
+            assert_ne!(installed_rule_counts(&SAVED.replace(line, "")).get("abc"), Some(&1), "{line}");
         }
-        assert!(installed(&SAVED.replace("skiff", "podman")).is_empty());
+        assert!(installed_rule_counts(&SAVED.replace("skiff", "podman")).is_empty());
     }
 
     #[test]
@@ -288,11 +288,13 @@ mod tests {
             {"protocol": 1, "container_port": 53, "host_port": 53, "host_ip": "::1"},
             {"container_port": 81},
         ]}});
-        let mut ports =
-            HostPorts { addresses: vec![IpAddr::from([10, 42, 0, 2])], mappings: HostPorts::mappings(&info) };
+        let mut ports = HostPorts {
+            addresses: vec![IpAddr::from([10, 42, 0, 2])],
+            mappings: HostPorts::parse_mappings(&info),
+        };
         assert_eq!(ports.mappings[1]["protocol"], "udp");
-        assert_eq!(IpFamily::ALL.map(|family| ports.rules(family)), [1, 0]);
+        assert_eq!(IpFamily::ALL.map(|family| ports.expected_rule_count(family)), [1, 0]);
         ports.addresses.push("fd42::2".parse().unwrap());
-        assert_eq!(IpFamily::ALL.map(|family| ports.rules(family)), [1, 2]);
+        assert_eq!(IpFamily::ALL.map(|family| ports.expected_rule_count(family)), [1, 2]);
     }
 }

@@ -116,7 +116,7 @@ pub(crate) fn swap_limit(config: &Config, hierarchy: &Hierarchy) -> std::io::Res
 }
 
 /// Keeps upstream's utility chains in iptables. Never returns.
-pub(crate) async fn keep_iptables_chains() {
+pub(crate) async fn sync_iptables_chains() {
     loop {
         let ensure = async {
             match missing_chains(&host::iptables::save().await?) {

@@ -73,7 +73,7 @@ impl IsolationResolver {
                 .await
                 .map_err(|error| IsolationError::Failed(error.into()))?;
         }
-        admit(pod, &containers, &self.node.facts, &status)?;
+        check_node_support(pod, &containers, &self.node.facts, &status)?;
         if has_selinux_label && (!self.node.facts.selinux || disables_selinux(&status)) {
             let note = "seLinuxOptions have no effect: SELinux is not enabled for containers on this node";
             self.events.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
@@ -154,7 +154,7 @@ fn disables_selinux(status: &StatusResponse) -> bool {
 }
 
 /// Upstream's admission checks, with its reasons and messages.
-fn admit(
+fn check_node_support(
     pod: &Pod,
     containers: &[&Container],
     node: &NodeFacts,

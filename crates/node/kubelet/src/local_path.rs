@@ -41,7 +41,7 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
         changed.mark_unchanged();
         let node = own_node.get(&key);
         let result = match &node {
-            Some(node) => keep(&context, node, &paths).await,
+            Some(node) => reconcile_node(&context, node, &paths).await,
             None => Ok(()),
         };
         if let Err(error) = result {
@@ -53,11 +53,11 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
     }
 }
 
-async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
+async fn reconcile_node(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
     let mut updates: BTreeMap<String, String> = BTreeMap::new();
     let current = paths.storage_dir().to_string_lossy().into_owned();
     if local_path::directory(node) != Some(current.as_str()) {
-        remember(paths).map_err(Error::Record)?;
+        record_storage_dir(paths).map_err(Error::Record)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
     let requested = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
@@ -68,7 +68,10 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
         let key = removal_key(&volume);
         let paths = paths.clone();
         let removal = move || {
-            paths.all_storage_dirs().iter().try_for_each(|directory| remove(directory, &volume))?;
+            paths
+                .all_storage_dirs()
+                .iter()
+                .try_for_each(|directory| remove_volume_directory(directory, &volume))?;
             remove_from_node_path(&paths, &volume)
         };
         match small_code::spawn_blocking(removal).await.map_err(io::Error::other)? {
@@ -89,7 +92,7 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
 }
 
 /// Records a configured storage directory, so that its volumes are still removed after the setting has changed.
-fn remember(paths: &Paths) -> io::Result<()> {
+fn record_storage_dir(paths: &Paths) -> io::Result<()> {
     let earlier = Paths { storage_dir: None, ..paths.clone() }.all_storage_dirs();
     if earlier.contains(&paths.storage_dir()) {
         return Ok(());
@@ -149,7 +152,7 @@ fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
 }
 
 /// Removes the directory of this volume and nothing else.
-fn remove(directory: &Path, volume: &str) -> io::Result<()> {
+fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -174,7 +177,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a directory");
         let usual = crate::Config::new("n", data.path()).paths();
         for name in ["a", "b", "a"] {
-            remember(&Paths { storage_dir: Some(data.path().join(name)), ..usual.clone() })
+            record_storage_dir(&Paths { storage_dir: Some(data.path().join(name)), ..usual.clone() })
                 .expect("recorded");
         }
         assert_eq!(usual.all_storage_dirs(), ["a", "b", "storage"].map(|name| data.path().join(name)));
@@ -228,12 +231,12 @@ mod tests {
             std::fs::create_dir_all(directory.path().join(name).join("data")).expect("a folder");
         }
         for volume in ["pvc-1", "..", ""] {
-            remove(directory.path(), volume).expect("removed");
+            remove_volume_directory(directory.path(), volume).expect("removed");
         }
         let left = std::fs::read_dir(directory.path()).expect("still there");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
         assert_eq!(left, ["pvc-1", "pvc-11_default_b", "pvc-2_default_pvc-1"]);
-        remove(&directory.path().join("none"), "pvc-1").expect("nothing to do");
+        remove_volume_directory(&directory.path().join("none"), "pvc-1").expect("nothing to do");
     }
 }

@@ -44,7 +44,7 @@ impl LogOptions {
     /// Errors: a value is malformed or out of range.
     pub fn parse(query: &str, now: Timestamp) -> anyhow::Result<Self> {
         let mut options = Self::default();
-        for (key, value) in form(query) {
+        for (key, value) in parse_query(query) {
             let flag = matches!(value.as_str(), "true" | "1" | "");
             let number = |minimum: u64| match value.parse::<u64>() {
                 Ok(number) if number >= minimum => Ok(number),
@@ -77,7 +77,7 @@ impl LogOptions {
 }
 
 /// Names and values of a query string.
-pub(crate) fn form(query: &str) -> Vec<(String, String)> {
+pub(crate) fn parse_query(query: &str) -> Vec<(String, String)> {
     let decode = |text: &str| percent_decode(&text.replace('+', " "));
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs
@@ -131,7 +131,7 @@ fn parse_docker(line: &[u8]) -> Option<Line<'_>> {
     Some(Line { time: time.as_bytes(), stderr: stream == "stderr", partial, text: log.into_bytes().into() })
 }
 
-fn parse(line: &[u8]) -> Option<Line<'_>> {
+fn parse_record(line: &[u8]) -> Option<Line<'_>> {
     if line.starts_with(b"{") {
         return parse_docker(line);
     }
@@ -149,11 +149,11 @@ fn parse(line: &[u8]) -> Option<Line<'_>> {
 }
 
 /// The text of a log without the runtime's prefixes. Malformed lines, such as a truncated first one, are omitted.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn strip_prefixes(text: &str) -> String {
     let mut filter = Filter::new(&LogOptions::default());
     let mut out = Vec::new();
     for line in text.lines() {
-        filter.take(line.as_bytes(), &mut out);
+        filter.write_record(line.as_bytes(), &mut out);
     }
     String::from_utf8_lossy(&out).into_owned()
 }
@@ -181,8 +181,8 @@ impl Filter {
         self.bytes_left == Some(0)
     }
 
-    fn take(&mut self, line: &[u8], out: &mut Vec<u8>) {
-        if let Some(line) = parse(line) {
+    fn write_record(&mut self, line: &[u8], out: &mut Vec<u8>) {
+        if let Some(line) = parse_record(line) {
             self.write(&line, out);
         }
     }
@@ -262,7 +262,7 @@ pub(crate) struct LogSource {
 }
 
 impl LogSource {
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         let runtime_pod = self.observed.borrow();
         runtime_pod
             .containers
@@ -293,12 +293,12 @@ pub(crate) async fn send(
     let mut reader = Reader { file, unread, rest: VecDeque::new(), filter: Filter::new(options) };
     loop {
         // Checked before reading, so that everything written before the exit is sent.
-        let is_running = source.runs();
+        let is_running = source.is_running();
         reader.rewind_if_truncated().await?;
         if !reader.drain(out).await? {
             return Ok(());
         }
-        if options.follow && replaced(path, &reader.file).await? {
+        if options.follow && was_rotated(path, &reader.file).await? {
             // Nothing is appended to the old file once the new one exists.
             if !reader.drain(out).await? {
                 return Ok(());
@@ -318,7 +318,7 @@ pub(crate) async fn send(
     }
 }
 
-async fn replaced(path: &Path, file: &File) -> io::Result<bool> {
+async fn was_rotated(path: &Path, file: &File) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     match tokio::fs::metadata(path).await {
         Ok(now) => Ok(now.ino() != file.metadata().await?.ino()),
@@ -357,7 +357,7 @@ impl Reader {
             self.unread -= count as u64;
             self.rest.extend(&block[..count]);
             let mut text = Vec::new();
-            self.lines(&mut text);
+            self.take_complete_lines(&mut text);
             if !text.is_empty() && out.send(Ok(text.into())).await.is_err() {
                 return Ok(false);
             }
@@ -367,18 +367,18 @@ impl Reader {
         }
     }
 
-    fn lines(&mut self, text: &mut Vec<u8>) {
+    fn take_complete_lines(&mut self, text: &mut Vec<u8>) {
         let bytes = self.rest.make_contiguous();
         let mut begin = 0;
         while let Some(length) = bytes[begin..].iter().position(|byte| *byte == b'\n') {
-            self.filter.take(&bytes[begin..begin + length], text);
+            self.filter.write_record(&bytes[begin..begin + length], text);
             begin += length + 1;
         }
         // A runtime can be told not to split long lines. Such a record is sent in parts, and its prefix is kept for the next.
         let unfinished = &bytes[begin..];
         if unfinished.len() > 2 * READ_SIZE {
             let mut prefix = 0;
-            if let Some(line) = parse(unfinished).filter(|line| line.text.len() > READ_SIZE) {
+            if let Some(line) = parse_record(unfinished).filter(|line| line.text.len() > READ_SIZE) {
                 prefix = unfinished.len() - line.text.len();
                 self.filter.write(&Line { partial: true, ..line }, text);
             }
@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     fn a_cut_first_line_is_left_out() {
-        assert_eq!(plain("0:00Z stdou\n2026-01-01T00:00:00Z stdout F whole"), "whole\n");
+        assert_eq!(strip_prefixes("0:00Z stdou\n2026-01-01T00:00:00Z stdout F whole"), "whole\n");
     }
 
     #[tokio::test]
@@ -554,8 +554,8 @@ mod tests {
         tokio::join!(reading, writing).0.expect("it ends");
     }
 
-    fn container(state: State) -> crate::lifecycle::Container {
-        crate::lifecycle::Container {
+    fn container(state: State) -> crate::lifecycle::RuntimeContainer {
+        crate::lifecycle::RuntimeContainer {
             recursive_read_only: Vec::new(),
             user: None,
             id: "c".into(),

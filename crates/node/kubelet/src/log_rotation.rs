@@ -36,7 +36,7 @@ pub(crate) async fn run(
     let mut reported = BTreeSet::<String>::new();
     loop {
         tokio::time::sleep(interval).await;
-        let logs = workers.logs();
+        let logs = workers.running_container_logs();
         let timestamp = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
         reported.retain(|known| logs.iter().any(|(id, _)| id == known));
         for (id, path) in logs {

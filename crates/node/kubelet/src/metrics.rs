@@ -131,6 +131,6 @@ pub(crate) fn create_series() {
     VOLUMES.with([plugin, "actual_state_of_world"]);
 }
 
-pub(crate) fn seconds(nanoseconds: u64) -> f64 {
+pub(crate) fn nanos_to_seconds(nanoseconds: u64) -> f64 {
     std::time::Duration::from_nanos(nanoseconds).as_secs_f64()
 }

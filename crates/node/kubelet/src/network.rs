@@ -29,7 +29,7 @@ const FILE: &str = "10-skiff.conflist";
 const PACKAGED: [&str; 4] = ["crio", "podman", "nerdctl", "loopback"];
 
 /// Keeps `pod_cidr` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
-pub(crate) fn follow(own_node: &Informer<Node>, pod_cidr: watch::Sender<Option<String>>) {
+pub(crate) fn watch_pod_cidr(own_node: &Informer<Node>, pod_cidr: watch::Sender<Option<String>>) {
     own_node.on_change(move |change: Change<'_, Node>| {
         let spec = change.new.and_then(|node| node.spec.as_ref());
         let assigned = spec.and_then(|spec| {
@@ -61,7 +61,7 @@ pub(crate) fn order_pod_ips(sandbox: &[String], node: &[String]) -> Vec<String> 
 /// The CNI configuration. `pod_cidr` has one CIDR per family, separated by a comma; `addresses` is the IPAM data
 /// directory; without `mtu` the kernel's default applies.
 #[must_use]
-pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
+pub fn render_cni_config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
     let cidrs = || pod_cidr.split(',').map(str::trim);
     let ranges: Vec<_> = cidrs().map(|cidr| json!([{"subnet": cidr}])).collect();
     let default = |cidr: &str| if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" };
@@ -95,7 +95,7 @@ pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
 
 /// Writes the configuration into the runtime's directory, unless it is unchanged.
 pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> io::Result<()> {
-    let text = config(pod_cidr, mtu, addresses);
+    let text = render_cni_config(pod_cidr, mtu, addresses);
     let path = directory.join(FILE);
     if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
         return Ok(());
@@ -118,7 +118,7 @@ pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: 
 }
 
 /// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.
-pub(crate) fn other_config(directory: &Path) -> io::Result<Option<PathBuf>> {
+pub(crate) fn conflicting_config(directory: &Path) -> io::Result<Option<PathBuf>> {
     let own = directory.join(FILE);
     let all = files::list(directory)?;
     let is_installed = all.contains(&own);
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_dual_stack_pod_gets_an_address_and_a_default_route_in_each_family() {
-        let text = config("fd42::/64,10.42.7.0/24", None, Path::new("/addresses"));
+        let text = render_cni_config("fd42::/64,10.42.7.0/24", None, Path::new("/addresses"));
         let ipam = &serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["plugins"][0]["ipam"];
         assert_eq!(ipam["ranges"], json!([[{"subnet": "fd42::/64"}], [{"subnet": "10.42.7.0/24"}]]));
         assert_eq!(ipam["routes"], json!([{"dst": "::/0"}, {"dst": "0.0.0.0/0"}]));
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn the_bridge_has_the_mtu_of_the_pod_network() {
         for (mtu, expected) in [(Some(1450), json!(1450)), (None, json!(null))] {
-            let text = config("10.42.7.0/24", mtu, Path::new("/addresses"));
+            let text = render_cni_config("10.42.7.0/24", mtu, Path::new("/addresses"));
             let read: serde_json::Value = serde_json::from_str(&text).expect("JSON");
             assert_eq!(read["plugins"][0]["mtu"], expected);
             assert_eq!(read["plugins"][0]["ipam"]["ranges"][0][0]["subnet"], "10.42.7.0/24");

@@ -20,7 +20,7 @@ impl NodeInfo {
             return self.facts.addresses.clone();
         }
         runtime
-            .active()
+            .ready_sandbox()
             .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &self.facts.addresses))
             .unwrap_or_default()
     }

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
-use crate::config::shutdown::Settings;
+use crate::config::shutdown::ShutdownSettings;
 use crate::events::EventRecorder;
 use crate::lifecycle::REJECTED;
 use crate::pod::{full_name, uid};
@@ -25,7 +25,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// The rejection of a pod that has not started yet, during a shutdown.
-pub(crate) fn refusal(shutting_down: bool, pod: &Pod) -> Option<Eviction> {
+pub(crate) fn shutdown_rejection(shutting_down: bool, pod: &Pod) -> Option<Eviction> {
     let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     (shutting_down && !has_started).then(|| Eviction {
         reason: "NodeShutdown".to_owned(),
@@ -36,7 +36,7 @@ pub(crate) fn refusal(shutting_down: bool, pod: &Pod) -> Option<Eviction> {
 }
 
 pub(crate) struct ShutdownManager {
-    pub settings: Settings,
+    pub settings: ShutdownSettings,
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
     /// Whether the machine is shutting down.
@@ -47,10 +47,11 @@ impl ShutdownManager {
     pub async fn run(self) {
         let mut backoff = LOGIND_BACKOFF;
         loop {
-            let error = match Logind::follow(&LogindPaths::default(), self.settings.total()).await {
-                Ok(mut logind) => self.follow(&mut logind).await,
-                Err(error) => error,
-            };
+            let error =
+                match Logind::follow(&LogindPaths::default(), self.settings.total_grace_period()).await {
+                    Ok(mut logind) => self.handle_events(&mut logind).await,
+                    Err(error) => error,
+                };
             tracing::warn!(%error, "graceful node shutdown is unavailable: failed to watch logind; retrying");
             // Without logind, a cancellation of the shutdown would never be seen.
             self.shutting_down.send_replace(false);
@@ -59,14 +60,14 @@ impl ShutdownManager {
     }
 
     /// Handles shutdown events until the connection fails, and returns that error.
-    pub async fn follow(&self, inhibitor: &mut dyn Inhibitor) -> io::Error {
-        match self.try_follow(inhibitor).await {
+    pub async fn handle_events(&self, inhibitor: &mut dyn Inhibitor) -> io::Error {
+        match self.try_handle_events(inhibitor).await {
             Ok(never) => match never {},
             Err(error) => error,
         }
     }
 
-    async fn try_follow(&self, inhibitor: &mut dyn Inhibitor) -> io::Result<std::convert::Infallible> {
+    async fn try_handle_events(&self, inhibitor: &mut dyn Inhibitor) -> io::Result<std::convert::Infallible> {
         inhibitor.hold().await?;
         let mut interrupting_event = None;
         loop {
@@ -91,9 +92,9 @@ impl ShutdownManager {
     }
 
     async fn terminate_pods(&self) {
-        let active = self.workers.active();
-        for (grace, pods) in self.settings.groups(active.clone()) {
-            let all = join_all(pods.iter().map(|pod| self.end(pod, grace)));
+        let active = self.workers.active_pods();
+        for (grace, pods) in self.settings.group_by_priority(active.clone()) {
+            let all = join_all(pods.iter().map(|pod| self.terminate_pod(pod, grace)));
             if tokio::time::timeout(grace, all).await.is_err() {
                 let pods = pods.iter().map(|pod| full_name(pod)).collect::<Vec<_>>().join(", ");
                 tracing::warn!(
@@ -109,7 +110,7 @@ impl ShutdownManager {
         }
     }
 
-    async fn end(&self, pod: &Arc<Pod>, grace: Duration) {
+    async fn terminate_pod(&self, pod: &Arc<Pod>, grace: Duration) {
         let eviction = Eviction {
             reason: "Terminated".to_owned(),
             message: TERMINATED_MESSAGE.to_owned(),

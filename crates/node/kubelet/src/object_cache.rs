@@ -86,22 +86,22 @@ impl ObjectCache {
     }
 
     /// Watches the objects that the pod references, and stops the watches that no pod needs any more.
-    pub fn follow(&self, uid: &str, pod: &Pod) {
+    pub fn register_pod(&self, uid: &str, pod: &Pod) {
         let mut config_maps = BTreeSet::new();
         let mut secrets = BTreeSet::new();
-        for reference in mentioned(pod) {
+        for reference in referenced_objects(pod) {
             match reference {
                 ObjectRef::ConfigMap(name) => config_maps.insert(WatchKey::named(namespace(pod), &name)),
                 ObjectRef::Secret(name) => secrets.insert(WatchKey::named(namespace(pod), &name)),
             };
         }
-        self.adjust(&self.config_maps, uid, &config_maps, namespaced);
-        self.adjust(&self.secrets, uid, &secrets, namespaced);
-        self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
+        self.sync_watches(&self.config_maps, uid, &config_maps, namespaced_api);
+        self.sync_watches(&self.secrets, uid, &secrets, namespaced_api);
+        self.sync_watches(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
     }
 
-    pub fn forget(&self, uid: &str) {
-        self.follow(uid, &Pod::default());
+    pub fn unregister_pod(&self, uid: &str) {
+        self.register_pod(uid, &Pod::default());
     }
 
     pub async fn config_map(&self, namespace: &str, name: &str) -> Cached<ConfigMap> {
@@ -117,10 +117,10 @@ impl ObjectCache {
         &self,
         projection: &ClusterTrustBundleProjection,
     ) -> Option<Vec<Arc<ClusterTrustBundle>>> {
-        Some(read(&self.bundles, &WatchKey::bundles(projection)).await?.list())
+        Some(synced_informer(&self.bundles, &WatchKey::bundles(projection)).await?.list())
     }
 
-    fn adjust<K: Object + kube::Resource<DynamicType = ()>>(
+    fn sync_watches<K: Object + kube::Resource<DynamicType = ()>>(
         &self,
         table: &Table<K>,
         uid: &str,
@@ -139,13 +139,13 @@ impl ObjectCache {
             !pods.is_empty()
         });
         for key in needed {
-            let start = || self.start(api(self.context.client.clone(), &key.namespace), key);
+            let start = || self.start_watch(api(self.context.client.clone(), &key.namespace), key);
             let watch = table.entry(key.clone()).or_insert_with(start);
             watch.pods.lock().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned());
         }
     }
 
-    fn start<K: Object + kube::Resource<DynamicType = ()>>(
+    fn start_watch<K: Object + kube::Resource<DynamicType = ()>>(
         &self,
         api: Api<K>,
         key: &WatchKey,
@@ -166,7 +166,7 @@ impl ObjectCache {
     }
 }
 
-fn namespaced<K>(client: Client, namespace: &str) -> Api<K>
+fn namespaced_api<K>(client: Client, namespace: &str) -> Api<K>
 where
     K: Object + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
 {
@@ -174,7 +174,7 @@ where
 }
 
 /// The informer of a watch, once it has synced.
-async fn read<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<Informer<K>> {
+async fn synced_informer<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<Informer<K>> {
     let informer = {
         let table = table.lock().unwrap_or_else(PoisonError::into_inner);
         table.get(key)?.informer.clone()
@@ -184,7 +184,7 @@ async fn read<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<Informer<K>
 }
 
 async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> Cached<K> {
-    match read(table, &WatchKey::named(namespace, name)).await {
+    match synced_informer(table, &WatchKey::named(namespace, name)).await {
         Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Cached::Unread,
         Some(informer) => {
             informer.get(&ObjectKey::new(namespace, name)).map_or(Cached::Missing, Cached::Found)
@@ -204,7 +204,7 @@ fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
 }
 
 /// The ConfigMaps and Secrets that a pod references.
-pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<ObjectRef> {
+pub(crate) fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
     let map = |name: &String| ObjectRef::ConfigMap(name.clone());
     let secret = |name: &String| ObjectRef::Secret(name.clone());
     let mut references = BTreeSet::new();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use transport::retry::Backoff;
 
 use crate::metrics::{PLEG_LAST_SEEN, PLEG_RELIST_DURATION, PLEG_RELIST_INTERVAL};
-use crate::runtime::{Changed, POD_UID, Runtime};
+use crate::runtime::{POD_UID, Runtime, RuntimeEvent};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 const RELIST_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,16 +40,16 @@ pub(crate) struct PlegOutput {
     pub workers: WorkerRegistry,
 }
 
-pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
+pub(crate) async fn run(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut known = BTreeMap::new();
     let mut report_at = Instant::now() + OUTAGE_REPORT_DELAY;
     loop {
         let error = match runtime.version().await {
-            Ok(_) => connected(&context, runtime.as_ref(), &output, &mut known).await,
+            Ok(_) => relist_until_error(&context, runtime.as_ref(), &output, &mut known).await,
             Err(error) => error,
         };
-        let error = describe(&error);
+        let error = describe_runtime_error(&error);
         if output.health.send_replace(RuntimeHealth::Down(error.clone())) == RuntimeHealth::Up {
             tracing::warn!(error, "the container runtime is not responding");
             report_at = Instant::now() + OUTAGE_REPORT_DELAY;
@@ -61,7 +61,7 @@ pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: 
     }
 }
 
-fn describe(error: &cri::Error) -> String {
+fn describe_runtime_error(error: &cri::Error) -> String {
     if error.is_unimplemented() {
         return format!("the socket does not serve CRI v1; is the runtime's CRI plugin disabled? {error}");
     }
@@ -96,7 +96,7 @@ impl ListedState {
 type States = BTreeMap<String, Listed>;
 
 /// Relists until a call to the runtime fails, and returns that error.
-async fn connected(
+async fn relist_until_error(
     context: &Context,
     runtime: &dyn Runtime,
     output: &PlegOutput,
@@ -136,15 +136,15 @@ async fn connected(
             output.health.send_replace(RuntimeHealth::Up);
             output.workers.raise_all(Signal::RuntimeRecovered);
         }
-        pending_exits.settle(known);
+        pending_exits.remove_confirmed(known);
         let interval = if events.is_some() && Instant::now() > poll_until {
             EVENTED_RELIST_INTERVAL
         } else {
             RELIST_INTERVAL
         };
-        let next = pending_exits.next().unwrap_or(interval).min(interval);
+        let next = pending_exits.next_relist_delay().unwrap_or(interval).min(interval);
         tokio::select! {
-            changed = receive(&mut events) => match changed {
+            changed = next_event(&mut events) => match changed {
                 Some(Changed::Exited(id)) => pending_exits.add(id),
                 Some(Changed::Other) => {}
                 None => {
@@ -163,7 +163,7 @@ async fn connected(
     }
 }
 
-async fn receive(events: &mut Option<mpsc::Receiver<Changed>>) -> Option<Changed> {
+async fn next_event(events: &mut Option<mpsc::Receiver<RuntimeEvent>>) -> Option<RuntimeEvent> {
     match events {
         Some(events) => events.recv().await,
         None => std::future::pending().await,
@@ -184,7 +184,7 @@ impl PendingExits {
         self.relists = 0;
     }
 
-    fn settle(&mut self, known: &States) {
+    fn remove_confirmed(&mut self, known: &States) {
         let now = Instant::now();
         self.ids.retain(|id, deadline| {
             *deadline > now && known.get(id).is_some_and(|listed| !listed.state.has_exited())
@@ -192,7 +192,7 @@ impl PendingExits {
         self.relists = self.relists.saturating_add(1);
     }
 
-    fn next(&self) -> Option<Duration> {
+    fn next_relist_delay(&self) -> Option<Duration> {
         (!self.ids.is_empty()).then(|| EXIT_RELIST_BACKOFF.delay(self.relists))
     }
 }
@@ -247,13 +247,13 @@ mod tests {
         let mut pending_exits = PendingExits::default();
         pending_exits.add("c".to_owned());
         for state in [ContainerCreated, ContainerRunning] {
-            pending_exits.settle(&listed(state));
-            assert!(pending_exits.next().is_some(), "{state:?}");
+            pending_exits.remove_confirmed(&listed(state));
+            assert!(pending_exits.next_relist_delay().is_some(), "{state:?}");
         }
         // The delay must not overflow, however many relists follow an exit.
         for _ in 0..1000 {
-            pending_exits.settle(&listed(ContainerExited));
+            pending_exits.remove_confirmed(&listed(ContainerExited));
         }
-        assert_eq!(pending_exits.next(), None);
+        assert_eq!(pending_exits.next_relist_delay(), None);
     }
 }

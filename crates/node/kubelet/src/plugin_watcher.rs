@@ -56,14 +56,14 @@ impl PluginWatcher {
         let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
         let mut backoff = RETRY;
         loop {
-            if let Err(error) = self.follow(&registry, &mut known).await {
+            if let Err(error) = self.watch_registry(&registry, &mut known).await {
                 tracing::warn!(%error, directory = %registry.display(), "failed to watch plugin registrations");
             }
             backoff.wait().await;
         }
     }
 
-    async fn follow(
+    async fn watch_registry(
         self: &Arc<Self>,
         registry: &Path,
         known: &mut BTreeMap<Socket, DropGuard>,
@@ -77,13 +77,13 @@ impl PluginWatcher {
         }
         let mut directory = Watch::of_sockets(registry)?;
         loop {
-            let present = sockets(registry)?;
+            let present = list_sockets(registry)?;
             // Dropping a socket's guard ends its plugin's registration.
             known.retain(|socket, _| present.contains(socket));
             for socket in present {
                 known.entry(socket).or_insert_with_key(|Socket { path, .. }| {
                     let stop = self.context.shutdown.child_token();
-                    self.context.tasks.spawn_boxed(self.clone().serve(path.clone(), stop.clone()));
+                    self.context.tasks.spawn_boxed(self.clone().keep_registered(path.clone(), stop.clone()));
                     stop.drop_guard()
                 });
             }
@@ -92,7 +92,7 @@ impl PluginWatcher {
     }
 
     /// Keeps one plugin registered until its socket disappears.
-    async fn serve(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
+    async fn keep_registered(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
         let plugin = Connection::new(&socket);
         let handshake = async {
             let mut backoff = RETRY;
@@ -155,7 +155,7 @@ impl PluginWatcher {
     }
 }
 
-fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
+fn list_sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
     let mut sockets = BTreeSet::new();
     for entry in std::fs::read_dir(registry)? {
         let entry = entry?;

@@ -70,18 +70,18 @@ pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Con
 /// The annotation that holds the static pod's UID, on both the static pod and its mirror pod.
 pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-fn mirrored(pod: &Pod) -> Option<&String> {
+fn static_pod_uid(pod: &Pod) -> Option<&String> {
     pod.metadata.annotations.as_ref()?.get(MIRROR_ANNOTATION)
 }
 
 /// Whether this is a static pod or a mirror pod.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
-    mirrored(pod).is_some()
+    static_pod_uid(pod).is_some()
 }
 
 /// The pod's UID on this node. A static pod has its own, which is independent of its mirror pod's.
 pub(crate) fn uid(pod: &Pod) -> &str {
-    mirrored(pod).or(pod.metadata.uid.as_ref()).map_or("", String::as_str)
+    static_pod_uid(pod).or(pod.metadata.uid.as_ref()).map_or("", String::as_str)
 }
 
 /// `name_namespace(uid)`, as messages name a pod.

@@ -73,10 +73,10 @@ impl PodCertificateManager {
             return Ok(issued.clone());
         }
         let requester = Requester { context, node, pod, projection };
-        let fresh = match requester.requested(pending).await {
+        let fresh = match requester.get_or_create_request(pending).await {
             Ok((pending, request)) => {
                 self.lock().entry(key.clone()).or_default().pending = Some(pending.clone());
-                requester.reply(pending, request).await
+                requester.wait_for_certificate(pending, request).await
             }
             Err(error) => Err(error),
         };
@@ -113,7 +113,7 @@ impl Requester<'_> {
     }
 
     /// The earlier request if it still exists, or else a new one.
-    async fn requested(
+    async fn get_or_create_request(
         &self,
         before: Option<PendingRequest>,
     ) -> anyhow::Result<(PendingRequest, PodCertificateRequest)> {
@@ -122,14 +122,14 @@ impl Requester<'_> {
         {
             return Ok((pending, request));
         }
-        let key = KeyPair::generate_for(algorithm(&self.projection.key_type)?)?;
-        let request = self.request(&key).await?;
+        let key = KeyPair::generate_for(signature_algorithm(&self.projection.key_type)?)?;
+        let request = self.build_request(&key).await?;
         let request = self.api().create(&PostParams::default(), &request).await?;
         let name = request.metadata.name.clone().unwrap_or_default();
         Ok((PendingRequest { name, key: key.serialize_pem() }, request))
     }
 
-    async fn request(&self, key: &KeyPair) -> anyhow::Result<PodCertificateRequest> {
+    async fn build_request(&self, key: &KeyPair) -> anyhow::Result<PodCertificateRequest> {
         let Self { context, node, pod, projection } = self;
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
@@ -169,17 +169,17 @@ impl Requester<'_> {
     }
 
     /// Waits a limited time for the signer's decision.
-    async fn reply(
+    async fn wait_for_certificate(
         &self,
         pending: PendingRequest,
         request: PodCertificateRequest,
     ) -> anyhow::Result<IssuedCertificate> {
         let signer = &self.projection.signer_name;
-        let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.signed(request)).await;
+        let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.watch_until_decided(request)).await;
         let not_issued_yet =
             |_| anyhow!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", pending.name);
         let request = signed.map_err(not_issued_yet)??;
-        if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
+        if let Some(decision) = signer_decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
             bail!(
                 "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
@@ -198,8 +198,11 @@ impl Requester<'_> {
         Ok(IssuedCertificate { key: pending.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
-    async fn signed(&self, request: PodCertificateRequest) -> anyhow::Result<PodCertificateRequest> {
-        if decision(&request).is_some() {
+    async fn watch_until_decided(
+        &self,
+        request: PodCertificateRequest,
+    ) -> anyhow::Result<PodCertificateRequest> {
+        if signer_decision(&request).is_some() {
             return Ok(request);
         }
         // A node may watch only its own requests.
@@ -209,7 +212,7 @@ impl Requester<'_> {
         while let Some(event) = events.try_next().await? {
             if let WatchEvent::Modified(updated) = event
                 && updated.metadata.name == request.metadata.name
-                && decision(&updated).is_some()
+                && signer_decision(&updated).is_some()
             {
                 return Ok(updated);
             }
@@ -218,14 +221,14 @@ impl Requester<'_> {
     }
 }
 
-fn decision(request: &PodCertificateRequest) -> Option<&Condition> {
+fn signer_decision(request: &PodCertificateRequest) -> Option<&Condition> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| {
         condition.status == "True" && ["Issued", "Denied", "Failed"].contains(&condition.type_.as_str())
     })
 }
 
-fn algorithm(key: &str) -> anyhow::Result<&'static SignatureAlgorithm> {
+fn signature_algorithm(key: &str) -> anyhow::Result<&'static SignatureAlgorithm> {
     match key {
         "ED25519" => Ok(&rcgen::PKCS_ED25519),
         "ECDSAP256" => Ok(&rcgen::PKCS_ECDSA_P256_SHA256),

@@ -28,17 +28,19 @@ pub(crate) fn service(sources: Sources) -> Service {
     let for_get = sources.clone();
     Service::default()
         .unary("/v1.PodResourcesLister/List", move |Empty {}| {
-            let pod_resources = for_list.workers.active().iter().map(|pod| of_pod(&for_list, pod)).collect();
+            let pod_resources =
+                for_list.workers.active_pods().iter().map(|pod| resources_of_pod(&for_list, pod)).collect();
             ready(Ok(ListPodResourcesResponse { pod_resources }))
         })
         .unary("/v1.PodResourcesLister/Get", move |request: GetPodResourcesRequest| {
             let GetPodResourcesRequest { pod_name, pod_namespace } = request;
-            let mut pods = for_get.workers.active().into_iter();
+            let mut pods = for_get.workers.active_pods().into_iter();
             let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
             let not_found =
                 || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
-            let response =
-                |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(&for_get, &pod)) };
+            let response = |pod: Arc<Pod>| GetPodResourcesResponse {
+                pod_resources: Some(resources_of_pod(&for_get, &pod)),
+            };
             ready(found.map(response).ok_or_else(not_found))
         })
         .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
@@ -51,7 +53,7 @@ fn cpu_ids(cpus: &CpuSet) -> Vec<i64> {
     cpus.iter().map(i64::from).collect()
 }
 
-fn of_pod(sources: &Sources, pod: &Pod) -> PodResources {
+fn resources_of_pod(sources: &Sources, pod: &Pod) -> PodResources {
     let Sources { cpus, devices, dra, .. } = sources;
     // Init containers are omitted, except for sidecars.
     let sidecars = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Client;
 
-use crate::api::request;
+use crate::api::with_request_timeout;
 use crate::pod::spec;
 
 pub(crate) struct RuntimeClassManager {
@@ -29,7 +29,7 @@ impl RuntimeClassManager {
             return Ok(handler);
         }
         let api = Api::<RuntimeClass>::all(self.client.clone());
-        let handler = match request(api.get_opt(class)).await {
+        let handler = match with_request_timeout(api.get_opt(class)).await {
             Ok(Some(runtime_class)) => runtime_class.handler,
             Ok(None) => bail!("failed to get runtime handler: RuntimeClass {class:?} not found"),
             Err(error) => bail!("failed to get runtime handler: {error}"),

@@ -61,13 +61,19 @@ pub(crate) struct PodStatusWriter {
 
 impl PodStatusWriter {
     /// Sets the desired status, and starts a write if one is needed and allowed.
-    pub fn want(&mut self, manager: &StatusManager, pod: &Arc<Pod>, status: PodStatus, now: Timestamp) {
+    pub fn set_desired(
+        &mut self,
+        manager: &StatusManager,
+        pod: &Arc<Pod>,
+        status: PodStatus,
+        now: Timestamp,
+    ) {
         self.desired = Some(status);
         if self.in_flight.is_some() || self.retry_at.is_some_and(|time| time > now) {
             return;
         }
         self.retry_at = None;
-        let Some(patch) = self.pending(pod) else { return };
+        let Some(patch) = self.pending_patch(pod) else { return };
         let desired = self.desired.clone().unwrap_or_default();
         let manager = manager.clone();
         let pod = pod.clone();
@@ -76,7 +82,7 @@ impl PodStatusWriter {
     }
 
     /// The patch that would bring the API up to date, if it is not.
-    pub fn pending(&self, pod: &Pod) -> Option<Value> {
+    pub fn pending_patch(&self, pod: &Pod) -> Option<Value> {
         let desired = self.desired.as_ref()?;
         // A static pod has no UID until its mirror pod exists.
         pod.metadata.uid.as_ref()?;
@@ -84,7 +90,7 @@ impl PodStatusWriter {
         let same_as_written = self.written.as_ref().is_some_and(|written| {
             written.status == *desired && written.resource_version == pod.metadata.resource_version
         });
-        if same_as_written { None } else { difference(pod, desired) }
+        if same_as_written { None } else { status_patch(pod, desired) }
     }
 
     pub fn retry_at(&self) -> Option<Timestamp> {
@@ -167,7 +173,7 @@ impl StatusManager {
 const MERGE_KEYS: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"), ("hostIPs", "ip")];
 
 /// The strategic merge patch from the object's status to the wanted one; `None` when they are the same.
-fn difference(pod: &Pod, desired: &PodStatus) -> Option<Value> {
+fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     let object = |status: &PodStatus| match api_client::api::to_json_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
@@ -181,7 +187,7 @@ fn difference(pod: &Pod, desired: &PodStatus) -> Option<Value> {
             continue;
         }
         let merged = MERGE_KEYS.iter().find(|(list, _)| list == field);
-        let change = merged.map_or_else(|| value.clone(), |(_, key)| items(before, value, key));
+        let change = merged.map_or_else(|| value.clone(), |(_, key)| merged_list_patch(before, value, key));
         changes.insert(field.clone(), change);
     }
     for field in old.keys().filter(|field| !new.contains_key(*field)) {
@@ -192,7 +198,7 @@ fn difference(pod: &Pod, desired: &PodStatus) -> Option<Value> {
 
 /// The patch of a merged list: new and changed items, and deletions. Removed fields must be null, or the API keeps
 /// them.
-fn items(old: Option<&Value>, new: &Value, key: &str) -> Value {
+fn merged_list_patch(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let old = old.map(ValueExt::array_or_empty).unwrap_or_default();
     let new = new.array_or_empty();
     let mut patch = Vec::new();
@@ -237,9 +243,9 @@ mod tests {
             "podIPs": [{"ip": "10.0.0.2"}], "podIP": "10.0.0.2", "startTime": "2026-01-01T00:00:00Z",
         }));
         let pod = Pod { metadata, spec: None, status: Some(old.clone()) };
-        assert_eq!(difference(&pod, &old), None);
+        assert_eq!(status_patch(&pod, &old), None);
         assert_eq!(
-            difference(&pod, &new),
+            status_patch(&pod, &new),
             Some(json!({"metadata": {"uid": "u"}, "status": {
                 "phase": "Running", "reason": null,
                 "conditions": [{"type": "Ready", "status": "True", "reason": null}],

@@ -116,7 +116,7 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> anyhow::Resul
     };
     let parameters = PostParams::default();
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
-    let status = api::request(call).await?.status.unwrap_or_default();
+    let status = api::with_request_timeout(call).await?.status.unwrap_or_default();
     let text =
         status.token.filter(|token| !token.is_empty()).context("the TokenRequest response has no token")?;
     let now = context.clock.now();

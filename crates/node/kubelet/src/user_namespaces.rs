@@ -47,14 +47,14 @@ pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
 fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
     let _allocating = ALLOCATING.lock().unwrap_or_else(PoisonError::into_inner);
     let pod_dir = pods_dir.join(uid);
-    if let Some(host_id) = recorded(&pod_dir)? {
+    if let Some(host_id) = recorded_host_id(&pod_dir)? {
         return Ok(host_id);
     }
     let mut used = BTreeSet::new();
     for entry in std::fs::read_dir(pods_dir)? {
-        used.extend(recorded(&entry?.path())?);
+        used.extend(recorded_host_id(&entry?.path())?);
     }
-    let host_id = pool(subordinate).find(|start| !used.contains(start));
+    let host_id = usable_range_starts(subordinate).find(|start| !used.contains(start));
     let host_id =
         host_id.ok_or_else(|| io::Error::other("no free range of 65536 host IDs; see /etc/subuid"))?;
     host::files::make_dir(&pod_dir, 0o750)?;
@@ -64,7 +64,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
 }
 
 /// An unreadable record is an error, never a free range.
-fn recorded(pod_dir: &Path) -> io::Result<Option<u32>> {
+fn recorded_host_id(pod_dir: &Path) -> io::Result<Option<u32>> {
     let path = pod_dir.join(FILE);
     let Some(text) = read_optional(&path)? else { return Ok(None) };
     match serde_json::from_str(&text) {
@@ -87,7 +87,7 @@ fn read_optional(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// The first IDs of the usable ranges: within those of [`POOL_OWNER`] if it has any, and outside those of other users.
-fn pool(subordinate: &str) -> impl Iterator<Item = u32> {
+fn usable_range_starts(subordinate: &str) -> impl Iterator<Item = u32> {
     let entries = subordinate.lines().filter_map(|line| {
         let (owner, range) = line.trim().split_once(':')?;
         let (start, count) = range.split_once(':')?;
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn subordinate_ids_of_other_users_are_avoided() {
-        assert_eq!(pool("").next(), Some(65_536));
-        assert_eq!(pool("alice:100000:65536\n").next(), Some(196_608));
+        assert_eq!(usable_range_starts("").next(), Some(65_536));
+        assert_eq!(usable_range_starts("alice:100000:65536\n").next(), Some(196_608));
     }
 }

@@ -45,18 +45,18 @@ impl AdmissionChain {
         let Some(mut mutation) = Mutation::of(&self.dynamic, admission)? else { return Ok(false) };
         // Boxed: the future is large, and most writes match no webhook.
         let dynamic_admission = async {
-            let changed = mutation.first(&mut object, warnings).await?;
+            let changed = mutation.run_first_round(&mut object, warnings).await?;
             if changed {
                 // The plugins have not seen this object.
                 warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
-                mutation.again(&mut object, warnings).await?;
+                mutation.reinvoke(&mut object, warnings).await?;
             }
             Ok(changed)
         };
         Box::pin(dynamic_admission).await
     }
 
-    pub async fn check(
+    pub async fn validate(
         &self,
         admission: &AdmissionAttributes<'_>,
         mut object: Option<&mut Value>,

@@ -73,7 +73,7 @@ impl<F: FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Unpin> http_bod
 }
 
 /// Wraps a body so that it holds `kept`, such as a permit, until it is dropped.
-pub fn held(body: Body, kept: impl Send + 'static) -> Body {
+pub fn with_guard(body: Body, kept: impl Send + 'static) -> Body {
     let hold = move |frame| {
         let _held = &kept;
         frame
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_permit_is_kept_for_as_long_as_the_body_is() {
         let permit = Arc::new(());
-        let body = held(full(Bytes::from_static(b"a")), Permit::holding(permit.clone()));
+        let body = with_guard(full(Bytes::from_static(b"a")), Permit::holding(permit.clone()));
         assert_eq!(Arc::strong_count(&permit), 2);
         drop(body);
         assert_eq!(Arc::strong_count(&permit), 1);

@@ -17,7 +17,7 @@ use transport::retry::Backoff;
 
 use crate::config::Config;
 use crate::error::StartError;
-use crate::loopback::{ControllerContext, send};
+use crate::loopback::{ControllerContext, json_request};
 use crate::types::Gate;
 use crate::watch::{Cache, ResourceCache, Selection};
 use crate::{aggregation, allocation, dns_service, storage_keys};
@@ -54,7 +54,7 @@ pub(crate) async fn run(
     });
     // Without a range no Service has an address.
     ensure_all(bootstrap, namespaces.iter().chain([&service_cidr]).cloned().collect()).await?;
-    let mut essential = api_service(config);
+    let mut essential = kubernetes_service_objects(config);
     essential.push(service_cidr);
     essential.extend(prepare_dns_service(bootstrap, config).await);
     let mut objects = bootstrap.gate.bootstrap_objects();
@@ -81,7 +81,7 @@ async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<V
     let cache = &bootstrap.context.cache;
     let stored = |group: &str, plural: &str, namespace: &str| -> Vec<Arc<Value>> {
         let objects = cache.by_name(group, plural).map(|cache| cache.list(&Selection::all(namespace)));
-        objects.iter().flatten().filter_map(|object| object.content()).collect()
+        objects.iter().flatten().filter_map(|object| object.shared_value()).collect()
     };
     let services = stored("", "services", "");
     let slices = stored("discovery.k8s.io", "endpointslices", NAMESPACE);
@@ -89,7 +89,8 @@ async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<V
         [&services, &slices].map(|all| all.iter().map(Arc::as_ref).collect::<Vec<&Value>>());
     let plan = dns_service::plan(config, &services, &slices);
     if plan.delete {
-        let request = send("DELETE", &format!("/api/v1/namespaces/{NAMESPACE}/services/{NAME}"), &json!({}));
+        let request =
+            json_request("DELETE", &format!("/api/v1/namespaces/{NAMESPACE}/services/{NAME}"), &json!({}));
         // A webhook can block it, and removing that takes a running server.
         if let Err(error) = bootstrap.context.client.request::<Value>(request).await {
             tracing::error!(%error, "failed to delete the obsolete Service {NAMESPACE}/{NAME}; delete it by hand");
@@ -107,10 +108,10 @@ pub(crate) fn resolve_kind(
     let catalog = cache.catalog();
     let resource = catalog.of_kind(meta::api_version(desired), meta::kind(desired));
     let found = resource.and_then(|resource| Some((resource.clone(), cache.resource(resource)?)));
-    found.ok_or_else(|| failed(desired, "the kind is not served"))
+    found.ok_or_else(|| bootstrap_error(desired, "the kind is not served"))
 }
 
-fn failed(desired: &Value, error: impl ToString) -> StartError {
+fn bootstrap_error(desired: &Value, error: impl ToString) -> StartError {
     let what = format!("{} {}", meta::kind(desired), meta::name(desired));
     StartError::Bootstrap { what, error: error.to_string() }
 }
@@ -186,25 +187,25 @@ fn has_dynamic_admission(cache: &Cache) -> bool {
 
 /// Creates or updates one object.
 pub(crate) async fn ensure(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
-    write(bootstrap, desired).await?;
+    create_or_update(bootstrap, desired).await?;
     if meta::kind(desired) == "ServiceCIDR" {
         allocation::declare_ready(&bootstrap.context, desired).await?;
     }
     Ok(())
 }
 
-async fn write(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
+async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
     let (resource, cache) = resolve_kind(&bootstrap.context.cache, desired)?;
-    let collection = collection(&resource, meta::namespace(desired));
+    let collection = collection_path(&resource, meta::namespace(desired));
     let path = format!("{collection}/{}", percent_encode(meta::name(desired)));
     let key = storage_keys::key(meta::namespace(desired), meta::name(desired));
-    let existing = cache.get(&key).and_then(|found| found.content());
+    let existing = cache.get(&key).and_then(|found| found.shared_value());
     let request = match existing {
-        None => send("POST", &collection, desired),
+        None => json_request("POST", &collection, desired),
         Some(existing) => {
             let reconciled = reconcile(desired, &existing);
             match reconciled.or_else(|| bootstrap.gate.reconcile(desired, &existing)) {
-                Some(updated) => send("PUT", &path, &updated),
+                Some(updated) => json_request("PUT", &path, &updated),
                 None => return Ok(()),
             }
         }
@@ -216,18 +217,18 @@ async fn write(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError>
     // Another server created it first.
     let taken = [StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY].map(|code| code.as_u16());
     if matches!(&error, kube::Error::Api(status) if taken.contains(&status.code))
-        && bootstrap.context.client.request::<Value>(send("GET", &path, &Value::Null)).await.is_ok()
+        && bootstrap.context.client.request::<Value>(json_request("GET", &path, &Value::Null)).await.is_ok()
     {
         return Ok(());
     }
-    Err(failed(desired, error))
+    Err(bootstrap_error(desired, error))
 }
 
 fn percent_encode(name: &str) -> String {
     percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-fn collection(resource: &Resource, namespace: &str) -> String {
+fn collection_path(resource: &Resource, namespace: &str) -> String {
     let root = if resource.group.is_empty() {
         format!("/api/{}", resource.version)
     } else {
@@ -265,7 +266,7 @@ fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
 }
 
 /// The `kubernetes` Service and, without a shared store, its endpoints.
-fn api_service(config: &Config) -> Vec<Value> {
+fn kubernetes_service_objects(config: &Config) -> Vec<Value> {
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
     let mut objects = vec![json!({
         "apiVersion": "v1", "kind": "Service",
@@ -277,14 +278,14 @@ fn api_service(config: &Config) -> Vec<Value> {
         },
     })];
     // Endpoints may not be loopback addresses, and one of them would lead a pod to itself.
-    if reachable(config.advertise_address) && !config.shared_store {
-        objects.extend(servers_at(&[config.advertise_address], config.port));
+    if is_reachable_from_pods(config.advertise_address) && !config.shared_store {
+        objects.extend(kubernetes_endpoints(&[config.advertise_address], config.port));
     }
     objects
 }
 
 /// The Endpoints and EndpointSlice of the `kubernetes` Service. `addresses` is not empty.
-pub(crate) fn servers_at(addresses: &[IpAddr], port: u16) -> [Value; 2] {
+pub(crate) fn kubernetes_endpoints(addresses: &[IpAddr], port: u16) -> [Value; 2] {
     let family = if addresses.iter().all(IpAddr::is_ipv4) { "IPv4" } else { "IPv6" };
     let ips: Vec<Value> = addresses.iter().map(|address| json!({"ip": address.to_string()})).collect();
     let ready = |address: &IpAddr| json!({"addresses": [address.to_string()], "conditions": {"ready": true}});
@@ -312,6 +313,6 @@ pub(crate) fn servers_at(addresses: &[IpAddr], port: u16) -> [Value; 2] {
 }
 
 /// Whether pods can reach a server at this address.
-pub(crate) fn reachable(address: IpAddr) -> bool {
+pub(crate) fn is_reachable_from_pods(address: IpAddr) -> bool {
     !address.is_loopback() && !address.is_unspecified()
 }

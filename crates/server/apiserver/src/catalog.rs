@@ -90,7 +90,7 @@ impl Group {
         versions
     }
 
-    pub(crate) fn described(&self) -> &GroupDiscovery {
+    pub(crate) fn discovery(&self) -> &GroupDiscovery {
         self.discovery.get_or_init(|| {
             let crds = self.crds.iter();
             let crd_storage =
@@ -108,7 +108,7 @@ impl Group {
         self.index.get(plural).map(|at| &self.resources[*at]).find(|resource| resource.version == version)
     }
 
-    fn with(&self, plural: &str, custom: Option<Arc<Crd>>) -> Group {
+    fn with_crd(&self, plural: &str, custom: Option<Arc<Crd>>) -> Group {
         let mut crds = self.crds.clone();
         match custom {
             Some(custom) => crds.insert(plural.into(), custom),
@@ -148,11 +148,13 @@ impl Catalog {
     }
 
     /// A copy with this CRD added, replaced or (for `None`) removed.
-    pub fn with(&self, group: &str, plural: &str, custom: Option<Arc<Crd>>) -> Catalog {
+    pub fn with_crd(&self, group: &str, plural: &str, custom: Option<Arc<Crd>>) -> Catalog {
         let mut groups = self.groups.clone();
         let changed = match groups.get(group) {
-            Some(group) => group.with(plural, custom),
-            None => Group { name: group.into(), rank: usize::MAX, ..Group::default() }.with(plural, custom),
+            Some(group) => group.with_crd(plural, custom),
+            None => {
+                Group { name: group.into(), rank: usize::MAX, ..Group::default() }.with_crd(plural, custom)
+            }
         };
         if changed.resources.is_empty() && changed.crds.is_empty() {
             groups.remove(group)
@@ -185,12 +187,12 @@ impl Catalog {
     }
 
     /// The established CRD of a resource, if it is a custom one.
-    pub fn custom(&self, group: &str, plural: &str) -> Option<&Arc<Crd>> {
+    pub fn crd(&self, group: &str, plural: &str) -> Option<&Arc<Crd>> {
         self.group(group)?.crds.get(plural)
     }
 
     /// All established CRDs.
-    pub fn customs(&self) -> impl Iterator<Item = &Arc<Crd>> {
+    pub fn crds(&self) -> impl Iterator<Item = &Arc<Crd>> {
         self.groups.values().flat_map(|group| group.crds.values())
     }
 
@@ -235,11 +237,11 @@ impl Catalog {
     }
 
     /// The discovery documents that list all groups.
-    pub(crate) fn whole(&self) -> &Arc<RootDiscovery> {
+    pub(crate) fn root_discovery(&self) -> &Arc<RootDiscovery> {
         self.root_discovery.get_or_init(|| {
             let served = self.groups().into_iter().filter(|group| !group.resources.is_empty());
             let (core, named): (Vec<_>, Vec<_>) =
-                served.map(|group| group.described().clone()).partition(|group| group.group["name"] == "");
+                served.map(|group| group.discovery().clone()).partition(|group| group.group["name"] == "");
             Arc::new(RootDiscovery::new(&core, &named))
         })
     }

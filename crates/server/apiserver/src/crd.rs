@@ -41,14 +41,14 @@ impl Crd {
     /// Parses a stored CRD; `None` if it is not established or is invalid.
     pub(crate) fn read(name: &str, text: &Bytes, revision: u64, known: Option<&Crd>) -> Option<Crd> {
         let object = &encode::parse_unowned(text, revision).ok()?;
-        if !is_true(object, "Established") {
+        if !is_condition_true(object, "Established") {
             return None;
         }
         let mut effective = object["spec"].clone();
         // On a name conflict, the previously accepted names stay in effect.
         effective["names"] = object["status"]["acceptedNames"].clone();
         let digest = digest(&effective);
-        let terminating = is_true(object, "Terminating");
+        let terminating = is_condition_true(object, "Terminating");
         if let Some(known) = known.filter(|known| known.digest == digest) {
             let definition = known.definition.clone();
             let cached = known.cached.clone();
@@ -70,7 +70,7 @@ impl Crd {
                 |error| tracing::error!(name, %error, "invalid stored CRD; its resource is not served"),
             )
             .ok()?;
-        let cached = cached(&definition);
+        let cached = cache_resource(&definition);
         let conversion = Arc::new(Conversion::of(&effective["conversion"]));
         Some(Crd { name: name.into(), definition, since: revision, terminating, conversion, cached, digest })
     }
@@ -82,7 +82,7 @@ impl Crd {
 }
 
 /// Whether a condition of a CRD is true.
-pub fn is_true(definition: &Value, condition: &str) -> bool {
+pub fn is_condition_true(definition: &Value, condition: &str) -> bool {
     let conditions = definition.array_at("/status/conditions").iter();
     conditions.filter(|entry| entry["type"] == condition).any(|entry| entry["status"] == "True")
 }
@@ -94,7 +94,7 @@ fn digest(value: &Value) -> [u8; 32] {
     bytes
 }
 
-fn cached(definition: &Definition) -> Arc<Resource> {
+fn cache_resource(definition: &Definition) -> Arc<Resource> {
     let stored = &definition.storage().resource;
     let all = definition.versions.iter().flat_map(|version| &version.resource.selectable);
     let known = |field: &&Selectable| !stored.selectable.iter().any(|known| known.field == field.field);
@@ -143,6 +143,9 @@ impl Conversion {
             "v1beta1" => Some("apiextensions.k8s.io/v1beta1"),
             _ => None,
         });
-        Conversion::Webhook(Webhook { endpoint: Endpoint::of(&webhook["clientConfig"], ""), review })
+        Conversion::Webhook(Webhook {
+            endpoint: Endpoint::from_client_config(&webhook["clientConfig"], ""),
+            review,
+        })
     }
 }

@@ -38,7 +38,7 @@ impl GroupDiscovery {
     pub fn of(group: &ApiGroup<'_>) -> GroupDiscovery {
         let versions = &group.versions;
         let resources = versions.iter().map(|version| ((*version).to_owned(), resource_list(group, version)));
-        let items = versions.iter().map(|version| of_own(group, version)).collect();
+        let items = versions.iter().map(|version| aggregated_version(group, version)).collect();
         GroupDiscovery {
             resources: Arc::new(resources.collect_btree()),
             ..GroupDiscovery::listing(group.name, versions, items)
@@ -49,7 +49,7 @@ impl GroupDiscovery {
     pub fn listing(name: &str, versions: &[&str], items: Vec<Value>) -> GroupDiscovery {
         GroupDiscovery {
             group: group_value(name, versions),
-            aggregated: aggregated(name, items),
+            aggregated: aggregated_group(name, items),
             ..GroupDiscovery::default()
         }
     }
@@ -84,7 +84,7 @@ impl RootDiscovery {
         let listed: Vec<&Value> = named.iter().map(|discovery| &discovery.group).collect();
         let versions = core.iter().flat_map(GroupDiscovery::versions);
         RootDiscovery {
-            root: root(core, named),
+            root: root_paths(core, named),
             core: versions.map(str::to_owned).collect(),
             core_aggregated: all_aggregated(core),
             groups: json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": listed}),
@@ -114,7 +114,7 @@ fn as_group(item: &Value) -> Value {
     value
 }
 
-fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
+fn root_paths(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
     let mut paths: Vec<String> =
         ["/.well-known/openid-configuration", "/api", "/apis", "/healthz", "/livez", "/metrics"]
             .map(str::to_owned)
@@ -139,11 +139,11 @@ fn group_value(name: &str, versions: &[&str]) -> Value {
     json!({"name": name, "preferredVersion": versions.first(), "versions": versions})
 }
 
-fn verbs(verbs: Verbs) -> Vec<&'static str> {
+fn verb_names(verbs: Verbs) -> Vec<&'static str> {
     verbs.iter().map(|verb| verb.as_str()).collect()
 }
 
-fn texts(list: &[api_machinery::resource::Text]) -> Vec<&str> {
+fn as_strs(list: &[api_machinery::resource::Text]) -> Vec<&str> {
     list.iter().map(|text| &**text).collect()
 }
 
@@ -191,7 +191,7 @@ fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
     subs
 }
 
-fn of_version<'a>(group: &ApiGroup<'a>, version: &str) -> Vec<&'a Resource> {
+fn resources_of_version<'a>(group: &ApiGroup<'a>, version: &str) -> Vec<&'a Resource> {
     let all = group.resources.iter().map(|resource| &**resource);
     let mut found: Vec<&Resource> = all.filter(|resource| resource.version == version).collect();
     found.stable_sort_by(|a, b| a.plural.cmp(&b.plural));
@@ -212,7 +212,7 @@ fn storage_version_hash(group: &ApiGroup<'_>, resource: &Resource) -> String {
 
 /// Upstream lists `create` after `patch` for custom resources.
 fn resource_verbs(resource: &Resource) -> Vec<&'static str> {
-    let mut names = verbs(resource.verbs);
+    let mut names = verb_names(resource.verbs);
     if resource.defined.is_some() && resource.verbs == Verbs::ALL {
         names[..6].rotate_left(1);
     }
@@ -222,16 +222,16 @@ fn resource_verbs(resource: &Resource) -> Vec<&'static str> {
 fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
     let name = api_machinery::resource::group_version(group.name, version);
     let mut list = Vec::new();
-    for resource in of_version(group, version) {
+    for resource in resources_of_version(group, version) {
         let mut entry = json!({
             "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced(),
             "kind": resource.kind, "verbs": resource_verbs(resource),
         });
         if !resource.short_names.is_empty() {
-            entry["shortNames"] = texts(&resource.short_names).into();
+            entry["shortNames"] = as_strs(&resource.short_names).into();
         }
         if !resource.categories.is_empty() {
-            entry["categories"] = texts(&resource.categories).into();
+            entry["categories"] = as_strs(&resource.categories).into();
         }
         if resource.storage == Storage::Stored {
             entry["storageVersionHash"] = storage_version_hash(group, resource).into();
@@ -240,7 +240,7 @@ fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
         for sub in subresources(resource) {
             let mut entry = json!({
                 "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
-                "namespaced": resource.namespaced(), "kind": sub.kind, "verbs": verbs(sub.verbs),
+                "namespaced": resource.namespaced(), "kind": sub.kind, "verbs": verb_names(sub.verbs),
             });
             if (sub.group, sub.version) != (&*resource.group, &*resource.version) {
                 entry["group"] = sub.group.into();
@@ -257,13 +257,13 @@ fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
 }
 
 /// A version of this server's own in aggregated discovery.
-fn of_own(group: &ApiGroup<'_>, version: &str) -> Value {
-    let found = of_version(group, version);
+fn aggregated_version(group: &ApiGroup<'_>, version: &str) -> Value {
+    let found = resources_of_version(group, version);
     let resources: Vec<Value> = found.into_iter().map(aggregated_resource).collect();
     json!({"version": version, "resources": resources, "freshness": "Current"})
 }
 
-fn aggregated(name: &str, versions: Vec<Value>) -> Arc<str> {
+fn aggregated_group(name: &str, versions: Vec<Value>) -> Arc<str> {
     let metadata = match name {
         "" => json!({"creationTimestamp": null}),
         name => json!({"name": name, "creationTimestamp": null}),
@@ -293,10 +293,10 @@ fn aggregated_resource(resource: &Resource) -> Value {
         "verbs": resource_verbs(resource),
     });
     if !resource.short_names.is_empty() {
-        entry["shortNames"] = texts(&resource.short_names).into();
+        entry["shortNames"] = as_strs(&resource.short_names).into();
     }
     if !resource.categories.is_empty() {
-        entry["categories"] = texts(&resource.categories).into();
+        entry["categories"] = as_strs(&resource.categories).into();
     }
     let subs: Vec<Value> = subresources(resource)
         .into_iter()
@@ -304,7 +304,7 @@ fn aggregated_resource(resource: &Resource) -> Value {
             json!({
                 "subresource": sub.name,
                 "responseKind": kind(sub.group, sub.version, sub.kind),
-                "verbs": verbs(sub.verbs),
+                "verbs": verb_names(sub.verbs),
             })
         })
         .collect();

@@ -57,8 +57,8 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Parses a `clientConfig`. `query` begins with a question mark, or is empty.
-    pub fn of(client_config: &Value, query: &str) -> Result<Endpoint, ClientConfigError> {
-        let Location { target, authority, path } = place(client_config)?;
+    pub fn from_client_config(client_config: &Value, query: &str) -> Result<Endpoint, ClientConfigError> {
+        let Location { target, authority, path } = parse_location(client_config)?;
         let path_and_query = format!("{path}{query}");
         Ok(Endpoint {
             target,
@@ -92,7 +92,7 @@ struct Location {
     path: String,
 }
 
-fn place(client_config: &Value) -> Result<Location, ClientConfigError> {
+fn parse_location(client_config: &Value) -> Result<Location, ClientConfigError> {
     if let Some(url) = client_config["url"].as_str() {
         let uri = url.parse::<http::Uri>().map_err(|error| ClientConfigError::InvalidUrl {
             url: url.to_owned(),
@@ -133,13 +133,13 @@ mod tests {
             (service(json!("/p")), "s.n.svc", "https://s.n.svc:443/p?timeout=10s"),
             (service(Value::Null), "s.n.svc", "https://s.n.svc:443/?timeout=10s"),
         ] {
-            let found = Endpoint::of(&client_config, "?timeout=10s").expect("a place");
+            let found = Endpoint::from_client_config(&client_config, "?timeout=10s").expect("a place");
             assert_eq!((&*found.server_name(), &*found.url), (server_name, url));
         }
         for nowhere in
             [json!({}), json!({"url": "/x"}), json!({"url": ""}), json!({"service": {"name": "s"}})]
         {
-            Endpoint::of(&nowhere, "").expect_err("nowhere");
+            Endpoint::from_client_config(&nowhere, "").expect_err("nowhere");
         }
     }
 }

@@ -16,8 +16,8 @@ use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
 use crate::catalog::Catalog;
-use crate::decode::{checked, default, must_be_object, pruned};
-use crate::storage_keys::{self, places, prefix_of};
+use crate::decode::{apply_defaults, must_be_object, normalize_and_check, prune_unknown};
+use crate::storage_keys::{self, prefix_of, prefix_splits};
 
 /// The prefix of values that a stock API server encrypted at rest.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -72,39 +72,39 @@ impl Foreign {
 
     fn translate(&self, key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
         if value.starts_with(encode::PREFIX.as_bytes()) {
-            return identified(key, value);
+            return check_identity(key, value);
         }
         if value.starts_with(ENCRYPTED) {
             return Err(TranslationError::Encrypted);
         }
         // Only the group of a custom resource puts a dot into an unknown prefix.
-        let is_custom = || places(key).next().is_some_and(|(prefix, _)| prefix.contains('.'));
-        let translated = match places(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
-            Some(resource) => self.object(resource, &value)?,
-            None if is_custom() => custom(&value).ok_or(TranslationError::NoMetadata)?,
+        let is_custom = || prefix_splits(key).next().is_some_and(|(prefix, _)| prefix.contains('.'));
+        let translated = match prefix_splits(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
+            Some(resource) => self.translate_built_in(resource, &value)?,
+            None if is_custom() => translate_custom_resource(&value).ok_or(TranslationError::NoMetadata)?,
             None => return Ok(value),
         };
-        identified(key, translated)
+        check_identity(key, translated)
     }
 
-    fn object(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
+    fn translate_built_in(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
         let mut object = match api_protobuf::api_version(bytes) {
-            Some(version) => self.message(stored, version, bytes)?,
+            Some(version) => self.decode_protobuf(stored, version, bytes)?,
             None => json(bytes, None)?.value,
         };
         must_be_object(&object)?;
         if object["apiVersion"] == CRD_STORAGE_VERSION {
-            definition(&mut object["spec"]);
+            convert_v1beta1_crd(&mut object["spec"]);
         }
         object["apiVersion"] = stored.api_version().into();
-        let (mut object, _) = pruned(stored, object)?;
+        let (mut object, _) = prune_unknown(stored, object)?;
         // The stock server also applies defaults on read.
-        default(stored, &mut object);
-        encode::stored(&checked(stored, object)?).map_err(ApiError::internal)
+        apply_defaults(stored, &mut object);
+        encode::stored(&normalize_and_check(stored, object)?).map_err(ApiError::internal)
     }
 
     /// Decodes protobuf with the schema of its version, or else of the stored one.
-    fn message(&self, stored: &Resource, version: &str, bytes: &[u8]) -> Result<Value, ApiError> {
+    fn decode_protobuf(&self, stored: &Resource, version: &str, bytes: &[u8]) -> Result<Value, ApiError> {
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let resource = self.catalog.find(group, version, &stored.plural);
         let resource = resource.map_or(stored, |resource| &**resource);
@@ -117,7 +117,7 @@ impl Foreign {
 }
 
 /// Checks that a value is JSON and is the object that its key names: stored bytes are copied into responses unparsed.
-fn identified(key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
+fn check_identity(key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
     #[derive(Deserialize)]
     struct Object {
         metadata: Metadata,
@@ -143,7 +143,7 @@ fn identified(key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
 const CRD_STORAGE_VERSION: &str = "apiextensions.k8s.io/v1beta1";
 
 /// Converts a `v1beta1` CRD spec to `v1`, where the shared fields are repeated in each version.
-fn definition(spec: &mut Value) {
+fn convert_v1beta1_crd(spec: &mut Value) {
     let Some(fields) = spec.as_object_mut() else { return };
     let common = [
         ("validation", "schema"),
@@ -161,7 +161,7 @@ fn definition(spec: &mut Value) {
         }
         let columns = version.get_mut("additionalPrinterColumns").and_then(Value::as_array_mut);
         for column in columns.into_iter().flatten().filter_map(Value::as_object_mut) {
-            rename(column, "JSONPath", "jsonPath");
+            rename_field(column, "JSONPath", "jsonPath");
         }
     }
     if let Some(conversion) = fields.get_mut("conversion").and_then(Value::as_object_mut) {
@@ -180,13 +180,13 @@ fn definition(spec: &mut Value) {
     }
 }
 
-fn rename(fields: &mut Map<String, Value>, old_name: &str, new_name: &str) {
+fn rename_field(fields: &mut Map<String, Value>, old_name: &str, new_name: &str) {
     if let Some(value) = fields.remove(old_name) {
         fields.insert(new_name.to_owned(), value);
     }
 }
 
-fn custom(bytes: &[u8]) -> Option<Bytes> {
+fn translate_custom_resource(bytes: &[u8]) -> Option<Bytes> {
     let object: Value = serde_json::from_slice(bytes).ok()?;
     encode::stored(&object).ok()
 }

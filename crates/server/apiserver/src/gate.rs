@@ -154,8 +154,8 @@ impl Gate for ClusterGate {
     async fn validate(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         escalation::check(&self.authorizer, request).await?;
         policy_params::check(&self.authorizer, &*self.admission.lookup, request).await?;
-        certificates::check(&self.authorizer, request).await?;
-        self.admission.check(request).await
+        certificates::validate(&self.authorizer, request).await?;
+        self.admission.validate(request).await
     }
 
     async fn review(
@@ -165,7 +165,7 @@ impl Gate for ClusterGate {
         namespace: &str,
         object: &mut Value,
     ) -> Result<(), ApiError> {
-        reviews::reply(&self.authenticator, &self.authorizer, user, resource, namespace, object).await
+        reviews::evaluate(&self.authenticator, &self.authorizer, user, resource, namespace, object).await
     }
 
     async fn issue_token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {

@@ -46,7 +46,7 @@ pub(crate) async fn serve(
     let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
     let operation = parts.uri.path().strip_prefix(JOIN_PATH).unwrap_or_default();
     let result = handler.handle(client, operation, &body.bytes).await?;
-    let mut response = encode::text(StatusCode::OK, result.to_string());
+    let mut response = encode::text_response(StatusCode::OK, result.to_string());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)

@@ -80,7 +80,7 @@ pub use server::{ApiServer, Dependencies};
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
 pub fn default_pod(pod: &mut serde_json::Value) {
     let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
-    decode::default(pods, pod);
+    decode::apply_defaults(pods, pod);
 }
 
 /// Validates a static pod as this server would validate its creation.
@@ -88,7 +88,7 @@ pub fn validate_pod(mut pod: serde_json::Value) -> Result<(), String> {
     use api_machinery::{field::Errors, meta, status::ApiError};
     let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
     let mut errors = Errors::new();
-    decode::default(pods, &mut pod);
+    decode::apply_defaults(pods, &mut pod);
     meta::validate_meta(&pod, true, pods.rules.name, &mut errors);
     (pods.rules.validate)(&pod, &mut errors);
     (pods.rules.validate_create)(&pod, &mut errors);

@@ -11,7 +11,7 @@ use api_machinery::status::ApiError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::authz::node::{LEASES, NODES};
+use crate::authz::node::{NODE_LEASE_NAMESPACE, NODES_GROUP};
 pub use crate::types::Limits;
 use crate::types::{Permit, RequestInfo, UserInfo};
 
@@ -151,8 +151,8 @@ impl FlowControl {
     }
 
     fn limiter(&self, user: &UserInfo, info: &RequestInfo) -> &InflightLimiter {
-        let node = user.in_group(NODES);
-        if node && info.resource == "leases" && info.namespace == LEASES {
+        let node = user.in_group(NODES_GROUP);
+        if node && info.resource == "leases" && info.namespace == NODE_LEASE_NAMESPACE {
             return &self.leases;
         }
         if is_system(user) {
@@ -177,7 +177,7 @@ pub(crate) fn retry_after(seconds: u32) -> ApiError {
 
 /// Nodes and the cluster's own components.
 pub fn is_system(user: &UserInfo) -> bool {
-    user.in_group(NODES) || is_component(user)
+    user.in_group(NODES_GROUP) || is_component(user)
 }
 
 /// The server itself, the scheduler, controllers and the proxy.
@@ -218,7 +218,7 @@ mod tests {
             priority_and_fairness: false,
         });
         let user = UserInfo::new("ann", &["system:masters"]);
-        let node = UserInfo::new("system:node:a", &[NODES]);
+        let node = UserInfo::new("system:node:a", &[NODES_GROUP]);
         let scheduler = UserInfo::new("system:kube-scheduler", &[]);
         let enter = async |user: &UserInfo, verb, namespace, resource, subresource| {
             let place = flow.enter(user, &info(verb, namespace, resource, subresource)).await;
@@ -233,8 +233,13 @@ mod tests {
         assert!(enter(&user, "create", "a", "pods", "proxy").await.is_err(), "and not without end");
         let own = enter(&node, "list", "", "pods", "").await.expect("nodes have places of their own");
         assert!(enter(&scheduler, "list", "", "pods", "").await.is_err(), "which they share with components");
-        enter(&node, "update", LEASES, "leases", "").await.expect("leases have places of their own");
-        assert!(enter(&user, "update", LEASES, "leases", "").await.is_err(), "but for nodes only");
+        enter(&node, "update", NODE_LEASE_NAMESPACE, "leases", "")
+            .await
+            .expect("leases have places of their own");
+        assert!(
+            enter(&user, "update", NODE_LEASE_NAMESPACE, "leases", "").await.is_err(),
+            "but for nodes only"
+        );
         drop((held, write, own, stream));
         enter(&user, "list", "", "pods", "").await.expect("places are given back");
         enter(&scheduler, "list", "", "pods", "").await.expect("places are given back");

@@ -26,7 +26,7 @@ pub fn identity() -> UserInfo {
 }
 
 /// Builds a request with a JSON body.
-pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>> {
+pub(crate) fn json_request(method: &str, path: &str, object: &Value) -> Request<Vec<u8>> {
     Request::builder()
         .method(method)
         .uri(path)
@@ -38,7 +38,7 @@ pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>>
 }
 
 pub(crate) fn merge_patch(path: &str, patch: &Value) -> Request<Vec<u8>> {
-    let mut request = send("PATCH", path, patch);
+    let mut request = json_request("PATCH", path, patch);
     let media = "application/merge-patch+json";
     request.headers_mut().insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media));
     request

@@ -18,7 +18,12 @@ pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 
 /// Names at one of `environment` pointers in containers, at one of `volumes` pointers in volumes, or at `projected` in
 /// the sources of projected volumes.
-fn names<'a>(pod: &'a Value, environment: [&str; 2], volumes: &[&str], projected: &str) -> Vec<&'a str> {
+fn referenced_names<'a>(
+    pod: &'a Value,
+    environment: [&str; 2],
+    volumes: &[&str],
+    projected: &str,
+) -> Vec<&'a str> {
     let mut found = Vec::new();
     for container in containers(pod) {
         found.extend(container.array_field("env").iter().map(|variable| variable.str_at(environment[0])));
@@ -48,7 +53,7 @@ const SECRET_VOLUMES: [&str; 10] = [
 
 pub fn secrets(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/secretKeyRef/name", "/secretRef/name"];
-    let mut found = names(pod, environment, &SECRET_VOLUMES, "/secret/name");
+    let mut found = referenced_names(pod, environment, &SECRET_VOLUMES, "/secret/name");
     found.extend(pod.array_at("/spec/imagePullSecrets").iter().map(|secret| secret.str_field("name")));
     found.retain(|name| !name.is_empty());
     found
@@ -56,11 +61,11 @@ pub fn secrets(pod: &Value) -> Vec<&str> {
 
 pub fn config_maps(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/configMapKeyRef/name", "/configMapRef/name"];
-    names(pod, environment, &["/configMap/name"], "/configMap/name")
+    referenced_names(pod, environment, &["/configMap/name"], "/configMap/name")
 }
 
 /// The PVCs that a pod uses, including those of its ephemeral volumes.
-pub fn claims(pod: &Value) -> Vec<String> {
+pub fn pvcs(pod: &Value) -> Vec<String> {
     let mut found = Vec::new();
     for volume in pod.array_at("/spec/volumes") {
         let named = volume.str_at("/persistentVolumeClaim/claimName");
@@ -75,7 +80,7 @@ pub fn claims(pod: &Value) -> Vec<String> {
 }
 
 /// The ResourceClaims that a pod uses, including generated ones.
-pub fn device_claims(pod: &Value) -> Vec<&str> {
+pub fn resource_claims(pod: &Value) -> Vec<&str> {
     let status = &pod["status"];
     let named =
         pod.array_at("/spec/resourceClaims").iter().chain(status.array_field("resourceClaimStatuses"));
@@ -91,11 +96,11 @@ pub fn node_name(object: &Value) -> &str {
 
 /// Whether the pod is a copy of one that the kubelet runs from a file.
 pub fn is_mirror(pod: &Value) -> bool {
-    meta::annotation(pod, MIRROR).is_some()
+    meta::annotation(pod, MIRROR_ANNOTATION).is_some()
 }
 
 /// The annotation of mirror pods.
-pub const MIRROR: &str = "kubernetes.io/config.mirror";
+pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 #[cfg(test)]
 mod tests {
@@ -120,7 +125,7 @@ mod tests {
         }});
         assert_eq!(secrets(&pod), ["init", "from", "late", "volume", "projected", "csi", "pull"]);
         assert_eq!(config_maps(&pod), ["map-from", "map", "map-volume"]);
-        assert_eq!(claims(&pod), ["claim", "p-f"]);
+        assert_eq!(pvcs(&pod), ["claim", "p-f"]);
         assert!(secrets(&json!({})).is_empty());
     }
 }

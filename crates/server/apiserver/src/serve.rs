@@ -75,7 +75,7 @@ pub async fn listen_reloading(
 ) {
     let limit = connection_limit(server.config(), server.node_count());
     let mut connections = JoinSet::new();
-    let mut stopping = pin!(delay(&server, shutdown));
+    let mut stopping = pin!(wait_for_shutdown(&server, shutdown));
     let shutdown = CancellationToken::new();
     let mut restricted = None;
     loop {
@@ -85,7 +85,7 @@ pub async fn listen_reloading(
             accepted = limit.accept(&listener) => accepted,
         };
         while connections.try_join_next().is_some() {}
-        let tls = match restrict(&server.config().serving, tls(), &mut restricted) {
+        let tls = match apply_tls_settings(&server.config().serving, tls(), &mut restricted) {
             Ok(tls) => tls,
             Err(error) => {
                 tracing::error!(%error, "failed to apply the TLS settings");
@@ -133,7 +133,7 @@ fn connection_limit(config: &Config, nodes: usize) -> FairConnectionLimit {
 }
 
 /// Returns when the listener has to close.
-async fn delay(server: &ApiServer, shutdown: CancellationToken) {
+async fn wait_for_shutdown(server: &ApiServer, shutdown: CancellationToken) {
     shutdown.cancelled().await;
     let delay = server.config().serving.shutdown_delay;
     if !delay.is_zero() {
@@ -143,7 +143,11 @@ async fn delay(server: &ApiServer, shutdown: CancellationToken) {
 }
 
 /// Applies the TLS settings to the current certificates. `last` keeps the result, and so its sessions, until they change.
-fn restrict(serving: &Serving, current: Tls, last: &mut Option<(Tls, Tls)>) -> Result<Tls, TlsError> {
+fn apply_tls_settings(
+    serving: &Serving,
+    current: Tls,
+    last: &mut Option<(Tls, Tls)>,
+) -> Result<Tls, TlsError> {
     if let Some((_, result)) =
         last.as_ref().filter(|(source, _)| Arc::ptr_eq(&source.config, &current.config))
     {
@@ -179,7 +183,8 @@ impl Connection {
             Some(Err(_)) => return tracing::debug!(%address, "TLS handshake timed out"),
         };
         let seconds = u64::try_from(self.server.clock().now().as_second()).unwrap_or(0);
-        let mut peer = self.tls.peer(&stream, UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
+        let mut peer =
+            self.tls.verify_peer(&stream, UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
         peer.insert(PeerAddress(address));
         if local {
             peer.insert(LocalConnection);
@@ -195,12 +200,17 @@ impl Connection {
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
-            let serving = pin!(drive(connection, http2::Connection::graceful_shutdown, shutdown, address));
+            let serving =
+                pin!(drive_connection(connection, http2::Connection::graceful_shutdown, shutdown, address));
             account.evicted.run_until_cancelled(serving).await;
         } else {
             let connection = http1().serve_connection(TokioIo::new(stream), handler).with_upgrades();
-            let serving =
-                pin!(drive(connection, http1::UpgradeableConnection::graceful_shutdown, shutdown, address));
+            let serving = pin!(drive_connection(
+                connection,
+                http1::UpgradeableConnection::graceful_shutdown,
+                shutdown,
+                address
+            ));
             account.evicted.run_until_cancelled(serving).await;
         }
     }
@@ -291,7 +301,7 @@ impl hyper::body::Body for ResponseBody {
 struct BodyError(BoxError);
 
 /// Serves a connection, and shuts it down gracefully when the server stops.
-async fn drive<C, E>(
+async fn drive_connection<C, E>(
     connection: C,
     finish: impl FnOnce(Pin<&mut C>),
     shutdown: CancellationToken,

@@ -92,8 +92,8 @@ impl ApiServer {
             allow_loopback: config.loopback_kubelets || config.advertise_address.is_loopback(),
         };
         let gate = gate(cache.clone());
-        let registry = registry(&config, store, cache, gate, routes, clock, entropy);
-        let handler = Arc::new(handler(&config, telemetry, Arc::new(registry), Arc::new(kubelets)));
+        let registry = build_registry(&config, store, cache, gate, routes, clock, entropy);
+        let handler = Arc::new(build_handler(&config, telemetry, Arc::new(registry), Arc::new(kubelets)));
         let server = Arc::new(ApiServer { config, handler });
         server.start_controllers().await?;
         server.handler.lifecycle.set_ready(true);
@@ -117,16 +117,16 @@ impl ApiServer {
             lifecycle: lifecycle.clone(),
         };
         let bootstrap = Bootstrap { context: context.clone(), gate: gate.clone() };
-        bootstrap::run(&bootstrap, config, allocation::range(allocator)).await?;
+        bootstrap::run(&bootstrap, config, allocation::default_service_cidr(allocator)).await?;
         if let Some(dispatcher) = self.handler.flow.dispatcher.clone() {
             priority_and_fairness::start(context.clone(), dispatcher).await;
         }
-        if config.shared_store && bootstrap::reachable(config.advertise_address) {
+        if config.shared_store && bootstrap::is_reachable_from_pods(config.advertise_address) {
             lifecycle.tasks.spawn_boxed(
                 EndpointReconciler::new(bootstrap, config.advertise_address, config.port)?.run(),
             );
         }
-        lifecycle.tasks.spawn_boxed(compact(
+        lifecycle.tasks.spawn_boxed(compact_periodically(
             backend.store.clone(),
             config.compact_every,
             lifecycle.shutdown.clone(),
@@ -239,7 +239,7 @@ impl ApiServer {
 }
 
 /// Builds the registry and the layers below it.
-fn registry(
+fn build_registry(
     config: &Config,
     store: Arc<dyn Store>,
     cache: Arc<Cache>,
@@ -284,7 +284,7 @@ fn registry(
     }
 }
 
-fn handler(
+fn build_handler(
     config: &Config,
     telemetry: Option<Telemetry>,
     registry: Arc<Registry>,
@@ -333,7 +333,7 @@ fn handler(
             admission: admission.clone(),
             lifecycle: lifecycle.clone(),
         },
-        responder: responder(config, &registry, &lifecycle),
+        responder: build_responder(config, &registry, &lifecycle),
         join: config.join.clone(),
         max_body: config.max_body,
         request_timeout: config.request_timeout,
@@ -346,7 +346,7 @@ fn handler(
     }
 }
 
-fn responder(config: &Config, registry: &Registry, lifecycle: &Arc<Lifecycle>) -> Responder {
+fn build_responder(config: &Config, registry: &Registry, lifecycle: &Arc<Lifecycle>) -> Responder {
     Responder {
         converter: registry.converter.clone(),
         cache: registry.cache.clone(),
@@ -381,7 +381,7 @@ fn computed_resources(
 
 /// Compacts revisions that were superseded more than one interval ago, as upstream does. Older continue tokens and
 /// watches expire.
-async fn compact(store: Arc<dyn Store>, interval: Duration, shutdown: CancellationToken) {
+async fn compact_periodically(store: Arc<dyn Store>, interval: Duration, shutdown: CancellationToken) {
     let mut horizon = store.current_revision();
     loop {
         tokio::select! {

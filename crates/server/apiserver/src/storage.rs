@@ -37,14 +37,14 @@ impl StorageBackend {
     }
 
     pub async fn commit(&self, txn: Txn) -> Result<Committed, ApiError> {
-        match self.attempt(txn).await? {
+        match self.commit_with_outcome(txn).await? {
             Outcome::Committed { revision } => Ok(Committed::Done(revision)),
             Outcome::Conflict { .. } => Ok(Committed::Conflict),
         }
     }
 
     /// Like [`StorageBackend::commit`], but tells which key conflicted.
-    pub async fn attempt(&self, txn: Txn) -> Result<Outcome, ApiError> {
+    pub async fn commit_with_outcome(&self, txn: Txn) -> Result<Outcome, ApiError> {
         let _span = crate::telemetry::span("Store commit");
         let outcome = self.store.commit(txn).await;
         match &outcome {
@@ -66,15 +66,15 @@ pub fn encode_with(object: &Value, managed_fields: &Tracked) -> Result<Bytes, Ap
 }
 
 /// A transaction that creates an object that must not exist yet. It must have a new UID.
-pub fn creation(key: &str, bytes: Bytes) -> Txn {
+pub fn create_txn(key: &str, bytes: Bytes) -> Txn {
     Txn::new().when(key, Compare::Absent).put_unique(key, bytes)
 }
 
-pub fn replacement(key: &str, revision: u64, bytes: Bytes) -> Txn {
+pub fn replace_txn(key: &str, revision: u64, bytes: Bytes) -> Txn {
     Txn::new().when(key, Compare::ModRevision(revision)).put(key, bytes)
 }
 
-pub fn removal(key: &str, revision: u64) -> Txn {
+pub fn delete_txn(key: &str, revision: u64) -> Txn {
     Txn::new().when(key, Compare::ModRevision(revision)).delete(key)
 }
 

@@ -20,7 +20,7 @@ pub fn prefix_of(group: &str, plural: &str) -> String {
 }
 
 /// The possible prefixes of a key, each with the rest of the key.
-pub fn places(key: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn prefix_splits(key: &str) -> impl Iterator<Item = (&str, &str)> {
     let below = key.strip_prefix(REGISTRY).unwrap_or_default();
     below.match_indices('/').take(2).map(|(slash, _)| key.split_at(REGISTRY.len() + slash + 1))
 }

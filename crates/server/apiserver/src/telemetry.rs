@@ -77,7 +77,7 @@ impl Telemetry {
         let given = given.filter(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
         let id = given.map_or_else(|| self.entropy.uuid(), str::to_owned);
         let scope = Arc::new(RequestScope {
-            record: self.auditor.clone().map(|auditor| Record::new(auditor, &id, &parts, peer(&parts))),
+            record: self.auditor.clone().map(|auditor| Record::new(auditor, &id, &parts, peer_ip(&parts))),
             tracer: self.tracer.clone().map(|tracer| (tracer, self.clock.now())),
             span: OnceLock::new(),
             impersonator: OnceLock::new(),
@@ -86,7 +86,7 @@ impl Telemetry {
         let id = HeaderValue::from_str(&id).expect("it was a header value, or is a UUID");
         // An aggregated API server then logs the same ID.
         parts.headers.insert(AUDIT_ID, id.clone());
-        let responding = within(scope.clone(), respond(Request::from_parts(parts, body)));
+        let responding = in_scope(scope.clone(), respond(Request::from_parts(parts, body)));
         Box::pin(async move {
             let mut response = responding.await;
             response.headers_mut().insert(AUDIT_ID, id);
@@ -112,26 +112,26 @@ impl Telemetry {
     }
 }
 
-fn within<T: 'static>(scope: Arc<RequestScope>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+fn in_scope<T: 'static>(scope: Arc<RequestScope>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     Box::pin(SCOPE.scope(scope, work))
 }
 
 /// The scope of the request that this task serves.
-pub fn current() -> Option<Arc<RequestScope>> {
+pub fn current_scope() -> Option<Arc<RequestScope>> {
     SCOPE.try_with(Arc::clone).ok()
 }
 
 /// Keeps work that moves to another task in the current request's scope.
-pub fn inherit<T: 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
-    match current() {
-        Some(scope) => within(scope, work),
+pub fn inherit_scope<T: 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    match current_scope() {
+        Some(scope) => in_scope(scope, work),
         None => work,
     }
 }
 
 /// Calls `update` with the request's audit record, if details of `level` are recorded.
 pub fn audit(level: Level, update: impl FnOnce(&Record)) {
-    let scope = current();
+    let scope = current_scope();
     if let Some(record) =
         scope.as_ref().and_then(|scope| scope.record.as_ref()).filter(|record| record.wants(level))
     {
@@ -140,13 +140,13 @@ pub fn audit(level: Level, update: impl FnOnce(&Record)) {
 }
 
 /// Whether the request's audit record takes details of `level`.
-pub fn wants(level: Level) -> bool {
-    current().is_some_and(|scope| scope.record.as_ref().is_some_and(|record| record.wants(level)))
+pub fn audits_at(level: Level) -> bool {
+    current_scope().is_some_and(|scope| scope.record.as_ref().is_some_and(|record| record.wants(level)))
 }
 
 /// Whether [`annotate`] has an effect, so that callers can skip building a value.
 pub fn wants_annotations() -> bool {
-    wants(Level::Metadata) || tracing::enabled!(tracing::Level::DEBUG)
+    audits_at(Level::Metadata) || tracing::enabled!(tracing::Level::DEBUG)
 }
 
 /// Adds an audit annotation to the request, and logs it at level debug.
@@ -156,19 +156,19 @@ pub fn annotate(key: &str, value: &str) {
 }
 
 /// `user` has authenticated, and requests to act as another user.
-pub fn impersonating(user: &UserInfo) {
-    if let Some(scope) = current() {
+pub fn record_impersonator(user: &UserInfo) {
+    if let Some(scope) = current_scope() {
         scope.impersonator.get_or_init(|| user.clone());
     }
 }
 
 /// Authentication and impersonation have yielded `user`, or failed. Fails if a strict audit backend lost the request's event.
-pub async fn authenticated(
+pub async fn record_authentication(
     parts: &Parts,
     info: &RequestInfo,
     user: Option<&UserInfo>,
 ) -> Result<(), ApiError> {
-    match current() {
+    match current_scope() {
         Some(scope) => Box::pin(scope.begin(parts, info, user)).await,
         None => Ok(()),
     }
@@ -219,7 +219,7 @@ impl RequestScope {
         span.set_text("http.request.method", parts.method.as_str());
         span.set_text("url.path", parts.uri.path());
         span.set_text("http.target", parts.uri.path_and_query().map_or("", |target| target.as_str()));
-        span.set_text("client.address", &peer(parts).to_string());
+        span.set_text("client.address", &peer_ip(parts).to_string());
         span.set_text("user_agent.original", header(USER_AGENT));
         span.set_text("audit-id", header(AUDIT_ID));
         self.span.get_or_init(|| span);
@@ -245,7 +245,7 @@ fn span_name(method: &str, info: &RequestInfo) -> String {
 }
 
 /// In-process clients count as local ones.
-fn peer(parts: &Parts) -> IpAddr {
+fn peer_ip(parts: &Parts) -> IpAddr {
     parts
         .extensions
         .get::<PeerAddress>()
@@ -257,16 +257,16 @@ fn audit_user(user: &UserInfo) -> audit::User {
     audit::User { username: name, uid, groups, extra }
 }
 
-/// The authorizers allow something for `reason`, which [`authorized`] records if it was the request itself.
+/// The authorizers allow something for `reason`, which [`record_authorization`] records if it was the request itself.
 pub fn allowed_because(reason: String) {
-    if let Some(scope) = current() {
+    if let Some(scope) = current_scope() {
         *scope.allow_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
     }
 }
 
 /// Records the result of the request's authorization.
-pub fn authorized(result: &Result<Decision, ApiError>) {
-    let Some(scope) = current() else { return };
+pub fn record_authorization(result: &Result<Decision, ApiError>) {
+    let Some(scope) = current_scope() else { return };
     let Some(record) = scope.record.as_ref().filter(|record| record.wants(Level::Metadata)) else { return };
     let allow_reason =
         std::mem::take(&mut *scope.allow_reason.lock().unwrap_or_else(PoisonError::into_inner));
@@ -294,8 +294,8 @@ pub fn request_object(object: &Value, complete: &dyn Fn(&mut Value)) {
 }
 
 /// Records that the request fails with `error`.
-pub fn failed(error: &ApiError) {
-    let Some(scope) = current() else { return };
+pub fn record_failure(error: &ApiError) {
+    let Some(scope) = current_scope() else { return };
     if let Some(span) = scope.span.get().filter(|_| error.code() >= 500) {
         span.set_error(error.message());
     }
@@ -304,12 +304,12 @@ pub fn failed(error: &ApiError) {
 
 /// Starts a child of the request's span, if the request is sampled.
 pub fn span(name: &str) -> Option<Span> {
-    Some(current()?.span.get()?.child(name, SpanKind::Internal))
+    Some(current_scope()?.span.get()?.child(name, SpanKind::Internal))
 }
 
 /// Like [`span`], for a request to another server, which gets the trace context.
 pub fn client_span(request: &mut Request<RequestBody>) -> Option<Span> {
-    let span = current()?.span.get()?.child(&format!("HTTP {}", request.method()), SpanKind::Client);
+    let span = current_scope()?.span.get()?.child(&format!("HTTP {}", request.method()), SpanKind::Client);
     span.set_text(
         "server.address",
         request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),

@@ -77,7 +77,7 @@ impl Tls {
         key: PrivateKeyDer<'static>,
         client_authorities: &[CertificateDer<'static>],
     ) -> Result<Tls, TlsError> {
-        let clients = verifier(client_authorities)?;
+        let clients = client_verifier(client_authorities)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -104,7 +104,7 @@ impl Tls {
         {
             return Err(TlsError::EveryClientAProxy);
         }
-        Ok(Tls { proxies: Some((verifier(&authorities)?, rules)), ..self })
+        Ok(Tls { proxies: Some((client_verifier(&authorities)?, rules)), ..self })
     }
 
     /// Takes over the connections of `previous`. Those whose certificate only a dropped CA vouches for get 401 from now on.
@@ -129,7 +129,7 @@ impl Tls {
 
     /// The `relevant` users with an open connection that needs another client CA than the first.
     pub fn users_of_other_cas(&self, relevant: &dyn Fn(&str) -> bool) -> Result<BTreeSet<String>, TlsError> {
-        let first = verifier(&self.authorities[..1])?;
+        let first = client_verifier(&self.authorities[..1])?;
         let connections = self.connections().clone();
         let user = |connection: &VerifiedConnection| {
             let name = connection.certificate.upgrade()?.name().to_owned();
@@ -165,7 +165,7 @@ impl Tls {
     }
 
     /// Verifies the client's certificates after the handshake, and returns what they prove as request extensions.
-    pub(crate) fn peer(&self, stream: &TlsStream<TcpStream>, now: UnixTime) -> Extensions {
+    pub(crate) fn verify_peer(&self, stream: &TlsStream<TcpStream>, now: UnixTime) -> Extensions {
         let mut proven = Extensions::new();
         let Some(chain @ [leaf, intermediates @ ..]) = stream.get_ref().1.peer_certificates() else {
             return proven;
@@ -194,7 +194,7 @@ impl Tls {
     }
 }
 
-fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+fn client_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
         roots.add(authority.clone())?;

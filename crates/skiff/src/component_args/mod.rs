@@ -119,7 +119,7 @@ impl ComponentArgs {
         use scheduler::options::{PORT, PROGRAM};
         let (flags, embedded) =
             Embedded::parse::<SchedulerSettings>(&PROGRAM, &self.kube_scheduler_arg, PORT, elects)?;
-        Ok((flags.apply(flags.file()?.settings_inside()?), embedded))
+        Ok((flags.apply(flags.read_config_file()?.settings_inside()?), embedded))
     }
 
     fn cloud(&self, elects: bool) -> Result<(cloud::Selection, Embedded)> {

@@ -20,7 +20,7 @@ use crate::tasks::holder_identity;
 
 /// Runs until shutdown, or until the Lease is lost.
 pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationToken) -> Result<()> {
-    let file = flags.settings.file()?;
+    let file = flags.settings.read_config_file()?;
     let kubeconfig = file.client_connection.kubeconfig.as_ref().or(flags.kubeconfig.as_ref());
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;

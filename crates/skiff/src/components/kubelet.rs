@@ -21,8 +21,8 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };
-    let config = wired(flags.merged(&file, serving)?);
-    if let Some(address) = flags.health(&file) {
+    let config = wired(flags.to_config(&file, serving)?);
+    if let Some(address) = flags.healthz_address(&file) {
         Server::bind(address, None).await?.with_component(Component::Kubelet).start(&context, None);
     }
     let outcome = kubelet::run(context.clone(), config).await.context("kubelet");

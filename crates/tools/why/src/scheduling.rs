@@ -75,8 +75,8 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
         // The scheduler's own message is more reliable.
         return Ok(Vec::new());
     }
-    cache.learn(&pending);
-    let refused = decide::refusals(&cache, &pending);
+    cache.begin_cycle(&pending);
+    let refused = decide::rejected_nodes(&cache, &pending);
     if refused.len() < snapshot.nodes.len() {
         return Ok(Vec::new());
     }
@@ -90,9 +90,9 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
     }
     let causes = groups.into_values().map(|(slots, reject)| {
         let mut cause = explained(&cache, &slots, &pending, &reject);
-        let names: Vec<&str> = slots.iter().map(|slot| cache.name(*slot)).collect();
+        let names: Vec<&str> = slots.iter().map(|slot| cache.node_name(*slot)).collect();
         cause.because.extend(underlying(snapshot, pod, &names, &reject, &taint(&cache, slots[0], &pending)));
-        cause.objects = slots.iter().map(|slot| format!("Node {}", cache.name(*slot))).collect();
+        cause.objects = slots.iter().map(|slot| format!("Node {}", cache.node_name(*slot))).collect();
         cause
     });
     Ok(causes.collect())
@@ -169,7 +169,7 @@ fn cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
     for pod in snapshot.pods.iter().chain(&snapshot.others) {
         if !status::node_name(pod).is_empty() && !status::is_terminal(pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            cache.place(
+            cache.set_pod(
                 &ObjectKey::of(&**pod),
                 uid,
                 status::node_name(pod),
@@ -209,7 +209,7 @@ fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reje
     match reject {
         Reject::PreFilter(why) => Cause::new(why.clone()),
         Reject::Unschedulable => {
-            Cause::new("is cordoned").fix(format!("kubectl uncordon {}", cache.name(slot)))
+            Cause::new("is cordoned").fix(format!("kubectl uncordon {}", cache.node_name(slot)))
         }
         Reject::Taint => tainted(&taint(cache, slot, pending)),
         Reject::NotNamed | Reject::Affinity | Reject::Enforced => {

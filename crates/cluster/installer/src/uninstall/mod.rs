@@ -19,7 +19,7 @@ use host::process::Identity;
 use ipnet::IpNet;
 use kubelet::containerd::{Containerd, Layout};
 use kubelet::log_links::{self, POD_LOGS};
-use kubelet::podspec::PodGroups;
+use kubelet::podspec::PodCgroupNames;
 use serde_json::Value;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
@@ -125,12 +125,12 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
 /// Skiff's own containerd as it was last configured, if this machine has run it.
 fn own_containerd(data_dir: &Path) -> Result<Option<Containerd>> {
     let layout = Layout::under(data_dir);
-    if !layout.config().exists() {
+    if !layout.config_file().exists() {
         return Ok(None);
     }
     let usual = kubelet::Config::new("", data_dir);
     let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
-    Ok(Some(containerd.with_cgroups_by(layout.cgroup_driver()).with_existing_configuration()))
+    Ok(Some(containerd.with_cgroup_driver(layout.cgroup_driver()).with_existing_configuration()))
 }
 
 fn files(root: &Path) -> Result<()> {
@@ -177,7 +177,8 @@ async fn containers(data_dir: &Path) -> Result<()> {
     kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
     let Some(containerd) = own_containerd(data_dir)? else { return Ok(()) };
-    let running = containerd.ensure().await.context("cannot start containerd to remove its containers")?;
+    let running =
+        containerd.ensure_running().await.context("cannot start containerd to remove its containers")?;
     let client = cri::Client::new(&layout.socket);
     let pods = client
         .list_pod_sandbox(ListPodSandboxRequest::default())
@@ -210,7 +211,7 @@ async fn remove_sandbox(client: &cri::Client, id: &str) -> Result<()> {
 
 async fn cgroups(root: &str, driver: Driver) -> Result<()> {
     let hierarchy = Hierarchy::detect().context("cannot find cgroups")?;
-    let group = PodGroups::new(root, driver).all();
+    let group = PodCgroupNames::new(root, driver).kubepods();
     let removed = Groups::new(hierarchy, driver).remove(&group).await;
     removed.with_context(|| format!("cannot remove the cgroup {group}"))
 }

@@ -47,7 +47,8 @@ pub async fn run(flags: StopFlags) -> Result<()> {
 /// Stops all pods and then containerd. Their containers are kept, for logs and restart counts.
 async fn stop_pods(containerd: &Containerd, data_dir: &Path, grace_period: u16) -> Result<usize> {
     let layout = Layout::under(data_dir);
-    let running = containerd.ensure().await.context("cannot start containerd to stop its containers")?;
+    let running =
+        containerd.ensure_running().await.context("cannot start containerd to stop its containers")?;
     let client = cri::Client::new(&layout.socket);
     let containers =
         client.list_containers(ListContainersRequest::default()).await.context("cannot list containers")?;

@@ -52,39 +52,39 @@ pub(super) fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option
         .filter(|value| !value.is_empty())
 }
 
-pub(super) fn invalid(suffix: &str, problem: &str) -> ProviderError {
+pub(super) fn invalid_annotation(suffix: &str, problem: &str) -> ProviderError {
     ProviderError::Permanent(format!("annotation {PREFIX}{suffix} {problem}"))
 }
 
-fn list(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Vec<String>> {
+fn parse_list(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Vec<String>> {
     let entries = annotation(spec, suffix).unwrap_or_default().split(',').map(str::trim);
     let entries: Vec<String> = entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
     if entries.len() > MAX_ENTRIES {
-        return Err(invalid(suffix, &format!("has more than {MAX_ENTRIES} entries")));
+        return Err(invalid_annotation(suffix, &format!("has more than {MAX_ENTRIES} entries")));
     }
     Ok(entries)
 }
 
 /// A list of `KEY=VALUE`. A bare key has an empty value.
-fn pairs(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Pairs> {
+fn parse_pairs(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Pairs> {
     let pair = |entry: &String| match entry.split_once('=').unwrap_or((entry, "")) {
-        ("", _) => Err(invalid(suffix, "must be a list of KEY=VALUE")),
+        ("", _) => Err(invalid_annotation(suffix, "must be a list of KEY=VALUE")),
         (key, value) => Ok((key.trim().to_owned(), value.trim().to_owned())),
     };
-    list(spec, suffix)?.iter().map(pair).try_collect_btree()
+    parse_list(spec, suffix)?.iter().map(pair).try_collect_btree()
 }
 
 /// The value in lower case, which must be one of `allowed`.
-fn choice(spec: &LoadBalancerSpec, suffix: &str, allowed: &[&str]) -> ProviderResult<Option<String>> {
+fn parse_choice(spec: &LoadBalancerSpec, suffix: &str, allowed: &[&str]) -> ProviderResult<Option<String>> {
     match annotation(spec, suffix).map(str::to_ascii_lowercase) {
         Some(value) if !allowed.contains(&value.as_str()) => {
-            Err(invalid(suffix, &format!("must be one of: {}", allowed.join(", "))))
+            Err(invalid_annotation(suffix, &format!("must be one of: {}", allowed.join(", "))))
         }
         value => Ok(value),
     }
 }
 
-fn number(
+fn parse_number(
     spec: &LoadBalancerSpec,
     suffix: &str,
     range: RangeInclusive<u16>,
@@ -93,7 +93,7 @@ fn number(
     let Some(text) = annotation(spec, suffix) else { return Ok(default) };
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
-        invalid(suffix, &format!("must be a number from {} to {}", range.start(), range.end()))
+        invalid_annotation(suffix, &format!("must be a number from {} to {}", range.start(), range.end()))
     })
 }
 
@@ -125,54 +125,60 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub fn of(spec: &LoadBalancerSpec) -> ProviderResult<Self> {
-        let certificates = list(spec, "ssl-cert")?;
-        let tags = pairs(spec, "additional-resource-tags")?;
+    pub fn from_spec(spec: &LoadBalancerSpec) -> ProviderResult<Self> {
+        let certificates = parse_list(spec, "ssl-cert")?;
+        let tags = parse_pairs(spec, "additional-resource-tags")?;
         if tags.keys().any(|key| key.starts_with("kubernetes.io/") || key.starts_with("skiff.dev/")) {
-            return Err(invalid(
+            return Err(invalid_annotation(
                 "additional-resource-tags",
                 "must not set tags below kubernetes.io/ or skiff.dev/",
             ));
         }
-        let addresses = match (list(spec, "eip-allocations")?, list(spec, "private-ipv4-addresses")?) {
-            (public, private) if private.is_empty() => {
-                (!public.is_empty()).then_some(("AllocationId", public))
-            }
-            (public, private) if public.is_empty() => Some(("PrivateIPv4Address", private)),
-            _ => return Err(invalid("eip-allocations", "cannot be combined with private-ipv4-addresses")),
-        };
+        let addresses =
+            match (parse_list(spec, "eip-allocations")?, parse_list(spec, "private-ipv4-addresses")?) {
+                (public, private) if private.is_empty() => {
+                    (!public.is_empty()).then_some(("AllocationId", public))
+                }
+                (public, private) if public.is_empty() => Some(("PrivateIPv4Address", private)),
+                _ => {
+                    return Err(invalid_annotation(
+                        "eip-allocations",
+                        "cannot be combined with private-ipv4-addresses",
+                    ));
+                }
+            };
         Ok(Self {
-            ports: ports(spec, !certificates.is_empty())?,
+            ports: port_settings(spec, !certificates.is_empty())?,
             certificates,
             tls_policy: annotation(spec, "ssl-negotiation-policy").map(str::to_owned),
-            attributes: attributes(spec)?,
+            attributes: balancer_attributes(spec)?,
             target_group_attributes: target_group_attributes(spec)?,
             tags,
-            subnets: list(spec, "subnets")?,
+            subnets: parse_list(spec, "subnets")?,
             addresses,
         })
     }
 }
 
 /// Whether an entry of `ssl-ports` means this port.
-fn selects(entry: &str, port: &LoadBalancerPort) -> bool {
+fn selects_port(entry: &str, port: &LoadBalancerPort) -> bool {
     port.protocol == "TCP" && (entry == "*" || entry == port.name || entry == port.port.to_string())
 }
 
 fn selects_any(entry: &str, spec: &LoadBalancerSpec) -> bool {
-    spec.ports.iter().any(|port| selects(entry, port))
+    spec.ports.iter().any(|port| selects_port(entry, port))
 }
 
-fn ports(spec: &LoadBalancerSpec, has_certificate: bool) -> ProviderResult<Vec<PortSettings>> {
-    let selected = list(spec, "ssl-ports")?;
+fn port_settings(spec: &LoadBalancerSpec, has_certificate: bool) -> ProviderResult<Vec<PortSettings>> {
+    let selected = parse_list(spec, "ssl-ports")?;
     // A misspelt port must not be served without TLS. Charts often list further ports, which only give an event.
     if has_certificate && !selected.is_empty() && !selected.iter().any(|entry| selects_any(entry, spec)) {
-        return Err(invalid("ssl-ports", "must list names or numbers of the Service's TCP ports"));
+        return Err(invalid_annotation("ssl-ports", "must list names or numbers of the Service's TCP ports"));
     }
-    let backend = choice(spec, "backend-protocol", &["tcp", "http", "ssl", "https"])?;
+    let backend = parse_choice(spec, "backend-protocol", &["tcp", "http", "ssl", "https"])?;
     let encrypts_backend = matches!(backend.as_deref(), Some("ssl" | "https"));
     let settings = |port: &LoadBalancerPort| {
-        let is_selected = selected.is_empty() || selected.iter().any(|entry| selects(entry, port));
+        let is_selected = selected.is_empty() || selected.iter().any(|entry| selects_port(entry, port));
         let is_tls = has_certificate && port.protocol == "TCP" && is_selected;
         let protocol = |tls: bool| if tls { "TLS".to_owned() } else { port.protocol.clone() };
         Ok(PortSettings {
@@ -195,16 +201,17 @@ fn health_check(
         (None, "UDP") => ("TCP", KUBELET_PORT.to_owned()),
         (None, _) => ("TCP", "traffic-port".to_owned()),
     };
-    let protocol = choice(spec, "healthcheck-protocol", &["tcp", "http", "https"])?;
+    let protocol = parse_choice(spec, "healthcheck-protocol", &["tcp", "http", "https"])?;
     let protocol = protocol.as_deref().unwrap_or(default_protocol).to_ascii_uppercase();
     let check_port = match annotation(spec, "healthcheck-port") {
         None => default_port,
         Some("traffic-port") => "traffic-port".to_owned(),
-        Some(_) => number(spec, "healthcheck-port", 1..=u16::MAX, 0)?.to_string(),
+        Some(_) => parse_number(spec, "healthcheck-port", 1..=u16::MAX, 0)?.to_string(),
     };
-    let interval = number(spec, "healthcheck-interval", 5..=300, 30)?;
-    let timeout = number(spec, "healthcheck-timeout", 2..=120, (interval - 1).min(10))?;
-    let threshold = |suffix, default| number(spec, suffix, 2..=10, default).map(|count| count.to_string());
+    let interval = parse_number(spec, "healthcheck-interval", 5..=300, 30)?;
+    let timeout = parse_number(spec, "healthcheck-timeout", 2..=120, (interval - 1).min(10))?;
+    let threshold =
+        |suffix, default| parse_number(spec, suffix, 2..=10, default).map(|count| count.to_string());
     let mut check = vec![
         ("HealthCheckPort", check_port),
         ("HealthCheckIntervalSeconds", interval.to_string()),
@@ -224,7 +231,7 @@ fn health_check(
 }
 
 /// Describes the annotations that lack another one, or a port, to take full effect.
-pub(super) fn incomplete(spec: &LoadBalancerSpec) -> Vec<String> {
+pub(super) fn incomplete_warnings(spec: &LoadBalancerSpec) -> Vec<String> {
     let is_set = |suffix: &&str| annotation(spec, suffix).is_some();
     let checks_http = annotation(spec, "healthcheck-protocol")
         .map_or(spec.health_check_port.is_some(), |protocol| !protocol.eq_ignore_ascii_case("tcp"));
@@ -242,20 +249,22 @@ pub(super) fn incomplete(spec: &LoadBalancerSpec) -> Vec<String> {
         warnings
             .extend(unused.map(|suffix| format!("{PREFIX}{suffix} has no effect without {PREFIX}{needed}")));
     }
-    if list(spec, "ssl-ports").is_ok_and(|entries| !entries.iter().all(|entry| selects_any(entry, spec))) {
+    if parse_list(spec, "ssl-ports")
+        .is_ok_and(|entries| !entries.iter().all(|entry| selects_any(entry, spec)))
+    {
         warnings.push(format!("{PREFIX}ssl-ports lists a port that is not among the Service's TCP ports"));
     }
     warnings
 }
 
 /// Switches that have an annotation of their own are off without it. Other attributes keep their last value.
-fn attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
-    let mut attributes = pairs(spec, "attributes")?;
+fn balancer_attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
+    let mut attributes = parse_pairs(spec, "attributes")?;
     for (suffix, key) in [
         ("cross-zone-load-balancing-enabled", "load_balancing.cross_zone.enabled"),
         ("access-log-enabled", "access_logs.s3.enabled"),
     ] {
-        let value = choice(spec, suffix, &["true", "false"])?.or(attributes.remove(key));
+        let value = parse_choice(spec, suffix, &["true", "false"])?.or(attributes.remove(key));
         attributes.insert(key.to_owned(), value.unwrap_or_else(|| "false".to_owned()));
     }
     for (suffix, key) in [
@@ -268,8 +277,8 @@ fn attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
 }
 
 fn target_group_attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
-    let mut attributes = pairs(spec, "target-group-attributes")?;
-    let proxies = choice(spec, "proxy-protocol", &["*"])?.is_some();
+    let mut attributes = parse_pairs(spec, "target-group-attributes")?;
+    let proxies = parse_choice(spec, "proxy-protocol", &["*"])?.is_some();
     for (key, is_on) in [("proxy_protocol_v2.enabled", proxies), ("stickiness.enabled", spec.client_affinity)]
     {
         if is_on || !attributes.contains_key(key) {

@@ -131,7 +131,7 @@ impl Client {
         action: &str,
         parameters: &Parameters,
     ) -> Result<String, RequestError> {
-        self.repeat(endpoint, action, parameters, true).await
+        self.send_with_retries(endpoint, action, parameters, true).await
     }
 
     /// Sends a creation that has no idempotency token, and retries only if it certainly had no effect. The caller must
@@ -142,10 +142,10 @@ impl Client {
         action: &str,
         parameters: &Parameters,
     ) -> Result<String, RequestError> {
-        self.repeat(endpoint, action, parameters, false).await
+        self.send_with_retries(endpoint, action, parameters, false).await
     }
 
-    async fn repeat(
+    async fn send_with_retries(
         &self,
         endpoint: &Endpoint,
         action: &str,
@@ -170,7 +170,7 @@ impl Client {
     }
 
     /// The items of all pages of a list.
-    pub async fn pages<T>(
+    pub async fn list_pages<T>(
         &self,
         endpoint: &Endpoint,
         action: &str,
@@ -210,17 +210,17 @@ pub(super) async fn send(
     parameters: &Parameters,
     credentials: Option<&Credentials>,
 ) -> Result<String, RequestError> {
-    let request = signed(session, endpoint, parameters.encode(action, endpoint.version), credentials)
+    let request = signed_request(session, endpoint, parameters.encode(action, endpoint.version), credentials)
         .map_err(|error| ProviderError::Permanent(format!("{action}: {error}")))?;
     let response = session.http.send(action, request).await?;
     let text = String::from_utf8_lossy(response.body()).into_owned();
     match response.status() {
         StatusCode::OK => Ok(text),
-        status => Err(refusal(action, status, response.headers(), &text)),
+        status => Err(classify_response(action, status, response.headers(), &text)),
     }
 }
 
-fn signed(
+fn signed_request(
     session: &Session,
     endpoint: &Endpoint,
     body: String,
@@ -245,7 +245,7 @@ fn signed(
 }
 
 /// Classifies a response that is not 200.
-fn refusal(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
+fn classify_response(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
     let (code, message) = code_and_message(body);
     // `SignatureDoesNotMatch` quotes the signed headers, and errors become events.
     let message = message.split("x-amz-security-token").next().unwrap_or_default();
@@ -337,7 +337,7 @@ mod tests {
         for (status, body, wait, description) in cases {
             let status = StatusCode::from_u16(status).expect("a status");
             let header = |seconds: u64| (http::header::RETRY_AFTER, http::HeaderValue::from(seconds));
-            let failure = refusal("A", status, &wait.map(header).into_iter().collect(), &body);
+            let failure = classify_response("A", status, &wait.map(header).into_iter().collect(), &body);
             assert_eq!(failure.error.to_string(), description);
         }
     }
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn a_quoted_session_token_is_left_out() {
         let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>host:h\nx-amz-security-token:T</Message></Error>";
-        let error = refusal("A", StatusCode::FORBIDDEN, &HeaderMap::new(), body).error;
+        let error = classify_response("A", StatusCode::FORBIDDEN, &HeaderMap::new(), body).error;
         assert_eq!(error, ProviderError::Unauthenticated("A: SignatureDoesNotMatch: host:h ".to_owned()));
     }
 

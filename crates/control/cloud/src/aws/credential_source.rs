@@ -42,7 +42,7 @@ pub(super) enum Source {
 /// The keys in the environment, if there are any.
 pub(super) fn from_environment(environment: &Environment) -> Result<Option<Source>> {
     let token = environment.var("AWS_SESSION_TOKEN").or(environment.var("AWS_SECURITY_TOKEN"));
-    keys(environment.var("AWS_ACCESS_KEY_ID"), environment.var("AWS_SECRET_ACCESS_KEY"), token)
+    static_keys(environment.var("AWS_ACCESS_KEY_ID"), environment.var("AWS_SECRET_ACCESS_KEY"), token)
         .map_err(|IncompleteKeys| anyhow!("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together"))
 }
 
@@ -55,18 +55,18 @@ pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<S
         let arn = environment.var("AWS_ROLE_ARN").or(profiles.setting("role_arn"));
         let arn = arn.context("AWS_WEB_IDENTITY_TOKEN_FILE requires AWS_ROLE_ARN")?;
         let session = environment.var("AWS_ROLE_SESSION_NAME").or(profiles.setting("role_session_name"));
-        return Ok(Source::WebIdentity { role: role(arn, session), token_file: file.to_owned() });
+        return Ok(Source::WebIdentity { role: role_parameters(arn, session), token_file: file.to_owned() });
     }
     if let Some(source) = from_profile(environment, profiles, &profiles.selected, 0)? {
         return Ok(source);
     }
-    Ok(container(environment)?.unwrap_or(Source::Instance))
+    Ok(container_source(environment)?.unwrap_or(Source::Instance))
 }
 
 /// Only one of the access key ID and the secret access key is set.
 struct IncompleteKeys;
 
-fn keys(
+fn static_keys(
     access: Option<&str>,
     secret: Option<&str>,
     token: Option<&str>,
@@ -82,7 +82,7 @@ fn keys(
     }
 }
 
-fn role(arn: &str, session: Option<&str>) -> Role {
+fn role_parameters(arn: &str, session: Option<&str>) -> Role {
     vec![("RoleArn", arn.to_owned()), ("RoleSessionName", session.unwrap_or("skiff").to_owned())]
 }
 
@@ -96,10 +96,9 @@ fn from_profile(
     let get = |key: &str| profile.get(key).map(String::as_str);
     let invalid = |what: &str| anyhow!("profile {name:?}: {what}");
     let token = get("aws_session_token").or(get("aws_security_token"));
-    let own_keys =
-        keys(get("aws_access_key_id"), get("aws_secret_access_key"), token).map_err(|IncompleteKeys| {
-            invalid("aws_access_key_id and aws_secret_access_key must be set together")
-        })?;
+    let own_keys = static_keys(get("aws_access_key_id"), get("aws_secret_access_key"), token).map_err(
+        |IncompleteKeys| invalid("aws_access_key_id and aws_secret_access_key must be set together"),
+    )?;
     // As a source, a profile's keys count before its role. So a profile can be its own source.
     let Some(arn) = get("role_arn").filter(|_| depth == 0 || own_keys.is_none()) else {
         if get("web_identity_token_file").is_some() && own_keys.is_none() {
@@ -112,7 +111,7 @@ fn from_profile(
         }
         return Ok(source);
     };
-    let mut role = role(arn, get("role_session_name"));
+    let mut role = role_parameters(arn, get("role_session_name"));
     role.extend(get("duration_seconds").map(|seconds| ("DurationSeconds", seconds.to_owned())));
     if let Some(file) = get("web_identity_token_file") {
         return Ok(Some(Source::WebIdentity { role, token_file: file.to_owned() }));
@@ -125,7 +124,7 @@ fn from_profile(
         (Some(_), None) if depth == MAX_PROFILE_DEPTH => return Err(invalid("source_profile forms a loop")),
         (Some(source), None) => from_profile(environment, profiles, source, depth + 1)?,
         (None, Some("Environment")) => from_environment(environment)?,
-        (None, Some("EcsContainer")) => container(environment)?,
+        (None, Some("EcsContainer")) => container_source(environment)?,
         (None, Some("Ec2InstanceMetadata")) => Some(Source::Instance),
         (None, Some(other)) => return Err(invalid(&format!("credential_source {other:?} is unknown"))),
         _ => return Err(invalid("role_arn requires either source_profile or credential_source")),
@@ -138,7 +137,7 @@ fn is_interactive(profile: &Profile) -> bool {
     profile.keys().any(|key| key.starts_with("sso_") || key == "login_session")
 }
 
-fn container(environment: &Environment) -> Result<Option<Source>> {
+fn container_source(environment: &Environment) -> Result<Option<Source>> {
     let relative = environment.var("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
     let relative = relative.map(|path| format!("http://{}{path}", CONTAINER_HOSTS[0]));
     let Some(url) = relative.or(environment.var("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned))

@@ -27,7 +27,7 @@ pub struct CredentialChain {
 }
 
 /// Reads the profiles each time, so that changed keys take effect.
-fn source(environment: &Environment) -> anyhow::Result<Source> {
+fn choose_source(environment: &Environment) -> anyhow::Result<Source> {
     match credential_source::from_environment(environment)? {
         Some(keys) => Ok(keys),
         None => credential_source::choose(environment, &Profiles::load(environment)?),
@@ -37,8 +37,8 @@ fn source(environment: &Environment) -> anyhow::Result<Source> {
 impl CredentialChain {
     /// Checks that a source is set up, and sends nothing.
     pub fn new(session: Arc<Session>) -> Result<Self, SettingError> {
-        let source =
-            source(&session.environment).map_err(|problem| SettingError::new("credentials", problem))?;
+        let source = choose_source(&session.environment)
+            .map_err(|problem| SettingError::new("credentials", problem))?;
         let uses_instance_role = source == Source::Instance;
         if uses_instance_role && !session.has_metadata_service() {
             let problem = "none found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or \
@@ -64,7 +64,7 @@ impl CredentialChain {
     }
 
     async fn renew(&self) -> ProviderResult<Expiring<Credentials>> {
-        let mut source = source(&self.session.environment)
+        let mut source = choose_source(&self.session.environment)
             .map_err(|error| ProviderError::Unauthenticated(error.to_string()))?;
         if source == Source::Instance && !self.uses_instance_role {
             return Err(ProviderError::Unauthenticated(
@@ -84,7 +84,7 @@ impl CredentialChain {
                 Source::Keys(value) => Expiring { value, expires: None },
                 Source::WebIdentity { mut role, token_file } => {
                     role.push(("WebIdentityToken", read_token(&token_file)?));
-                    self.assume("AssumeRoleWithWebIdentity", role, None).await?
+                    self.assume_role("AssumeRoleWithWebIdentity", role, None).await?
                 }
                 Source::Process(command) => run_process(&command).await?,
                 Source::Container(url) => self.container_role(&url).await?,
@@ -92,12 +92,12 @@ impl CredentialChain {
             };
         };
         while let Some(role) = roles.pop() {
-            current = self.assume("AssumeRole", role, Some(&current.value)).await?;
+            current = self.assume_role("AssumeRole", role, Some(&current.value)).await?;
         }
         Ok(current)
     }
 
-    async fn assume(
+    async fn assume_role(
         &self,
         action: &str,
         role: Role,
@@ -110,7 +110,9 @@ impl CredentialChain {
         let response = retry(&self.session.environment.entropy, true, attempt).await.map_err(unavailable)?;
         let document = xml::parse(&response)?;
         let result = format!("{action}Result");
-        read(action, &|name| xml::text(document.root_element(), &[&result, "Credentials", name]).to_owned())
+        parse_credentials(action, &|name| {
+            xml::text(document.root_element(), &[&result, "Credentials", name]).to_owned()
+        })
     }
 
     async fn container_role(&self, url: &str) -> ProviderResult<Expiring<Credentials>> {
@@ -125,13 +127,16 @@ impl CredentialChain {
     }
 
     async fn instance_role(&self) -> ProviderResult<Expiring<Credentials>> {
-        let roles = self.session.metadata("iam/security-credentials/").await.map_err(|error| {
+        let roles = self.session.read_metadata("iam/security-credentials/").await.map_err(|error| {
             let problem =
                 format!("none in the environment or a profile, and no instance role was found: {error}");
             ProviderError::Unauthenticated(problem)
         })?;
         let path = format!("iam/security-credentials/{}", roles.lines().next().unwrap_or_default());
-        read_json("the instance metadata service", &self.session.metadata(&path).await.map_err(unavailable)?)
+        read_json(
+            "the instance metadata service",
+            &self.session.read_metadata(&path).await.map_err(unavailable)?,
+        )
     }
 }
 
@@ -163,10 +168,10 @@ async fn run_process(command: &str) -> ProviderResult<Expiring<Credentials>> {
 
 fn read_json(origin: &str, text: &str) -> ProviderResult<Expiring<Credentials>> {
     let document: Value = serde_json::from_str(text).unwrap_or_default();
-    read(origin, &|name| document[name].as_str().unwrap_or_default().to_owned())
+    parse_credentials(origin, &|name| document[name].as_str().unwrap_or_default().to_owned())
 }
 
-fn read(origin: &str, field: &dyn Fn(&str) -> String) -> ProviderResult<Expiring<Credentials>> {
+fn parse_credentials(origin: &str, field: &dyn Fn(&str) -> String) -> ProviderResult<Expiring<Credentials>> {
     let invalid = |problem: &str| ProviderError::Unauthenticated(format!("{origin} returned {problem}"));
     let optional = |name: &str| Some(field(name)).filter(|value| !value.is_empty());
     let (access_key, secret_key) =

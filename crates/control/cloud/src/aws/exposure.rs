@@ -57,7 +57,7 @@ pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>
 
 /// Describes the settings that are not applied as written.
 pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
-    let mut warnings = annotations::incomplete(spec);
+    let mut warnings = annotations::incomplete_warnings(spec);
     let mut ignored = Vec::new();
     for suffix in spec.annotations.keys().filter_map(|name| name.strip_prefix(PREFIX)) {
         let Some(value) = annotation(spec, suffix) else { continue };

@@ -32,7 +32,7 @@ pub(super) fn instance_id(provider_id: &str) -> ProviderResult<&str> {
     })
 }
 
-fn read(node: Node<'_, '_>) -> Instance {
+fn parse_instance(node: Node<'_, '_>) -> Instance {
     let mut addresses = Vec::new();
     let mut add = |kind: &str, address: &str| {
         let new = (kind.to_owned(), address.to_owned());
@@ -67,7 +67,7 @@ impl Aws {
     }
 
     /// The instance of a node; `None` only if it certainly has none.
-    pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Instance>> {
+    pub(super) async fn find_instance(&self, node: &NodeRef) -> ProviderResult<Option<Instance>> {
         let parameters = match &node.provider_id {
             Some(provider_id) => Parameters::default().with("InstanceId.1", instance_id(provider_id)?),
             None => Parameters::default()
@@ -79,14 +79,15 @@ impl Aws {
                     &["pending", "running", "stopping", "stopped", "shutting-down"],
                 ),
         };
-        let found = self.client.pages(&self.ec2, "DescribeInstances", parameters, Pagination::EC2, |page| {
-            let reservations = items(page, &["reservationSet"]);
-            reservations
-                .into_iter()
-                .flat_map(|reservation| items(reservation, &["instancesSet"]))
-                .map(read)
-                .collect()
-        });
+        let found =
+            self.client.list_pages(&self.ec2, "DescribeInstances", parameters, Pagination::EC2, |page| {
+                let reservations = items(page, &["reservationSet"]);
+                reservations
+                    .into_iter()
+                    .flat_map(|reservation| items(reservation, &["instancesSet"]))
+                    .map(parse_instance)
+                    .collect()
+            });
         let found = match found.await {
             Ok(found) => found,
             Err(failure) if failure.code == "InvalidInstanceID.NotFound" => return Ok(None),
@@ -111,15 +112,15 @@ impl Aws {
 #[async_trait]
 impl Instances for Aws {
     async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.instance(node).await?.is_some_and(|instance| instance.state != "terminated"))
+        Ok(self.find_instance(node).await?.is_some_and(|instance| instance.state != "terminated"))
     }
 
     async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.instance(node).await?.is_some_and(|instance| instance.state == "stopped"))
+        Ok(self.find_instance(node).await?.is_some_and(|instance| instance.state == "stopped"))
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let instance = self.instance(node).await?.filter(|instance| instance.state != "terminated");
+        let instance = self.find_instance(node).await?.filter(|instance| instance.state != "terminated");
         let Some(instance) = instance else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };

@@ -19,7 +19,7 @@ struct Listener {
     tls_policy: String,
 }
 
-fn read(node: Node<'_, '_>) -> Listener {
+fn parse_listener(node: Node<'_, '_>) -> Listener {
     let first = |list, field| items(node, &[list]).first().map(|item| text(*item, &[field]).to_owned());
     Listener {
         arn: text(node, &["ListenerArn"]).to_owned(),
@@ -32,9 +32,9 @@ fn read(node: Node<'_, '_>) -> Listener {
 }
 
 impl Aws {
-    async fn listeners(&self, balancer: &str) -> ProviderResult<Vec<Listener>> {
+    async fn describe_listeners(&self, balancer: &str) -> ProviderResult<Vec<Listener>> {
         let parameters = Parameters::default().with("LoadBalancerArn", balancer);
-        Ok(self.elb_pages("DescribeListeners", parameters, read, "Listeners").await?)
+        Ok(self.elb_pages("DescribeListeners", parameters, parse_listener, "Listeners").await?)
     }
 
     async fn delete_listener(&self, listener: &Listener) -> ProviderResult<()> {
@@ -47,7 +47,7 @@ impl Aws {
 
     /// Makes a load balancer unreachable.
     pub(super) async fn delete_listeners(&self, balancer: &str) -> ProviderResult<()> {
-        for listener in self.listeners(balancer).await? {
+        for listener in self.describe_listeners(balancer).await? {
             self.delete_listener(&listener).await?;
         }
         Ok(())
@@ -62,7 +62,7 @@ impl Aws {
         groups: &[String],
     ) -> ProviderResult<()> {
         let mut existing = Vec::new();
-        for listener in self.listeners(balancer).await? {
+        for listener in self.describe_listeners(balancer).await? {
             let serves = |desired: &PortSettings| {
                 desired.port.port == listener.port && desired.listener_protocol == listener.protocol
             };
@@ -122,7 +122,7 @@ impl Aws {
         let response = self.client.create(&self.elb, "CreateListener", parameters).await?;
         let document = parse(&response)?;
         let created = items(document.root_element(), &["CreateListenerResult", "Listeners"]);
-        let arn = created.first().map(|listener| read(*listener).arn);
+        let arn = created.first().map(|listener| parse_listener(*listener).arn);
         arn.ok_or_else(|| ProviderError::Transient("CreateListener: no listener in the response".to_owned()))
     }
 

@@ -97,7 +97,7 @@ impl Aws {
         let result = format!("{action}Result");
         let marker = [result.as_str(), "NextMarker"];
         self.client
-            .pages(
+            .list_pages(
                 &self.elb,
                 action,
                 parameters,
@@ -108,7 +108,7 @@ impl Aws {
     }
 
     /// The load balancers with this name; normally at most one.
-    async fn balancers(&self, name: &str) -> ProviderResult<Vec<Balancer>> {
+    async fn describe_balancers(&self, name: &str) -> ProviderResult<Vec<Balancer>> {
         let parameters = Parameters::default().with("Names.member.1", name);
         match self.elb_pages("DescribeLoadBalancers", parameters, read_balancer, "LoadBalancers").await {
             Ok(found) => Ok(found),
@@ -139,7 +139,8 @@ impl Aws {
         let scheme = scheme(spec);
         let parameters =
             Parameters::default().with("Name", name).with("Type", "network").with("Scheme", scheme);
-        let mut parameters = with_subnets(parameters, &self.subnets(scheme, settings).await?, settings)?;
+        let mut parameters =
+            with_subnets(parameters, &self.choose_subnets(scheme, settings).await?, settings)?;
         if allowed_ranges(spec).is_some() {
             let group = self.narrow_security_group(name, spec).await?;
             self.admit_clients(&group, spec).await?;
@@ -147,7 +148,7 @@ impl Aws {
         }
         let parameters = self.elb_tags(parameters, &spec.service, settings);
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
-        let created = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
+        let created = self.describe_balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
         created.ok_or_else(|| {
             ProviderError::Transient(format!("load balancer {name} was created but is not visible yet"))
         })
@@ -160,7 +161,7 @@ impl Aws {
         name: &str,
         spec: &LoadBalancerSpec,
     ) -> ProviderResult<Option<Balancer>> {
-        let Some(found) = self.balancers(name).await?.into_iter().next() else { return Ok(None) };
+        let Some(found) = self.describe_balancers(name).await?.into_iter().next() else { return Ok(None) };
         if found.state != "failed" && found.can_serve(spec) {
             return Ok(Some(found));
         }
@@ -242,7 +243,7 @@ impl LoadBalancers for Aws {
             self.update_access(&name, balancer, spec).await?;
         }
         check_ports(&spec.ports)?;
-        let settings = Settings::of(spec)?;
+        let settings = Settings::from_spec(spec)?;
         let is_new = existing.is_none();
         let balancer = match existing {
             Some(balancer) => balancer,
@@ -273,7 +274,7 @@ impl LoadBalancers for Aws {
     async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         let name = base_name(&self.cluster, &spec.service);
         let existing = self.target_groups(&name).await?;
-        for port in &Settings::of(spec)?.ports {
+        for port in &Settings::from_spec(spec)?.ports {
             let wanted = target_group_name(&name, &port.target_protocol, port.port.port);
             let Some(group) = existing.iter().find(|group| group.name == wanted) else {
                 return Err(ProviderError::NotFound(format!("target group {wanted}")));
@@ -285,14 +286,14 @@ impl LoadBalancers for Aws {
 
     async fn delete(&self, service: &ServiceId) -> ProviderResult<()> {
         let name = base_name(&self.cluster, service);
-        for balancer in self.balancers(&name).await? {
+        for balancer in self.describe_balancers(&name).await? {
             self.delete_balancer(&balancer.arn).await?;
         }
         for group in self.target_groups(&name).await? {
             self.delete_target_group(&group.arn).await?;
         }
         // Verify the deletion: the finalizer is removed next, and nothing would check again.
-        if self.balancers(&name).await?.is_empty() {
+        if self.describe_balancers(&name).await?.is_empty() {
             self.delete_security_group(&name).await
         } else {
             Err(ProviderError::Transient(format!("load balancer {name} is not deleted yet")))

@@ -22,13 +22,15 @@ impl Profiles {
     pub fn load(environment: &Environment) -> Result<Self, SettingError> {
         let named = environment.var("AWS_PROFILE").or_else(|| environment.var("AWS_DEFAULT_PROFILE"));
         let mut profiles = Self { all: BTreeMap::new(), selected: named.unwrap_or("default").to_owned() };
-        for (section, settings) in parse(&read(environment, "AWS_CONFIG_FILE", "config")?) {
+        for (section, settings) in parse(&read_profile_file(environment, "AWS_CONFIG_FILE", "config")?) {
             let name = section.strip_prefix("profile ").map(|name| name.trim().trim_matches('"'));
             if let Some(name) = name.or((section == "default").then_some("default")) {
                 profiles.all.entry(name.to_owned()).or_default().extend(settings);
             }
         }
-        for (name, settings) in parse(&read(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials")?) {
+        for (name, settings) in
+            parse(&read_profile_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials")?)
+        {
             profiles.all.entry(name).or_default().extend(settings);
         }
         match named.filter(|name| !profiles.all.contains_key(*name)) {
@@ -47,7 +49,7 @@ impl Profiles {
     }
 }
 
-fn read(environment: &Environment, variable: &str, name: &str) -> Result<String, SettingError> {
+fn read_profile_file(environment: &Environment, variable: &str, name: &str) -> Result<String, SettingError> {
     let default = format!("~/.aws/{name}");
     let path = environment.var(variable).unwrap_or(&default);
     let path = match (path.strip_prefix("~/"), environment.var("HOME")) {

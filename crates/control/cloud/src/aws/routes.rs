@@ -9,7 +9,7 @@ use super::xml::{items, text};
 use crate::provider::{ProviderError, ProviderResult, Route, Routes};
 
 impl Aws {
-    fn table(&self) -> ProviderResult<&str> {
+    fn route_table_id(&self) -> ProviderResult<&str> {
         let table = self.config.route_table.as_deref();
         table.ok_or_else(|| {
             ProviderError::Permanent(
@@ -31,9 +31,9 @@ impl Aws {
 #[async_trait]
 impl Routes for Aws {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
-        let parameters = Parameters::default().with("RouteTableId.1", self.table()?);
+        let parameters = Parameters::default().with("RouteTableId.1", self.route_table_id()?);
         let tables =
-            self.client.pages(&self.ec2, "DescribeRouteTables", parameters, Pagination::EC2, |page| {
+            self.client.list_pages(&self.ec2, "DescribeRouteTables", parameters, Pagination::EC2, |page| {
                 let tables = items(page, &["routeTableSet"]);
                 let routes = tables.into_iter().flat_map(|table| items(table, &["routeSet"]));
                 let to_machines = routes.filter(|route| text(*route, &["instanceId"]).starts_with("i-"));
@@ -53,7 +53,7 @@ impl Routes for Aws {
         let instance = instance_id(&route.provider_id)?;
         self.disable_source_dest_check(instance).await?;
         let parameters = Parameters::default()
-            .with("RouteTableId", self.table()?)
+            .with("RouteTableId", self.route_table_id()?)
             .with("DestinationCidrBlock", &route.cidr)
             .with("InstanceId", instance);
         match self.client.call(&self.ec2, "CreateRoute", &parameters).await {
@@ -68,7 +68,7 @@ impl Routes for Aws {
 
     async fn delete(&self, route: &Route) -> ProviderResult<()> {
         let parameters = Parameters::default()
-            .with("RouteTableId", self.table()?)
+            .with("RouteTableId", self.route_table_id()?)
             .with("DestinationCidrBlock", &route.cidr);
         match self.client.call(&self.ec2, "DeleteRoute", &parameters).await {
             Ok(_) => Ok(()),

@@ -24,7 +24,7 @@ struct IngressRule {
     range: String,
 }
 
-fn read(group: Node<'_, '_>) -> SecurityGroup {
+fn parse_security_group(group: Node<'_, '_>) -> SecurityGroup {
     let mut rules = BTreeSet::new();
     for permission in items(group, &["ipPermissions"]) {
         let port = |name| text(permission, &[name]).parse::<i32>().ok();
@@ -56,10 +56,13 @@ impl Aws {
             .filter(1, "vpc-id", &[&self.config.vpc])
             .filter(2, "group-name", &[name])
             .filter(3, "tag-key", &[&self.cluster_tag()]);
-        let groups =
-            self.client.pages(&self.ec2, "DescribeSecurityGroups", parameters, Pagination::EC2, |page| {
-                items(page, &["securityGroupInfo"]).into_iter().map(read).collect()
-            });
+        let groups = self.client.list_pages(
+            &self.ec2,
+            "DescribeSecurityGroups",
+            parameters,
+            Pagination::EC2,
+            |page| items(page, &["securityGroupInfo"]).into_iter().map(parse_security_group).collect(),
+        );
         groups.await
     }
 
@@ -102,7 +105,7 @@ impl Aws {
             self.ec2_tags(parameters, "security-group", &[("kubernetes.io/service-name", &service)]);
         let response = self.client.create(&self.ec2, "CreateSecurityGroup", &parameters).await;
         let response = response.map_err(retry_if_stale)?;
-        let group = read(parse(&response)?.root_element());
+        let group = parse_security_group(parse(&response)?.root_element());
         if group.id.is_empty() {
             return Err(ProviderError::Transient(
                 "CreateSecurityGroup: no group ID in the response".to_owned(),

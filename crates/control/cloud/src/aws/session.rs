@@ -11,7 +11,7 @@ use http::{Method, Request, StatusCode};
 use super::AwsConfig;
 use super::client::Endpoint;
 use super::profile::Profiles;
-use crate::environment::{Environment, SettingError, endpoint};
+use crate::environment::{Environment, SettingError, validate_endpoint};
 use crate::provider::{ProviderError, ProviderResult};
 use crate::request::{HttpClient, RequestError, classify, retry};
 
@@ -46,7 +46,7 @@ impl Session {
         let mode = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", "ec2_metadata_service_endpoint_mode");
         let is_ipv6 = mode.is_some_and(|mode| mode.eq_ignore_ascii_case("ipv6"));
         let metadata = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT", "ec2_metadata_service_endpoint");
-        let metadata = endpoint(
+        let metadata = validate_endpoint(
             "metadataEndpoint",
             config.metadata_endpoint.as_deref().or(metadata),
             if is_ipv6 { "http://[fd00:ec2::254]" } else { "http://169.254.169.254" },
@@ -66,8 +66,10 @@ impl Session {
     /// Takes the instance's region, unless one is set.
     pub(super) async fn discover_region(&mut self) -> Result<(), SettingError> {
         if self.region.is_empty() {
-            let region =
-                self.metadata("placement/region").await.map_err(|error| undiscovered("region", &error))?;
+            let region = self
+                .read_metadata("placement/region")
+                .await
+                .map_err(|error| discovery_error("region", &error))?;
             self.region = valid_region(&region)?;
         }
         Ok(())
@@ -75,17 +77,17 @@ impl Session {
 
     /// The VPC of the instance's primary network interface.
     pub(super) async fn discover_vpc(&self) -> Result<String, SettingError> {
-        let mac = self.metadata("mac").await.map_err(|error| undiscovered("vpc", &error))?;
-        let vpc = self.metadata(&format!("network/interfaces/macs/{mac}/vpc-id")).await;
-        vpc.map_err(|error| undiscovered("vpc", &error))
+        let mac = self.read_metadata("mac").await.map_err(|error| discovery_error("vpc", &error))?;
+        let vpc = self.read_metadata(&format!("network/interfaces/macs/{mac}/vpc-id")).await;
+        vpc.map_err(|error| discovery_error("vpc", &error))
     }
 
     pub(super) fn ec2(&self, configured: Option<&str>) -> Result<Endpoint, SettingError> {
-        self.service("ec2Endpoint", configured, "EC2", "ec2", "2016-11-15")
+        self.service_endpoint("ec2Endpoint", configured, "EC2", "ec2", "2016-11-15")
     }
 
     pub(super) fn elb(&self, configured: Option<&str>) -> Result<Endpoint, SettingError> {
-        self.service(
+        self.service_endpoint(
             "elbEndpoint",
             configured,
             "ELASTIC_LOAD_BALANCING_V2",
@@ -95,10 +97,10 @@ impl Session {
     }
 
     pub(super) fn sts(&self) -> Result<Endpoint, SettingError> {
-        self.service("stsEndpoint", self.sts_endpoint.as_deref(), "STS", "sts", "2011-06-15")
+        self.service_endpoint("stsEndpoint", self.sts_endpoint.as_deref(), "STS", "sts", "2011-06-15")
     }
 
-    fn service(
+    fn service_endpoint(
         &self,
         field: &str,
         configured: Option<&str>,
@@ -111,7 +113,7 @@ impl Session {
             .or(self.environment.var("AWS_ENDPOINT_URL"))
             .or(self.profiles.setting("endpoint_url"));
         let default = format!("https://{service}.{}.{}", self.region, dns_suffix(&self.region));
-        let uri = format!("{}/", endpoint(field, configured, &default)?).parse();
+        let uri = format!("{}/", validate_endpoint(field, configured, &default)?).parse();
         Ok(Endpoint { uri: uri.map_err(|error| SettingError::new(field, error))?, service, version })
     }
 
@@ -120,7 +122,7 @@ impl Session {
     }
 
     /// Reads an item of the instance's metadata. There is no fallback to IMDSv1.
-    pub(super) async fn metadata(&self, path: &str) -> ProviderResult<String> {
+    pub(super) async fn read_metadata(&self, path: &str) -> ProviderResult<String> {
         let Some(base) = &self.metadata_endpoint else {
             return Err(ProviderError::Permanent("AWS_EC2_METADATA_DISABLED is set".to_owned()));
         };
@@ -158,7 +160,7 @@ impl Session {
     }
 }
 
-fn undiscovered(field: &str, error: &ProviderError) -> SettingError {
+fn discovery_error(field: &str, error: &ProviderError) -> SettingError {
     SettingError::new(field, format!("not set, and not available from the instance's metadata: {error}"))
 }
 

@@ -64,9 +64,9 @@ pub fn authorization(
     let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{credential_scope}\n{hashed}");
     let mut key = format!("AWS4{}", credentials.secret_key).into_bytes();
     for part in [day, scope.region, scope.service, "aws4_request"] {
-        key = mac(&key, part);
+        key = hmac_sha256(&key, part);
     }
-    let signature = hexadecimal(&mac(&key, &to_sign));
+    let signature = hexadecimal(&hmac_sha256(&key, &to_sign));
     let access_key = &credentials.access_key;
     format!(
         "AWS4-HMAC-SHA256 Credential={access_key}/{credential_scope}, SignedHeaders={signed_headers}, Signature={signature}"
@@ -77,7 +77,7 @@ fn sha256(bytes: &[u8]) -> digest::Digest {
     digest::digest(&digest::SHA256, bytes)
 }
 
-fn mac(key: &[u8], text: &str) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
 }
 

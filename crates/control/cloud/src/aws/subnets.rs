@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use roxmltree::Node;
 
 use super::Aws;
-use super::annotations::{Settings, invalid};
+use super::annotations::{Settings, invalid_annotation};
 use super::client::{Pagination, Parameters};
 use super::exposure::INTERNAL;
 use super::xml::{items, tag, text};
@@ -36,7 +36,7 @@ pub(super) fn with_subnets(
     if settings.addresses.as_ref().is_some_and(|(_, addresses)| addresses.len() != subnets.len()) {
         let what =
             format!("or private-ipv4-addresses needs one entry for each subnet: {}", subnets.join(", "));
-        return Err(invalid("eip-allocations", &what));
+        return Err(invalid_annotation("eip-allocations", &what));
     }
     for (index, subnet) in subnets.iter().enumerate() {
         let number = index + 1;
@@ -60,19 +60,24 @@ impl Aws {
     async fn describe_subnets(&self, filter: &str, values: &[&str]) -> ProviderResult<Vec<Subnet>> {
         let parameters =
             Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, filter, values);
-        let found = self.client.pages(&self.ec2, "DescribeSubnets", parameters, Pagination::EC2, |page| {
-            let read = |subnet| Subnet {
-                id: text(subnet, &["subnetId"]).to_owned(),
-                zone: text(subnet, &["availabilityZone"]).to_owned(),
-                name: tag(subnet, "Name").unwrap_or_default().to_owned(),
-            };
-            items(page, &["subnetSet"]).into_iter().map(read).collect()
-        });
+        let found =
+            self.client.list_pages(&self.ec2, "DescribeSubnets", parameters, Pagination::EC2, |page| {
+                let read = |subnet| Subnet {
+                    id: text(subnet, &["subnetId"]).to_owned(),
+                    zone: text(subnet, &["availabilityZone"]).to_owned(),
+                    name: tag(subnet, "Name").unwrap_or_default().to_owned(),
+                };
+                items(page, &["subnetSet"]).into_iter().map(read).collect()
+            });
         Ok(found.await?)
     }
 
     /// Those of the annotation or of the configuration, in their order, or else a tagged one for each zone.
-    pub(super) async fn subnets(&self, scheme: &str, settings: &Settings) -> ProviderResult<Vec<String>> {
+    pub(super) async fn choose_subnets(
+        &self,
+        scheme: &str,
+        settings: &Settings,
+    ) -> ProviderResult<Vec<String>> {
         if !settings.subnets.is_empty() {
             return self.named_subnets(&settings.subnets).await;
         }
@@ -104,7 +109,10 @@ impl Aws {
             match named[..] {
                 _ if is_id(entry) => Ok(entry.clone()),
                 [only] => Ok(only.id.clone()),
-                _ => Err(invalid("subnets", &format!("has {entry:?}, the name of {} subnets", named.len()))),
+                _ => Err(invalid_annotation(
+                    "subnets",
+                    &format!("has {entry:?}, the name of {} subnets", named.len()),
+                )),
             }
         };
         entries.iter().map(resolve).collect()
@@ -121,7 +129,7 @@ impl Aws {
         if settings.subnets.is_empty() && settings.addresses.is_none() {
             return Ok(());
         }
-        let subnets = self.subnets(scheme, settings).await?;
+        let subnets = self.choose_subnets(scheme, settings).await?;
         let parameters =
             with_subnets(Parameters::default().with("LoadBalancerArn", arn), &subnets, settings)?;
         let is_placed = |(index, subnet): (usize, &String)| {

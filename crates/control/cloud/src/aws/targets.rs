@@ -41,7 +41,7 @@ pub(super) fn target_group_name(base: &str, protocol: &str, port: u16) -> String
     format!("{base}-{letter}{port}")
 }
 
-fn read(node: roxmltree::Node<'_, '_>) -> TargetGroup {
+fn parse_target_group(node: roxmltree::Node<'_, '_>) -> TargetGroup {
     let field =
         |child: roxmltree::Node<'_, '_>| (child.tag_name().name().to_owned(), text(child, &[]).to_owned());
     let mut fields: Vec<_> = node.children().map(field).collect();
@@ -58,7 +58,9 @@ impl Aws {
     /// The target groups of a Service, whichever ports they are for.
     pub(super) async fn target_groups(&self, base: &str) -> ProviderResult<Vec<TargetGroup>> {
         let prefix = format!("{base}-");
-        let all = self.elb_pages("DescribeTargetGroups", Parameters::default(), read, "TargetGroups").await?;
+        let all = self
+            .elb_pages("DescribeTargetGroups", Parameters::default(), parse_target_group, "TargetGroups")
+            .await?;
         Ok(all.into_iter().filter(|group| group.name.starts_with(&prefix)).collect())
     }
 
@@ -97,9 +99,14 @@ impl Aws {
         let response = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
         let document = super::xml::parse(&response)?;
         let created = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
-        created.into_iter().next().map(|group| read(group).arn).filter(|arn| !arn.is_empty()).ok_or_else(
-            || ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned()),
-        )
+        created
+            .into_iter()
+            .next()
+            .map(|group| parse_target_group(group).arn)
+            .filter(|arn| !arn.is_empty())
+            .ok_or_else(|| {
+                ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())
+            })
     }
 
     /// Succeeds only if the group is gone. One that is in use is retried.

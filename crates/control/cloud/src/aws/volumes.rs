@@ -33,7 +33,7 @@ struct Attachment {
     state: String,
 }
 
-fn read(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
+fn parse_volume(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
     let attachment = |node| {
         let field = |name: &str| text(node, &[name]).to_owned();
         Attachment { instance_id: field("instanceId"), device: field("device"), state: field("status") }
@@ -66,11 +66,12 @@ fn free_device(taken: &[String]) -> Option<String> {
 }
 
 impl Aws {
-    async fn describe(&self, parameters: Parameters) -> ProviderResult<Vec<EbsVolume>> {
+    async fn describe_volumes(&self, parameters: Parameters) -> ProviderResult<Vec<EbsVolume>> {
         let owned = self.cluster_tag();
-        let found = self.client.pages(&self.ec2, "DescribeVolumes", parameters, Pagination::EC2, |page| {
-            items(page, &["volumeSet"]).into_iter().map(|node| read(node, &owned)).collect()
-        });
+        let found =
+            self.client.list_pages(&self.ec2, "DescribeVolumes", parameters, Pagination::EC2, |page| {
+                items(page, &["volumeSet"]).into_iter().map(|node| parse_volume(node, &owned)).collect()
+            });
         match found.await {
             Ok(found) => Ok(found),
             Err(failure) if failure.code == "InvalidVolume.NotFound" => Ok(Vec::new()),
@@ -80,7 +81,7 @@ impl Aws {
 
     async fn by_name(&self, name: &str) -> ProviderResult<Vec<EbsVolume>> {
         let mut found = self
-            .describe(Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]))
+            .describe_volumes(Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]))
             .await?;
         found.retain(|ebs| ebs.owned && !matches!(ebs.state.as_str(), "deleting" | "deleted"));
         Ok(found)
@@ -89,7 +90,7 @@ impl Aws {
     /// A volume counts as missing only after two lookups, because nothing would look for it again.
     async fn by_handle(&self, handle: &str) -> ProviderResult<Option<EbsVolume>> {
         for _ in 0..2 {
-            let found = self.describe(Parameters::default().with("VolumeId.1", handle)).await?;
+            let found = self.describe_volumes(Parameters::default().with("VolumeId.1", handle)).await?;
             let found = found.into_iter().find(|ebs| ebs.volume.handle == handle);
             if found.is_some() {
                 return Ok(found);
@@ -116,7 +117,7 @@ impl Aws {
         })
     }
 
-    fn creation(&self, spec: &VolumeSpec) -> ProviderResult<Parameters> {
+    fn create_volume_parameters(&self, spec: &VolumeSpec) -> ProviderResult<Parameters> {
         let kind = spec.parameters.get("type").map_or("gp3", String::as_str);
         let mut parameters = Parameters::default()
             .with("AvailabilityZone", self.zone_of(spec)?)
@@ -145,7 +146,7 @@ impl Aws {
 }
 
 /// Converts a volume's state to a result for a caller that waits for it.
-fn usable(found: EbsVolume) -> ProviderResult<Progress<Volume>> {
+fn volume_progress(found: EbsVolume) -> ProviderResult<Progress<Volume>> {
     match found.state.as_str() {
         "creating" => Ok(Progress::Pending),
         "available" | "in-use" => Ok(Progress::Done(found.volume)),
@@ -168,7 +169,7 @@ impl Volumes for Aws {
     }
 
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
-        let creation = self.creation(spec)?;
+        let creation = self.create_volume_parameters(spec)?;
         let mut found = self.by_name(&spec.name).await?;
         if let Some(found) = found.pop() {
             if found.volume.gibibytes < spec.gibibytes {
@@ -177,15 +178,16 @@ impl Volumes for Aws {
                 let message = format!("the existing volume {handle} of this PVC has only {size} GiB");
                 return Err(ProviderError::Permanent(message));
             }
-            return usable(found);
+            return volume_progress(found);
         }
         let owned = self.cluster_tag();
-        let created =
-            call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| read(root, &owned));
+        let created = call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| {
+            parse_volume(root, &owned)
+        });
         let created = created.await?;
         match created.volume.handle.as_str() {
             "" => Err(ProviderError::Transient("CreateVolume: no volume in the response".to_owned())),
-            _ => usable(created),
+            _ => volume_progress(created),
         }
     }
 
@@ -217,7 +219,7 @@ impl Volumes for Aws {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
         let _attaching = self.attaching.lock().await;
-        let Some(instance) = self.instance(node).await? else {
+        let Some(instance) = self.find_instance(node).await? else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
         if let Some(attachment) = found.attachments.iter().find(|attachment| attachment.state != "detached") {
@@ -260,7 +262,7 @@ impl Volumes for Aws {
         let Some(found) = self.by_handle(handle).await? else { return Ok(Progress::Done(())) };
         let id = match &node.provider_id {
             Some(provider_id) => instance_id(provider_id)?.to_owned(),
-            None => match self.instance(node).await? {
+            None => match self.find_instance(node).await? {
                 Some(instance) => instance.id,
                 None => return Ok(Progress::Done(())),
             },

@@ -7,7 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value};
 
 use super::identity::{AzureIdentity, METADATA_HEADER};
-use crate::environment::{Environment, SettingError, endpoint};
+use crate::environment::{Environment, SettingError, validate_endpoint};
 use crate::request::HttpClient;
 use crate::rest::settings::Settings;
 use crate::rest::token::fetch;
@@ -81,7 +81,7 @@ impl Config {
         let cloud = settings.choice("cloud", &CLOUDS.map(|(name, ..)| name))?;
         let (_, audience, authority) =
             CLOUDS.into_iter().find(|(name, ..)| Some(*name) == cloud).unwrap_or(CLOUDS[0]);
-        let mut url = |key, default| endpoint(key, settings.text(key).as_deref(), default);
+        let mut url = |key, default| validate_endpoint(key, settings.text(key).as_deref(), default);
         let api = url("resourceManagerEndpoint", audience)?;
         let authority =
             url("activeDirectoryEndpoint", environment.var("AZURE_AUTHORITY_HOST").unwrap_or(authority))?;
@@ -100,7 +100,7 @@ impl Config {
             settings.add(key, configured.as_deref().unwrap_or(instance.str_at(field)));
         }
         let layout = Layout::read(&mut settings, cluster, tags)?;
-        settings.finish(&WITHOUT_EFFECT)?;
+        settings.reject_unknown(&WITHOUT_EFFECT)?;
         Ok(Self { http, endpoint: api, identity, layout })
     }
 }

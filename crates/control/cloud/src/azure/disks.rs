@@ -9,7 +9,7 @@ use super::resource_manager::{has_failed, is_busy};
 use super::{Azure, PROVISIONER};
 use crate::environment::SettingError;
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::json::{Fields, without_nulls};
 use crate::rest::settings::Settings;
 use crate::rest::{is_name, last_segment};
@@ -47,7 +47,7 @@ fn check_handle(handle: &str) -> ProviderResult<&str> {
 }
 
 /// The index of the disk among a VM's data disks.
-fn position(data_disks: &[Value], handle: &str) -> Option<usize> {
+fn data_disk_index(data_disks: &[Value], handle: &str) -> Option<usize> {
     data_disks.iter().position(|disk| disk.str_at("/managedDisk/id").eq_ignore_ascii_case(handle))
 }
 
@@ -99,7 +99,7 @@ impl Azure {
             // The label of a node outside zones is its fault domain, a bare number.
             Some(label) => label.rsplit_once('-').map(|(_, zone)| zone.to_owned()),
             None => self
-                .machines()
+                .list_machines()
                 .await?
                 .iter()
                 .find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)),
@@ -107,8 +107,8 @@ impl Azure {
     }
 
     /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
-    async fn disk(&self, handle: &str) -> ProviderResult<Value> {
-        self.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    async fn get_disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.get(check_handle(handle)?).await?.ok_or_else(|| missing_resource_error(handle))
     }
 
     async fn delete_disk(&self, id: &str, disk: &Value) -> ProviderResult<()> {
@@ -147,7 +147,7 @@ impl Volumes for Azure {
             }
             self.write(Method::PUT, &id, Some(&wanted), None).await?;
         }
-        let disk = self.disk(&id).await?;
+        let disk = self.get_disk(&id).await?;
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }
@@ -176,14 +176,18 @@ impl Volumes for Azure {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        let disk = self.disk(handle).await?;
-        let machine =
-            self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        let disk = self.get_disk(handle).await?;
+        let machine = self
+            .find_machine(node)
+            .await?
+            .ok_or_else(|| missing_resource_error(&format!("the VM of {}", node.name)))?;
         if is_busy(&machine) {
             return Ok(Progress::Pending);
         }
         let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
-        let (lun, is_attached) = match position(&data_disks, handle).map(|index| &mut data_disks[index]) {
+        let (lun, is_attached) = match data_disk_index(&data_disks, handle)
+            .map(|index| &mut data_disks[index])
+        {
             Some(entry) => {
                 let is_attached = !entry.is_true_at("/toBeDetached") && !has_failed(&machine);
                 entry["toBeDetached"] = false.into();
@@ -209,16 +213,16 @@ impl Volumes for Azure {
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
-        let machine = self.machine(node).await?.unwrap_or_default();
+        let machine = self.find_machine(node).await?.unwrap_or_default();
         let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
-        let Some(index) = position(&data_disks, handle) else { return Ok(Progress::Done(())) };
+        let Some(index) = data_disk_index(&data_disks, handle) else { return Ok(Progress::Done(())) };
         data_disks[index]["toBeDetached"] = true.into();
         let is_done = !is_busy(&machine) && self.set_data_disks(&machine, data_disks).await?;
         Ok(if is_done { Progress::Done(()) } else { Progress::Pending })
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
-        let disk = self.disk(handle).await?;
+        let disk = self.get_disk(handle).await?;
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }

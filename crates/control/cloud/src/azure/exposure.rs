@@ -3,7 +3,8 @@
 use crate::provider::{LoadBalancerSpec, ProviderResult};
 use crate::rest::is_name;
 use crate::rest::service::{
-    self, annotation, check_protocols, flag_annotation, invalid, ipv4, name_annotation, valid_ranges,
+    self, annotation, check_protocols, flag_annotation, invalid_value, name_annotation, valid_ranges,
+    validate_ipv4,
 };
 
 const INTERNAL: &str = "service.beta.kubernetes.io/azure-load-balancer-internal";
@@ -58,7 +59,7 @@ pub(super) fn is_port_omitted(spec: &LoadBalancerSpec, port: u16) -> bool {
     annotation(spec, &no_rule_annotation(port)).is_some_and(|value| !value.eq_ignore_ascii_case("false"))
 }
 
-fn list(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
+fn list_annotation(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
     annotation(spec, name)
         .iter()
         .flat_map(|text| text.split(','))
@@ -66,8 +67,8 @@ fn list(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
         .collect()
 }
 
-fn ranges(spec: &LoadBalancerSpec) -> Vec<String> {
-    [spec.source_ranges.clone(), list(spec, ALLOWED_RANGES)].concat()
+fn source_ranges(spec: &LoadBalancerSpec) -> Vec<String> {
+    [spec.source_ranges.clone(), list_annotation(spec, ALLOWED_RANGES)].concat()
 }
 
 fn has_own_address(spec: &LoadBalancerSpec) -> bool {
@@ -77,8 +78,8 @@ fn has_own_address(spec: &LoadBalancerSpec) -> bool {
 impl Clients {
     /// Never fails: what is invalid admits no client.
     pub(super) fn of(spec: &LoadBalancerSpec) -> Self {
-        let ranges = ranges(spec);
-        let mut service_tags = list(spec, ALLOWED_TAGS);
+        let ranges = source_ranges(spec);
+        let mut service_tags = list_annotation(spec, ALLOWED_TAGS);
         let is_restricted = !ranges.is_empty() || !service_tags.is_empty();
         service_tags.retain(|tag| is_name(tag));
         service_tags.truncate(MAX_SERVICE_TAGS);
@@ -92,12 +93,12 @@ impl<'a> Exposure<'a> {
         check_protocols(spec)?;
         let minutes = annotation(spec, IDLE_TIMEOUT).unwrap_or("4");
         let Ok(idle_timeout @ 4..=100) = minutes.parse::<u8>() else {
-            return Err(invalid(IDLE_TIMEOUT, minutes, "4 to 100 minutes"));
+            return Err(invalid_value(IDLE_TIMEOUT, minutes, "4 to 100 minutes"));
         };
-        let in_field = ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?;
-        let address = ipv4(ADDRESS, annotation(spec, ADDRESS))?.or(in_field);
+        let in_field = validate_ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?;
+        let address = validate_ipv4(ADDRESS, annotation(spec, ADDRESS))?.or(in_field);
         if let Some(other) = in_field.filter(|_| in_field != address) {
-            return Err(invalid("spec.loadBalancerIP", other, &format!("the same as {ADDRESS}")));
+            return Err(invalid_value("spec.loadBalancerIP", other, &format!("the same as {ADDRESS}")));
         }
         Ok(Self {
             is_internal: is_internal(spec),
@@ -123,11 +124,11 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
     let port_annotations: Vec<String> = spec.ports.iter().map(|port| no_rule_annotation(port.port)).collect();
     supported.extend(port_annotations.iter().map(String::as_str));
     let prefixes = ["service.beta.kubernetes.io/azure-", "service.beta.kubernetes.io/port_"];
-    let mut warnings = service::warnings(spec, &ranges(spec), &prefixes, &supported);
+    let mut warnings = service::warnings(spec, &source_ranges(spec), &prefixes, &supported);
     if flag_annotation(spec, INTERNAL).is_err() {
         warnings.push(format!("{INTERNAL} is not true or false: the load balancer is internal"));
     }
-    if Clients::of(spec).service_tags.len() < list(spec, ALLOWED_TAGS).len() {
+    if Clients::of(spec).service_tags.len() < list_annotation(spec, ALLOWED_TAGS).len() {
         warnings.push(format!(
             "{ALLOWED_TAGS}: invalid tags, and those after the first {MAX_SERVICE_TAGS}, admit no client"
         ));

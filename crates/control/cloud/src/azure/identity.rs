@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use crate::environment::{Environment, SettingError};
 use crate::provider::ProviderResult;
 use crate::refresh::Expiring;
-use crate::request::{HttpClient, escape, form};
+use crate::request::{HttpClient, encode_form, escape};
 use crate::rest::settings::Settings;
-use crate::rest::token::{self, Identity, fetch, grant, read_secret};
+use crate::rest::token::{self, Identity, fetch, post_grant, read_secret};
 
 /// The header that the instance metadata service requires.
 pub(super) const METADATA_HEADER: (&str, &str) = ("Metadata", "true");
@@ -20,12 +20,12 @@ pub(super) enum AzureIdentity {
         url: String,
         client_id: String,
         scope: String,
-        proof: Proof,
+        proof: ClientCredential,
     },
 }
 
 /// How an application proves its identity.
-pub(super) enum Proof {
+pub(super) enum ClientCredential {
     Secret(String),
     /// The path of another identity provider's token.
     FederatedToken(String),
@@ -65,7 +65,10 @@ impl AzureIdentity {
                     .as_deref()
                     .map(|id| (if id.starts_with('/') { "msi_res_id" } else { "client_id" }, id)),
             );
-            return Ok(Self::Managed(format!("{metadata}/metadata/identity/oauth2/token?{}", form(&query))));
+            return Ok(Self::Managed(format!(
+                "{metadata}/metadata/identity/oauth2/token?{}",
+                encode_form(&query)
+            )));
         }
         Ok(Self::Application {
             url: format!("{authority}/{}/oauth2/v2.0/token", escape(&tenant?)),
@@ -101,6 +104,6 @@ impl Identity for AzureIdentity {
                 fields.push(("client_assertion", &assertion));
             }
         }
-        grant(http, clock, url, &fields).await
+        post_grant(http, clock, url, &fields).await
     }
 }

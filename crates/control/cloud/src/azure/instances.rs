@@ -8,9 +8,9 @@ use serde_json::Value;
 use small_code::StableSort;
 
 use super::Azure;
-use super::resource_manager::versioned;
+use super::resource_manager::with_api_version;
 use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::is_name;
 use crate::rest::json::Fields;
 
@@ -40,13 +40,13 @@ pub(super) fn provider_id(id: &str) -> String {
 }
 
 /// The primary entry of a VM's interfaces or of an interface's IP configurations. A single entry need not be marked.
-fn primary(items: &[Value]) -> &Value {
+fn primary_entry(items: &[Value]) -> &Value {
     let marked = items.iter().find(|item| item.is_true_at("/properties/primary"));
     marked.or(items.first()).unwrap_or(&Value::Null)
 }
 
 fn primary_configuration(interface: &Value) -> &Value {
-    &primary(interface.array_at("/properties/ipConfigurations"))["properties"]
+    &primary_entry(interface.array_at("/properties/ipConfigurations"))["properties"]
 }
 
 impl Azure {
@@ -68,12 +68,12 @@ impl Azure {
     }
 
     /// The VMs of the cluster's resource group.
-    pub(super) async fn machines(&self) -> ProviderResult<Vec<Value>> {
+    pub(super) async fn list_machines(&self) -> ProviderResult<Vec<Value>> {
         self.list_with_scale_sets(&self.compute_collection("virtualMachines"), "virtualMachines").await
     }
 
     /// A node's VM, with its instance view: by provider ID, or else by name or host name.
-    pub(super) async fn machine(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
+    pub(super) async fn find_machine(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
         let id = match &node.provider_id {
             Some(provider_id) => machine_id(provider_id)?.to_owned(),
             None => {
@@ -81,7 +81,7 @@ impl Azure {
                 let is_named = |machine: &Value, field| {
                     names.iter().any(|name| name.eq_ignore_ascii_case(machine.str_at(field)))
                 };
-                let mut found = self.machines().await?;
+                let mut found = self.list_machines().await?;
                 found.retain(|machine| {
                     is_named(machine, "/name") || is_named(machine, "/properties/osProfile/computerName")
                 });
@@ -97,13 +97,16 @@ impl Azure {
                 }
             }
         };
-        self.client.get(&format!("{}&$expand=instanceView", versioned(&id))).await
+        self.client.get(&format!("{}&$expand=instanceView", with_api_version(&id))).await
     }
 
     pub(super) async fn primary_interface(&self, machine: &Value) -> ProviderResult<Value> {
-        let id = primary(machine.array_at("/properties/networkProfile/networkInterfaces")).str_at("/id");
+        let id =
+            primary_entry(machine.array_at("/properties/networkProfile/networkInterfaces")).str_at("/id");
         let interface = if id.is_empty() { None } else { self.get(id).await? };
-        interface.ok_or_else(|| missing(&format!("the network interface of {}", machine.str_at("/name"))))
+        interface.ok_or_else(|| {
+            missing_resource_error(&format!("the network interface of {}", machine.str_at("/name")))
+        })
     }
 
     /// An interface's primary address, if it is in the cluster's virtual network.
@@ -141,7 +144,7 @@ impl Azure {
         {
             if let Some(address) = node.provider_id.as_ref().and_then(|id| known.get(&id.to_lowercase())) {
                 addresses.push(address.clone());
-            } else if let Some(machine) = self.machine(node).await? {
+            } else if let Some(machine) = self.find_machine(node).await? {
                 match self.primary_interface(&machine).await {
                     // The VM is being deleted.
                     Err(ProviderError::NotFound(_)) => {}
@@ -158,11 +161,11 @@ impl Azure {
 #[async_trait]
 impl Instances for Azure {
     async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.machine(node).await?.is_some())
+        Ok(self.find_machine(node).await?.is_some())
     }
 
     async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        let machine = self.machine(node).await?.unwrap_or_default();
+        let machine = self.find_machine(node).await?.unwrap_or_default();
         let is_off = |status: &Value| {
             matches!(
                 status.str_at("/code"),
@@ -173,8 +176,10 @@ impl Instances for Azure {
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let machine =
-            self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        let machine = self
+            .find_machine(node)
+            .await?
+            .ok_or_else(|| missing_resource_error(&format!("the VM of {}", node.name)))?;
         let interface = self.primary_interface(&machine).await?;
         let mut configurations: Vec<&Value> =
             interface.array_at("/properties/ipConfigurations").iter().collect();

@@ -79,11 +79,11 @@ impl Target<'_> {
         let mut is_changed = false;
         for (list, wanted) in [(FRONTENDS, &parts.frontends), (PROBES, &parts.probes), (RULES, &parts.rules)]
         {
-            is_changed |= replace(&mut properties[list], self.prefix, wanted);
+            is_changed |= replace_prefixed(&mut properties[list], self.prefix, wanted);
         }
         let is_used = POOL_USERS.iter().any(|list| properties[*list].to_string().contains(&self.pool));
         let pool = Vec::from_iter(is_used.then(|| json!({"name": self.pool})));
-        replace(&mut properties[POOLS], &self.pool, &pool) || is_changed
+        replace_prefixed(&mut properties[POOLS], &self.pool, &pool) || is_changed
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) fn is_empty(balancer: &Value) -> bool {
 }
 
 /// Makes `wanted` the entries whose names begin with `prefix`. Those that are already right stay as they are.
-fn replace(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
+fn replace_prefixed(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
     let mut entries = list.array_or_empty().to_vec();
     entries.retain(|entry| {
         !entry.str_at("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one))

@@ -11,7 +11,7 @@ use super::load_balancer_parts::{FRONTENDS, POOLS, Parts, Target, is_empty};
 use super::resource_manager::{Edit, has_failed};
 use super::security_rules::wanted_rules;
 use crate::provider::{Ingress, LoadBalancerSpec, LoadBalancers, ProviderError, ProviderResult, ServiceId};
-use crate::rest::client::foreign;
+use crate::rest::client::foreign_resource_error;
 use crate::rest::digest;
 use crate::rest::json::without_nulls;
 use crate::rest::service::{ingress, resource_prefix};
@@ -35,7 +35,7 @@ impl Azure {
             } else if self.owns(&balancer) || self.layout.is_load_balancer_named {
                 Ok(if is_changed || has_failed(&balancer) { Edit::Put(balancer) } else { Edit::Keep })
             } else if is_changed {
-                Err(foreign(&target.id))
+                Err(foreign_resource_error(&target.id))
             } else {
                 Ok(Edit::Keep)
             }

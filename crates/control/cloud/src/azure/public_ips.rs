@@ -8,9 +8,9 @@ use super::config::group_id;
 use super::exposure::Exposure;
 use super::resource_manager::{Edit, has_failed};
 use crate::provider::{ProviderError, ProviderResult, ServiceId};
-use crate::rest::client::{foreign, missing};
+use crate::rest::client::{foreign_resource_error, missing_resource_error};
 
-fn collection(group: &str) -> String {
+fn public_ips_path(group: &str) -> String {
     format!("{group}/providers/Microsoft.Network/publicIPAddresses")
 }
 
@@ -25,10 +25,10 @@ impl Azure {
         if exposure.address.or(exposure.address_name).is_some() {
             return self.find_public_ip(name, exposure).await;
         }
-        let id = format!("{}/{name}", collection(&self.layout.group));
+        let id = format!("{}/{name}", public_ips_path(&self.layout.group));
         let editor = |current: Option<&Value>| {
             let mut address = match current {
-                Some(current) if !self.owns(current) => return Err(foreign(&id)),
+                Some(current) if !self.owns(current) => return Err(foreign_resource_error(&id)),
                 Some(current) => {
                     let label = current["properties"]["dnsSettings"]["domainNameLabel"].as_str();
                     if label == exposure.dns_label && !has_failed(current) {
@@ -56,7 +56,7 @@ impl Azure {
     /// The existing address that the Service requests. It is never changed.
     async fn find_public_ip(&self, own_name: &str, exposure: &Exposure<'_>) -> ProviderResult<Value> {
         let group = exposure.address_group.map(|group| group_id(&self.layout.subscription, group));
-        let collection = collection(group.as_ref().unwrap_or(&self.layout.group));
+        let collection = public_ips_path(group.as_ref().unwrap_or(&self.layout.group));
         let mut candidates = match exposure.address_name {
             Some(name) => Vec::from_iter(self.get(&format!("{collection}/{name}")).await?),
             None => self.list_all(&collection).await?,
@@ -65,7 +65,8 @@ impl Azure {
             exposure.address.is_none_or(|address| found["properties"]["ipAddress"] == address)
         });
         let wanted = exposure.address.or(exposure.address_name).unwrap_or_default();
-        let found = candidates.pop().ok_or_else(|| missing(&format!("{wanted} in {collection}")))?;
+        let found =
+            candidates.pop().ok_or_else(|| missing_resource_error(&format!("{wanted} in {collection}")))?;
         if self.owns(&found) && found.str_at("/name") != own_name {
             return Err(ProviderError::Permanent(format!(
                 "the address {wanted} is deleted with the Service that it was created for: create an address yourself"
@@ -78,6 +79,6 @@ impl Azure {
         let editor = |current: Option<&Value>| {
             Ok(if current.is_some_and(|current| self.owns(current)) { Edit::Delete } else { Edit::Keep })
         };
-        self.modify(&format!("{}/{name}", collection(&self.layout.group)), &editor).await.map(drop)
+        self.modify(&format!("{}/{name}", public_ips_path(&self.layout.group)), &editor).await.map(drop)
     }
 }

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::Azure;
 use crate::provider::{ProviderError, ProviderResult};
 use crate::request::RequestError;
-use crate::rest::client::{Call, MAX_PAGES, foreign, too_many_pages};
-use crate::rest::errors::failure;
+use crate::rest::client::{Call, MAX_PAGES, foreign_resource_error, too_many_pages};
+use crate::rest::errors::parse_failure;
 use crate::rest::json::satisfies;
 
 /// The tag whose value is the name of the cluster that created a resource.
@@ -29,7 +29,7 @@ pub(super) enum Edit {
 pub(super) type Editor<'a> = &'a (dyn Fn(Option<&Value>) -> ProviderResult<Edit> + Sync);
 
 /// Appends the API version of a resource's type.
-pub(super) fn versioned(id: &str) -> String {
+pub(super) fn with_api_version(id: &str) -> String {
     let lower = id.to_ascii_lowercase();
     let kind: Vec<&str> = lower.split('/').skip(6).collect();
     let version = match kind[..] {
@@ -50,18 +50,18 @@ fn path_of(link: &str) -> ProviderResult<&str> {
     start.map(|start| &link[start..]).ok_or_else(invalid)
 }
 
-fn state(resource: &Value) -> &str {
+fn provisioning_state(resource: &Value) -> &str {
     resource.str_at("/properties/provisioningState")
 }
 
 /// Whether an operation on the resource is in progress. It already reads as that will leave it.
 pub(super) fn is_busy(resource: &Value) -> bool {
-    matches!(state(resource), "Creating" | "Updating" | "Deleting" | "Migrating")
+    matches!(provisioning_state(resource), "Creating" | "Updating" | "Deleting" | "Migrating")
 }
 
 /// Whether the last operation failed. The resource then reads as requested, but has to be written again.
 pub(super) fn has_failed(resource: &Value) -> bool {
-    matches!(state(resource), "Failed" | "Canceled")
+    matches!(provisioning_state(resource), "Failed" | "Canceled")
 }
 
 impl Azure {
@@ -78,20 +78,20 @@ impl Azure {
     }
 
     pub(super) async fn get(&self, id: &str) -> ProviderResult<Option<Value>> {
-        self.client.get(&versioned(id)).await
+        self.client.get(&with_api_version(id)).await
     }
 
     /// Reads a resource that the cluster is about to change.
     pub(super) async fn get_own(&self, id: &str) -> ProviderResult<Option<Value>> {
         match self.get(id).await? {
-            Some(resource) if !self.owns(&resource) => Err(foreign(id)),
+            Some(resource) if !self.owns(&resource) => Err(foreign_resource_error(id)),
             resource => Ok(resource),
         }
     }
 
     pub(super) async fn list_all(&self, collection: &str) -> ProviderResult<Vec<Value>> {
         let mut items = Vec::new();
-        let mut path = versioned(collection);
+        let mut path = with_api_version(collection);
         for _ in 0..MAX_PAGES {
             let page = self.client.send(&Call::new(Method::GET, &path, None)).await?.into_body();
             if !page["value"].is_array() {
@@ -114,7 +114,7 @@ impl Azure {
         body: Option<&Value>,
         precondition: Option<(&str, &str)>,
     ) -> ProviderResult<bool> {
-        let path = versioned(id);
+        let path = with_api_version(id);
         let call = Call { method, path: &path, body, precondition };
         let response = match self.client.send(&call).await {
             Err(RequestError { status: 412, .. }) if precondition.is_some() => return Ok(false),
@@ -125,15 +125,21 @@ impl Azure {
             let is_done = |response: &Response<Value>| {
                 matches!(response.body().str_at("/status"), "Succeeded" | "Failed" | "Canceled")
             };
-            let operation = self.client.wait(path_of(link)?, is_done).await?;
+            let operation = self.client.poll_operation(path_of(link)?, is_done).await?;
             if operation["status"] != "Succeeded" {
                 // An operation's error has no HTTP status; this one leads to a retry.
-                return Err(
-                    failure(&call.describe(), StatusCode::CONFLICT, &HeaderMap::new(), &operation).error
-                );
+                return Err(parse_failure(
+                    &call.describe(),
+                    StatusCode::CONFLICT,
+                    &HeaderMap::new(),
+                    &operation,
+                )
+                .error);
             }
         } else if let Some(link) = header("location").filter(|_| response.status() == StatusCode::ACCEPTED) {
-            self.client.wait(path_of(link)?, |response| response.status() != StatusCode::ACCEPTED).await?;
+            self.client
+                .poll_operation(path_of(link)?, |response| response.status() != StatusCode::ACCEPTED)
+                .await?;
         }
         Ok(true)
     }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Azure;
 use super::resource_manager::has_failed;
 use crate::provider::{NodeRef, ProviderError, ProviderResult, Route, Routes};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::digest;
 use crate::rest::json::{Fields, satisfies};
 
@@ -60,7 +60,8 @@ impl Routes for Azure {
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
         let node = NodeRef { provider_id: Some(route.provider_id.clone()), ..NodeRef::default() };
-        let machine = self.machine(&node).await?.ok_or_else(|| missing(&route.provider_id))?;
+        let machine =
+            self.find_machine(&node).await?.ok_or_else(|| missing_resource_error(&route.provider_id))?;
         let interface = self.primary_interface(&machine).await?;
         let refuse = |what: &str| {
             ProviderError::Permanent(format!("the interface {} {what}", interface.str_at("/name")))

@@ -6,10 +6,10 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::Gce;
-use super::compute::{matching, path_of};
+use super::compute::{list_filter, path_of};
 use super::exposure::Exposure;
 use crate::provider::{ProviderError, ProviderResult};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::digest;
 use crate::rest::json::{satisfies, without_nulls};
 
@@ -35,7 +35,7 @@ impl Gce {
         let collection = self.location.in_region("addresses");
         if let Some(name) = exposure.address_name {
             let path = format!("{collection}/{name}");
-            let found = self.client.get(&path).await?.ok_or_else(|| missing(&path))?;
+            let found = self.client.get(&path).await?.ok_or_else(|| missing_resource_error(&path))?;
             return self.check_reserved(found, exposure);
         }
         let subnet = exposure.subnet.or(self.location.subnetwork_name.as_deref());
@@ -57,12 +57,15 @@ impl Gce {
             return Ok(address.clone());
         }
         if let Some(requested) = exposure.address {
-            let reserved = self.list_all(&collection, &matching("address", requested)).await?;
+            let reserved = self.list_all(&collection, &list_filter("address", requested)).await?;
             if let Some(found) = reserved.into_iter().find(|found| found["address"] == requested) {
                 return self.check_reserved(found, exposure);
             }
             if !exposure.is_internal {
-                return Err(missing(&format!("a static address {requested} in {}", self.location.region)));
+                return Err(missing_resource_error(&format!(
+                    "a static address {requested} in {}",
+                    self.location.region
+                )));
             }
         }
         if exposure.is_internal {
@@ -77,7 +80,7 @@ impl Gce {
         if self.get_own(&path).await?.is_none() {
             self.write(Method::POST, &collection, Some(&wanted)).await?;
         }
-        self.get_own(&path).await?.ok_or_else(|| missing(&path))
+        self.get_own(&path).await?.ok_or_else(|| missing_resource_error(&path))
     }
 
     /// Checks an address that the Service names.

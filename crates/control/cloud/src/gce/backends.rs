@@ -32,7 +32,7 @@ impl Gce {
         for instance in self.instances_of(&nodes).await? {
             let zone = last_segment(instance.str_at("/zone"));
             if let Some(interface) =
-                self.interface(&instance).filter(|_| region_of(zone) == self.location.region)
+                self.cluster_interface(&instance).filter(|_| region_of(zone) == self.location.region)
             {
                 let place = (zone.to_owned(), path_of(interface.str_at("/subnetwork")).to_owned());
                 backends.entry(place).or_default().push(instance.str_at("/name").to_owned());

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::Gce;
 use crate::provider::{ProviderError, ProviderResult};
-use crate::request::form;
-use crate::rest::client::{Call, MAX_PAGES, foreign, too_many_pages};
-use crate::rest::errors::failure;
+use crate::request::encode_form;
+use crate::rest::client::{Call, MAX_PAGES, foreign_resource_error, too_many_pages};
+use crate::rest::errors::parse_failure;
 use crate::rest::json::{Fields, satisfies};
 use crate::rest::last_segment;
 
@@ -18,18 +18,18 @@ pub(super) fn path_of(link: &str) -> &str {
 }
 
 /// A list filter. The expression must match the whole field.
-pub(super) fn matching(field: &str, expression: &str) -> String {
+pub(super) fn list_filter(field: &str, expression: &str) -> String {
     format!("{field} eq \"{expression}\"")
 }
 
 impl Gce {
     /// The description of a resource that the cluster creates for `purpose`.
-    pub(super) fn mark(&self, purpose: &str) -> String {
+    pub(super) fn ownership_description(&self, purpose: &str) -> String {
         format!("Skiff cluster {:?}: {purpose}", self.cluster)
     }
 
     pub(super) fn owns(&self, resource: &Value) -> bool {
-        resource.str_at("/description").starts_with(&self.mark(""))
+        resource.str_at("/description").starts_with(&self.ownership_description(""))
     }
 
     /// All items of a list, which may be aggregated over zones. `filter` may be empty.
@@ -41,7 +41,7 @@ impl Gce {
         for _ in 0..MAX_PAGES {
             let mut query = vec![("maxResults", "500"), ("filter", filter), ("pageToken", token.as_str())];
             query.retain(|(_, value)| !value.is_empty());
-            let url = format!("{path}?{}", form(&query));
+            let url = format!("{path}?{}", encode_form(&query));
             let page = self.client.send(&Call::new(method.clone(), &url, None)).await?.into_body();
             let is_in_region = |scope: &Value| scope.str_or_empty().contains(&self.location.region);
             if page.is_null() || page.array_at("/unreachables").iter().any(is_in_region) {
@@ -61,7 +61,7 @@ impl Gce {
 
     /// The cluster's resources in a list whose names begin with `prefix`.
     pub(super) async fn list_own(&self, path: &str, prefix: &str) -> ProviderResult<Vec<Value>> {
-        let mut found = self.list_all(path, &matching("name", &format!("{prefix}.*"))).await?;
+        let mut found = self.list_all(path, &list_filter("name", &format!("{prefix}.*"))).await?;
         found.retain(|resource| resource.str_at("/name").starts_with(prefix) && self.owns(resource));
         Ok(found)
     }
@@ -71,7 +71,7 @@ impl Gce {
         let call = Call::new(method, path, body);
         let mut operation = self.client.send(&call).await?.into_body();
         if operation["status"] != "DONE" {
-            operation = self.finish(&operation).await?;
+            operation = self.wait_for_operation(&operation).await?;
         }
         if operation["error"].is_null() {
             return Ok(());
@@ -79,15 +79,15 @@ impl Gce {
         let status = u16::try_from(operation.i64_at("/httpErrorStatusCode")).ok();
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Err(failure(&call.describe(), status, &HeaderMap::new(), &operation).error)
+        Err(parse_failure(&call.describe(), status, &HeaderMap::new(), &operation).error)
     }
 
-    async fn finish(&self, operation: &Value) -> ProviderResult<Value> {
+    async fn wait_for_operation(&self, operation: &Value) -> ProviderResult<Value> {
         let path = path_of(operation.str_at("/selfLink"));
         if !path.starts_with("projects/") {
             return Err(ProviderError::Transient("the response to a write is not an operation".to_owned()));
         }
-        self.client.wait(path, |response| response.body()["status"] == "DONE").await
+        self.client.poll_operation(path, |response| response.body()["status"] == "DONE").await
     }
 
     /// Waits for the operations in `project` on resources whose names begin with `prefix`. A resource that was requested
@@ -97,7 +97,7 @@ impl Gce {
             self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await?
         {
             if last_segment(operation.str_at("/targetLink")).starts_with(prefix) {
-                self.finish(&operation).await?;
+                self.wait_for_operation(&operation).await?;
             }
         }
         Ok(())
@@ -106,7 +106,7 @@ impl Gce {
     /// Reads a resource that the cluster is about to change.
     pub(super) async fn get_own(&self, path: &str) -> ProviderResult<Option<Value>> {
         match self.client.get(path).await? {
-            Some(resource) if !self.owns(&resource) => Err(foreign(path)),
+            Some(resource) if !self.owns(&resource) => Err(foreign_resource_error(path)),
             resource => Ok(resource),
         }
     }

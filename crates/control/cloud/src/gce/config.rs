@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::identity::{GoogleIdentity, read_metadata};
-use crate::environment::{Environment, SettingError, endpoint};
+use crate::environment::{Environment, SettingError, validate_endpoint};
 use crate::request::HttpClient;
 use crate::rest::settings::Settings;
 use crate::rest::{is_name, last_segment};
@@ -72,10 +72,11 @@ impl Config {
         let mut settings = parse(file)?;
         let http = HttpClient::new(settings.text("ca-bundle").map(PathBuf::from).as_deref())?;
         let api = settings.text("api-endpoint");
-        let api = endpoint("api-endpoint", api.as_deref(), "https://compute.googleapis.com/compute/v1")?;
+        let api =
+            validate_endpoint("api-endpoint", api.as_deref(), "https://compute.googleapis.com/compute/v1")?;
         let host = environment.var("GCE_METADATA_HOST").map(|host| format!("http://{host}"));
         let metadata = settings.text("metadata-endpoint").or(host);
-        let metadata = endpoint("metadata-endpoint", metadata.as_deref(), "http://169.254.169.254")?;
+        let metadata = validate_endpoint("metadata-endpoint", metadata.as_deref(), "http://169.254.169.254")?;
         // This value selects the application default credentials, which Skiff always uses.
         settings.choice("token-url", &["nil"])?;
         settings.choice("stack-type", &["IPV4"])?;
@@ -88,7 +89,7 @@ impl Config {
         let network = name_or_url(&mut settings, "network-name", &mut network_project)?;
         let subnetwork_name = name_or_url(&mut settings, "subnetwork-name", &mut network_project)?;
         let node_tags = settings.all("node-tags");
-        settings.finish(&WITHOUT_EFFECT)?;
+        settings.reject_unknown(&WITHOUT_EFFECT)?;
 
         let project = or_discover(project, "project-id", &http, &metadata, "project/project-id").await?;
         let zone = or_discover(zone, "local-zone", &http, &metadata, "instance/zone").await?;

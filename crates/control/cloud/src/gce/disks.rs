@@ -10,8 +10,8 @@ use super::instances::instance_name;
 use super::{Gce, PROVISIONER};
 use crate::environment::SettingError;
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
-use crate::request::form;
-use crate::rest::client::missing;
+use crate::request::encode_form;
+use crate::rest::client::missing_resource_error;
 use crate::rest::json::{Fields, without_nulls};
 use crate::rest::settings::Settings;
 use crate::rest::{is_name, last_segment};
@@ -55,7 +55,7 @@ impl Gce {
         parameters.choice("replication-type", &["none"])?;
         let int64 = |number: Option<u32>| number.map(|number| number.to_string());
         Ok(without_nulls(json!({
-            "name": spec.name, "description": self.mark(&format!("PersistentVolumeClaim {}", spec.claim)),
+            "name": spec.name, "description": self.ownership_description(&format!("PersistentVolumeClaim {}", spec.claim)),
             "type": format!("projects/{}/zones/{zone}/diskTypes/{kind}", self.location.project),
             "sizeGb": spec.gibibytes.to_string(), "labels": parameters.pairs("labels")?,
             "provisionedIops": int64(parameters.number("provisioned-iops-on-create", "")?),
@@ -75,12 +75,12 @@ impl Gce {
     /// A node's instance, once an attach or detach that was requested before a crash has ended.
     async fn idle_instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
         self.finish_operations(&self.location.project, instance_name(node)).await?;
-        self.instance(node).await
+        self.find_instance(node).await
     }
 
     /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
-    async fn disk(&self, handle: &str) -> ProviderResult<Value> {
-        self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    async fn get_disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing_resource_error(handle))
     }
 }
 
@@ -103,7 +103,7 @@ impl Volumes for Gce {
                 if self.get_own(&handle).await?.is_none() {
                     self.write(Method::POST, &collection, Some(&wanted)).await?;
                 }
-                self.disk(&handle).await?
+                self.get_disk(&handle).await?
             }
         };
         match disk.str_at("/status") {
@@ -135,8 +135,9 @@ impl Volumes for Gce {
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
         let instance = self.idle_instance(node).await?;
-        let instance = instance.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
-        let disk = self.disk(handle).await?;
+        let instance =
+            instance.ok_or_else(|| missing_resource_error(&format!("the instance of {}", node.name)))?;
+        let disk = self.get_disk(handle).await?;
         let attached = device_name(&instance, handle);
         if attached.is_none() {
             check_unused(&disk)?;
@@ -155,7 +156,7 @@ impl Volumes for Gce {
             let path = format!(
                 "{}/detachDisk?{}",
                 path_of(instance.str_at("/selfLink")),
-                form(&[("deviceName", device)])
+                encode_form(&[("deviceName", device)])
             );
             self.write(Method::POST, &path, None).await?;
         }
@@ -164,7 +165,7 @@ impl Volumes for Gce {
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
         self.finish_operations(&self.location.project, last_segment(check_handle(handle)?)).await?;
-        let size = self.disk(handle).await?.i64_at("/sizeGb");
+        let size = self.get_disk(handle).await?.i64_at("/sizeGb");
         if size < gibibytes {
             let body = json!({"sizeGb": gibibytes.to_string()});
             self.write(Method::POST, &format!("{handle}/resize"), Some(&body)).await?;

@@ -2,7 +2,7 @@
 
 use crate::provider::{LoadBalancerSpec, ProviderResult};
 use crate::rest::service::{
-    self, annotation, check_protocols, flag_annotation, invalid, ipv4, name_annotation,
+    self, annotation, check_protocols, flag_annotation, invalid_value, name_annotation, validate_ipv4,
 };
 
 const TYPES: [&str; 2] = ["networking.gke.io/load-balancer-type", "cloud.google.com/load-balancer-type"];
@@ -37,14 +37,14 @@ impl<'a> Exposure<'a> {
         let is_internal = scheme(spec) == "INTERNAL";
         let tier = annotation(spec, TIER).map(|value| {
             let tier = ["PREMIUM", "STANDARD"].into_iter().find(|tier| tier.eq_ignore_ascii_case(value));
-            tier.ok_or_else(|| invalid(TIER, value, "Premium or Standard"))
+            tier.ok_or_else(|| invalid_value(TIER, value, "Premium or Standard"))
         });
         Ok(Self {
             is_internal,
             subnet: name_annotation(spec, SUBNET)?.filter(|_| is_internal),
             global_access: flag_annotation(spec, GLOBAL_ACCESS)? && is_internal,
             tier: tier.transpose()?.filter(|_| !is_internal),
-            address: ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?,
+            address: validate_ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?,
             address_name: name_annotation(spec, ADDRESS_NAME)?,
         })
     }

@@ -11,12 +11,12 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use crate::environment::{SettingError, endpoint};
+use crate::environment::{SettingError, validate_endpoint};
 use crate::provider::{ProviderError, ProviderResult};
 use crate::refresh::Expiring;
 use crate::request::HttpClient;
 use crate::rest::json::Fields;
-use crate::rest::token::{self, Identity, fetch, grant, read_secret};
+use crate::rest::token::{self, Identity, fetch, post_grant, read_secret};
 
 const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 /// The lifetime of a signed assertion, in seconds.
@@ -53,14 +53,14 @@ impl Identity for GoogleIdentity {
             ),
             Self::File(path) => match Credentials::read(path)? {
                 Credentials::ServiceAccount { file, key } => {
-                    let assertion = assertion(&file, &key, clock.now().as_second())?;
+                    let assertion = signed_assertion(&file, &key, clock.now().as_second())?;
                     let fields = [
                         ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
                         ("assertion", &assertion),
                     ];
-                    grant(http, clock, file.str_at("/token_uri"), &fields).await
+                    post_grant(http, clock, file.str_at("/token_uri"), &fields).await
                 }
-                Credentials::ExternalAccount(file) => federate(http, clock, &file).await,
+                Credentials::ExternalAccount(file) => exchange_federated_token(http, clock, &file).await,
             },
         }
     }
@@ -75,7 +75,7 @@ impl Credentials {
         let invalid = |what: &str| ProviderError::Unauthenticated(format!("{path}: {what}"));
         let file: Value = serde_json::from_str(&read_secret(path)?).map_err(|_| invalid("it is not JSON"))?;
         let check_url = |field: &str| {
-            endpoint(field, file[field].as_str(), "").map_err(|error| invalid(&error.to_string()))
+            validate_endpoint(field, file[field].as_str(), "").map_err(|error| invalid(&error.to_string()))
         };
         match file.str_at("/type") {
             "service_account" => {
@@ -100,7 +100,7 @@ impl Credentials {
 }
 
 /// The signed JWT that a service account exchanges for a token.
-fn assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String> {
+fn signed_assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String> {
     let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.str_at("/private_key_id")});
     let claims = json!({
         "iss": file.str_at("/client_email"), "aud": file.str_at("/token_uri"), "scope": SCOPE,
@@ -117,7 +117,11 @@ fn assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String>
 }
 
 /// Exchanges another identity provider's token, and then impersonates a service account if the file names one.
-async fn federate(http: &HttpClient, clock: &Clock, file: &Value) -> ProviderResult<Expiring<String>> {
+async fn exchange_federated_token(
+    http: &HttpClient,
+    clock: &Clock,
+    file: &Value,
+) -> ProviderResult<Expiring<String>> {
     let subject = subject_token(http, &file["credential_source"]).await?;
     let fields = [
         ("grant_type", "urn:ietf:params:oauth:grant-type:token-exchange"),
@@ -127,7 +131,7 @@ async fn federate(http: &HttpClient, clock: &Clock, file: &Value) -> ProviderRes
         ("subject_token_type", file.str_at("/subject_token_type")),
         ("subject_token", &subject),
     ];
-    let federated = grant(http, clock, file.str_at("/token_url"), &fields).await?;
+    let federated = post_grant(http, clock, file.str_at("/token_url"), &fields).await?;
     let url = file.str_at("/service_account_impersonation_url");
     if url.is_empty() {
         return Ok(federated);

@@ -5,10 +5,10 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::Gce;
-use super::compute::{matching, path_of};
+use super::compute::{list_filter, path_of};
 use super::config::region_of;
 use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::{is_name, last_segment};
 
 /// How many instances one request looks up. Each can have 512 kB of metadata.
@@ -44,7 +44,7 @@ pub(super) fn instance_name(node: &NodeRef) -> &str {
 
 impl Gce {
     /// The instance's interface in the cluster's network.
-    pub(super) fn interface<'a>(&self, instance: &'a Value) -> Option<&'a Value> {
+    pub(super) fn cluster_interface<'a>(&self, instance: &'a Value) -> Option<&'a Value> {
         let network = self.location.network();
         instance
             .array_at("/networkInterfaces")
@@ -52,7 +52,7 @@ impl Gce {
             .find(|interface| path_of(interface.str_at("/network")) == network)
     }
 
-    pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
+    pub(super) async fn find_instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
         if let Some(id) = &node.provider_id {
             return self.client.get(&instance_path(id)?).await;
         }
@@ -78,14 +78,15 @@ impl Gce {
             if names.is_empty() {
                 continue;
             }
-            let filter = matching("name", &names.join("|"));
+            let filter = list_filter("name", &names.join("|"));
             for instance in self.list_all(&self.location.aggregated("instances"), &filter).await? {
                 let is_of = |node: &&NodeRef| match &node.provider_id {
                     Some(id) => {
                         instance_path(id).is_ok_and(|path| path == path_of(instance.str_at("/selfLink")))
                     }
                     None => {
-                        instance.str_at("/name") == instance_name(node) && self.interface(&instance).is_some()
+                        instance.str_at("/name") == instance_name(node)
+                            && self.cluster_interface(&instance).is_some()
                     }
                 };
                 if nodes.iter().any(is_of) {
@@ -100,17 +101,18 @@ impl Gce {
 #[async_trait]
 impl Instances for Gce {
     async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.instance(node).await?.is_some())
+        Ok(self.find_instance(node).await?.is_some())
     }
 
     async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        let instance = self.instance(node).await?.unwrap_or_default();
+        let instance = self.find_instance(node).await?.unwrap_or_default();
         Ok(matches!(instance.str_at("/status"), "STOPPED" | "SUSPENDED" | "TERMINATED"))
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let instance = self.instance(node).await?;
-        let instance = instance.ok_or_else(|| missing(&format!("instance {}", instance_name(node))))?;
+        let instance = self.find_instance(node).await?;
+        let instance =
+            instance.ok_or_else(|| missing_resource_error(&format!("instance {}", instance_name(node))))?;
         let mut addresses = Vec::new();
         for interface in instance.array_at("/networkInterfaces") {
             let external = interface

@@ -32,7 +32,7 @@ struct Balancer<'a> {
 
 impl<'a> Balancer<'a> {
     fn of(gce: &'a Gce, service: &ServiceId) -> Self {
-        let mark = gce.mark(&format!("Service {}", service.key));
+        let mark = gce.ownership_description(&format!("Service {}", service.key));
         Self { gce, prefix: resource_prefix(&gce.cluster, service), mark }
     }
 
@@ -40,11 +40,11 @@ impl<'a> Balancer<'a> {
         format!("{}-{}", self.prefix, suffix.to_ascii_lowercase())
     }
 
-    fn regional(&self, kind: &str, suffix: &str) -> String {
+    fn regional_path(&self, kind: &str, suffix: &str) -> String {
         self.gce.location.in_region(&format!("{kind}/{}", self.name(suffix)))
     }
 
-    fn firewall(&self, suffix: &str) -> String {
+    fn firewall_path(&self, suffix: &str) -> String {
         self.gce.location.in_network_project(&format!("firewalls/{}", self.name(suffix)))
     }
 
@@ -52,7 +52,7 @@ impl<'a> Balancer<'a> {
         let gce = self.gce;
         // This comes before validation, so that a Service that has become internal does not stay public.
         for protocol in PROTOCOLS {
-            if let Some(service) = gce.get_own(&self.regional("backendServices", protocol)).await?
+            if let Some(service) = gce.get_own(&self.regional_path("backendServices", protocol)).await?
                 && (service["loadBalancingScheme"] != scheme(spec) || ports(spec, protocol).is_empty())
             {
                 self.remove_protocol(protocol).await?;
@@ -90,7 +90,7 @@ impl<'a> Balancer<'a> {
         if spec.source_ranges.is_empty() {
             return Ok(());
         }
-        let Some(rule) = self.gce.get_own(&self.firewall("clients")).await? else { return Ok(()) };
+        let Some(rule) = self.gce.get_own(&self.firewall_path("clients")).await? else { return Ok(()) };
         self.ensure_firewalls(spec, rule.str_at("/destinationRanges/0")).await
     }
 
@@ -112,7 +112,7 @@ impl<'a> Balancer<'a> {
         {
             // A rule without sources would admit every client.
             if sources.array_or_empty().is_empty() {
-                self.gce.remove(&self.firewall(suffix)).await?;
+                self.gce.remove(&self.firewall_path(suffix)).await?;
                 continue;
             }
             let location = &self.gce.location;
@@ -136,7 +136,7 @@ impl<'a> Balancer<'a> {
             groups.iter().map(|group| json!({"group": group, "balancingMode": "CONNECTION"})).collect();
         let service = json!({
             "name": self.name(protocol), "description": self.mark, "protocol": protocol,
-            "loadBalancingScheme": scheme(spec), "healthChecks": [self.regional("healthChecks", "health")],
+            "loadBalancingScheme": scheme(spec), "healthChecks": [self.regional_path("healthChecks", "health")],
             "network": (scheme(spec) == "INTERNAL").then(|| self.gce.location.network()),
             "sessionAffinity": if spec.client_affinity { "CLIENT_IP" } else { "NONE" }, "backends": backends,
         });
@@ -155,7 +155,7 @@ impl<'a> Balancer<'a> {
         let mut rule = json!({
             "name": self.name(protocol), "description": self.mark, "loadBalancingScheme": scheme(spec),
             "IPAddress": address["address"], "IPProtocol": protocol,
-            "backendService": self.regional("backendServices", protocol),
+            "backendService": self.regional_path("backendServices", protocol),
         });
         if is_internal {
             rule["network"] = gce.location.network().into();
@@ -173,7 +173,7 @@ impl<'a> Balancer<'a> {
             _ if ports.len() > MAX_LISTED_PORTS => rule["allPorts"] = true.into(),
             _ => rule["ports"] = ports.iter().map(u16::to_string).collect(),
         }
-        match gce.get_own(&self.regional("forwardingRules", protocol)).await? {
+        match gce.get_own(&self.regional_path("forwardingRules", protocol)).await? {
             Some(existing) if satisfies(&existing, &rule) => return Ok(()),
             Some(existing) => gce.remove_found(&existing).await?,
             None => {}
@@ -183,7 +183,7 @@ impl<'a> Balancer<'a> {
 
     async fn remove_protocol(&self, protocol: &str) -> ProviderResult<()> {
         for kind in ["forwardingRules", "backendServices"] {
-            self.gce.remove(&self.regional(kind, protocol)).await?;
+            self.gce.remove(&self.regional_path(kind, protocol)).await?;
         }
         Ok(())
     }
@@ -199,9 +199,11 @@ impl<'a> Balancer<'a> {
             self.remove_protocol(protocol).await?;
         }
         gce.remove_groups(&self.prefix, &[]).await?;
-        for path in
-            [self.regional("healthChecks", "health"), self.firewall("clients"), self.firewall("health")]
-        {
+        for path in [
+            self.regional_path("healthChecks", "health"),
+            self.firewall_path("clients"),
+            self.firewall_path("health"),
+        ] {
             gce.remove(&path).await?;
         }
         for address in gce.own_addresses(&self.prefix).await? {

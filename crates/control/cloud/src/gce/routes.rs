@@ -6,10 +6,10 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::Gce;
-use super::compute::{matching, path_of};
+use super::compute::{list_filter, path_of};
 use super::instances::{instance_path, provider_id};
 use crate::provider::{ProviderError, ProviderResult, Route, Routes};
-use crate::rest::client::missing;
+use crate::rest::client::missing_resource_error;
 use crate::rest::digest;
 use crate::rest::json::Fields;
 
@@ -48,14 +48,14 @@ impl Routes for Gce {
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
         let next_hop = instance_path(&route.provider_id)?;
-        let instance = self.client.get(&next_hop).await?.ok_or_else(|| missing(&next_hop))?;
+        let instance = self.client.get(&next_hop).await?.ok_or_else(|| missing_resource_error(&next_hop))?;
         if !instance.is_true_at("/canIpForward") {
             return Err(ProviderError::Permanent(format!(
                 "{next_hop} drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false"
             )));
         }
         let mut exists = false;
-        for found in self.network_routes(&matching("destRange", &route.cidr)).await? {
+        for found in self.network_routes(&list_filter("destRange", &route.cidr)).await? {
             if found.str_at("/destRange") != route.cidr {
                 continue;
             }
@@ -76,7 +76,7 @@ impl Routes for Gce {
             return Ok(());
         }
         let wanted = json!({
-            "name": self.route_name(&route.cidr), "description": self.mark("pod CIDR"), "priority": PRIORITY,
+            "name": self.route_name(&route.cidr), "description": self.ownership_description("pod CIDR"), "priority": PRIORITY,
             "network": self.location.network(), "destRange": route.cidr, "nextHopInstance": next_hop,
         });
         self.write(Method::POST, &self.location.in_network_project("routes"), Some(&wanted)).await

@@ -68,7 +68,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
                     let note = format!("Error syncing node with its instance: {error}");
                     controller.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
                 }
-                controller.retries.settle(&name, result)
+                controller.retries.next_step(&name, result)
             }
         });
     });

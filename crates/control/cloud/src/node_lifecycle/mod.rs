@@ -69,7 +69,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             let controller = controller.clone();
             async move {
                 let result = controller.reconcile(&name).await;
-                controller.retries.settle(&name, result)
+                controller.retries.next_step(&name, result)
             }
         });
     });
@@ -83,8 +83,11 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let instance =
-            if plan::needs_check(&node) { self.look(&node).await } else { Ok(InstanceState::NotQueried) };
+        let instance = if plan::needs_check(&node) {
+            self.instance_state(&node).await
+        } else {
+            Ok(InstanceState::NotQueried)
+        };
         let instance = instance.inspect_err(|error| {
             let note = format!("Error checking whether the node's instance exists: {error}");
             self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
@@ -103,7 +106,7 @@ impl Controller {
             Action::Nothing => Ok(Next::Done),
             Action::Recheck => Ok(Next::After(self.period)),
             Action::Delete => {
-                self.delete(&node, name).await?;
+                self.delete_node(&node, name).await?;
                 self.missing_since().remove(&uid);
                 Ok(Next::Done)
             }
@@ -118,7 +121,7 @@ impl Controller {
         }
     }
 
-    async fn look(&self, node: &Node) -> Result<InstanceState, ReconcileError> {
+    async fn instance_state(&self, node: &Node) -> Result<InstanceState, ReconcileError> {
         let Some(instances) = self.provider.instances() else { return Ok(InstanceState::NotQueried) };
         let node = node_ref(node);
         if !instances.exists(&node).await? {
@@ -127,7 +130,7 @@ impl Controller {
         Ok(if instances.is_shut_down(&node).await? { InstanceState::Off } else { InstanceState::On })
     }
 
-    async fn delete(&self, node: &Node, name: &str) -> Result<(), ReconcileError> {
+    async fn delete_node(&self, node: &Node, name: &str) -> Result<(), ReconcileError> {
         let note = format!("Deleting node {name} because it does not exist in the cloud provider");
         self.events.event(&reference(node), EventType::Normal, "DeletingNode", note);
         // Do not delete a new Node of the same name.

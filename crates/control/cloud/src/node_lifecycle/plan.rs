@@ -47,11 +47,11 @@ pub(super) fn plan(node: &Node, instance: InstanceState, was_missing: bool) -> A
         InstanceState::Off if !tainted => {
             let mut all: Vec<Value> = taints(node).iter().map(|taint| json!(taint)).collect();
             all.push(json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}));
-            change(node, &all)
+            patch_taints(node, &all)
         }
         InstanceState::NotQueried | InstanceState::On if tainted => {
             let kept = taints(node).iter().filter(|taint| taint.key != SHUTDOWN_TAINT);
-            change(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
+            patch_taints(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
         }
         InstanceState::NotQueried => Action::Nothing,
         InstanceState::On | InstanceState::Off => Action::Recheck,
@@ -59,7 +59,7 @@ pub(super) fn plan(node: &Node, instance: InstanceState, was_missing: bool) -> A
 }
 
 /// The patch replaces the taints, so it is conditional on the resourceVersion.
-fn change(node: &Node, taints: &[Value]) -> Action {
+fn patch_taints(node: &Node, taints: &[Value]) -> Action {
     Action::Taint(json!({
         "metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints},
     }))

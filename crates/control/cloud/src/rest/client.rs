@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use super::errors::failure;
+use super::errors::parse_failure;
 use super::token::Identity;
 use crate::environment::Environment;
 use crate::provider::{ProviderError, ProviderResult};
@@ -81,7 +81,7 @@ impl RestClient {
         Box::pin(async move {
             let mut is_renewed = false;
             loop {
-                match retry(&self.entropy, call.method == Method::GET, || self.attempt(call)).await {
+                match retry(&self.entropy, call.method == Method::GET, || self.send_once(call)).await {
                     // The token was revoked or expired early, and `attempt` has dropped it.
                     Err(RequestError { status: 401, .. }) if !is_renewed => is_renewed = true,
                     result => return result,
@@ -101,7 +101,7 @@ impl RestClient {
     }
 
     /// Polls an operation until `is_done`, and returns the last response. `Retry-After` sets the pace.
-    pub(crate) async fn wait(
+    pub(crate) async fn poll_operation(
         &self,
         path: &str,
         is_done: fn(&Response<Value>) -> bool,
@@ -127,7 +127,7 @@ impl RestClient {
         }
     }
 
-    async fn attempt(&self, call: &Call<'_>) -> Result<Response<Value>, RequestError> {
+    async fn send_once(&self, call: &Call<'_>) -> Result<Response<Value>, RequestError> {
         let operation = call.describe();
         let token = self.tokens.get(self.identity.token(&self.http, &self.clock)).await?;
         let path = utf8_percent_encode(call.path.trim_start_matches('/'), ESCAPED);
@@ -150,7 +150,7 @@ impl RestClient {
             if head.status == http::StatusCode::UNAUTHORIZED {
                 self.tokens.invalidate();
             }
-            return Err(failure(&operation, head.status, &head.headers, &body.unwrap_or_default()));
+            return Err(parse_failure(&operation, head.status, &head.headers, &body.unwrap_or_default()));
         }
         if body.is_none() && !matches!(bytes.trim_ascii(), b"" | b"null") {
             return Err(
@@ -172,11 +172,11 @@ pub(crate) fn too_many_pages(path: &str) -> ProviderError {
 }
 
 /// The error for a resource that a call needs.
-pub(crate) fn missing(path: &str) -> ProviderError {
+pub(crate) fn missing_resource_error(path: &str) -> ProviderError {
     ProviderError::NotFound(path.to_owned())
 }
 
 /// The error for a resource that has the name of one of the cluster's, but not its mark.
-pub(crate) fn foreign(path: &str) -> ProviderError {
+pub(crate) fn foreign_resource_error(path: &str) -> ProviderError {
     ProviderError::Permanent(format!("{path} was not created by this cluster, and is left unchanged"))
 }

@@ -18,7 +18,7 @@ const TRANSIENT_CODES: [&str; 6] = [
 ];
 
 /// The error in `body`, which is a failed response or a failed operation.
-pub(crate) fn failure(
+pub(crate) fn parse_failure(
     operation: &str,
     status: StatusCode,
     headers: &HeaderMap,
@@ -93,7 +93,7 @@ mod tests {
             (401, azure("ExpiredAuthenticationToken", "m"), "Unauthenticated"),
         ] {
             let status = StatusCode::from_u16(status).expect("a status");
-            let error = failure("GET x", status, &HeaderMap::new(), &body).error;
+            let error = parse_failure("GET x", status, &HeaderMap::new(), &body).error;
             assert!(format!("{error:?}").starts_with(expected), "{body}: {error:?}");
         }
     }

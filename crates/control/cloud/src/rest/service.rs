@@ -25,34 +25,36 @@ pub(crate) fn annotation<'a>(spec: &'a LoadBalancerSpec, name: &str) -> Option<&
 }
 
 /// The error for a field or an annotation.
-pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ProviderError {
+pub(crate) fn invalid_value(name: &str, value: &str, expected: &str) -> ProviderError {
     ProviderError::Permanent(printable(&format!("{name} must be {expected}, not {value:?}")))
 }
 
 /// An annotation that names a resource.
 pub(crate) fn name_annotation<'a>(spec: &'a LoadBalancerSpec, name: &str) -> ProviderResult<Option<&'a str>> {
     match annotation(spec, name) {
-        Some(value) if !is_name(value) => Err(invalid(name, value, "one name")),
+        Some(value) if !is_name(value) => Err(invalid_value(name, value, "one name")),
         value => Ok(value),
     }
 }
 
 pub(crate) fn flag_annotation(spec: &LoadBalancerSpec, name: &str) -> ProviderResult<bool> {
     let Some(value) = annotation(spec, name) else { return Ok(false) };
-    value.to_ascii_lowercase().parse().map_err(|_| invalid(name, value, "true or false"))
+    value.to_ascii_lowercase().parse().map_err(|_| invalid_value(name, value, "true or false"))
 }
 
 /// Validates a requested address.
-pub(crate) fn ipv4<'a>(name: &str, value: Option<&'a str>) -> ProviderResult<Option<&'a str>> {
+pub(crate) fn validate_ipv4<'a>(name: &str, value: Option<&'a str>) -> ProviderResult<Option<&'a str>> {
     match value {
-        Some(value) if value.parse::<Ipv4Addr>().is_err() => Err(invalid(name, value, "an IPv4 address")),
+        Some(value) if value.parse::<Ipv4Addr>().is_err() => {
+            Err(invalid_value(name, value, "an IPv4 address"))
+        }
         value => Ok(value),
     }
 }
 
 pub(crate) fn check_protocols(spec: &LoadBalancerSpec) -> ProviderResult<()> {
     match spec.ports.iter().find(|port| !PROTOCOLS.contains(&port.protocol.as_str())) {
-        Some(port) => Err(invalid("spec.ports[].protocol", &port.protocol, "TCP or UDP")),
+        Some(port) => Err(invalid_value("spec.ports[].protocol", &port.protocol, "TCP or UDP")),
         None => Ok(()),
     }
 }

@@ -21,7 +21,7 @@ impl Settings {
         for (name, value) in parameters.iter() {
             settings.add(name, value);
         }
-        let result = read(&mut settings).and_then(|result| settings.finish(&[]).map(|()| result));
+        let result = read(&mut settings).and_then(|result| settings.reject_unknown(&[]).map(|()| result));
         result
             .map_err(|error| ProviderError::Permanent(printable(&format!("StorageClass parameter {error}"))))
     }
@@ -102,7 +102,7 @@ impl Settings {
 
     /// Fails on the first setting that was not taken. Those whose name contains one of `without_effect` (in lower case) only
     /// tune the vendor's own program, and are logged.
-    pub(crate) fn finish(self, without_effect: &[&str]) -> Result<(), SettingError> {
+    pub(crate) fn reject_unknown(self, without_effect: &[&str]) -> Result<(), SettingError> {
         for (name, _) in self.0 {
             let lower = name.to_ascii_lowercase();
             if !without_effect.iter().any(|part| lower.contains(part)) {

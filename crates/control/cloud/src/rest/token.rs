@@ -14,7 +14,7 @@ use super::json::Fields;
 use crate::environment::read_file;
 use crate::provider::{ProviderError, ProviderResult};
 use crate::refresh::Expiring;
-use crate::request::{HttpClient, classify, form};
+use crate::request::{HttpClient, classify, encode_form};
 
 /// The longest that a token is trusted to last, in seconds.
 const MAX_LIFETIME: i64 = 24 * 3600;
@@ -63,14 +63,14 @@ pub(crate) async fn fetch(
 }
 
 /// Posts an OAuth 2.0 grant.
-pub(crate) async fn grant(
+pub(crate) async fn post_grant(
     http: &HttpClient,
     clock: &Clock,
     url: &str,
     fields: &[(&str, &str)],
 ) -> ProviderResult<Expiring<String>> {
     let headers = [("Content-Type", "application/x-www-form-urlencoded")];
-    parse(&fetch(http, url, &headers, Some(form(fields))).await?, clock)
+    parse(&fetch(http, url, &headers, Some(encode_form(fields))).await?, clock)
 }
 
 /// Reads an OAuth 2.0 token response, or that of Google's `generateAccessToken`.

@@ -66,7 +66,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             let controller = controller.clone();
             async move {
                 let result = controller.reconcile().await;
-                controller.retries.settle(key, result)
+                controller.retries.next_step(key, result)
             }
         });
     });
@@ -106,7 +106,7 @@ impl Controller {
                     node_failure = Some(error);
                 }
             }
-            self.mark(node, node_failure.is_none()).await?;
+            self.set_network_condition(node, node_failure.is_none()).await?;
             failed = node_failure.or(failed);
         }
         match failed {
@@ -116,8 +116,8 @@ impl Controller {
     }
 
     /// Sets the node's `NetworkUnavailable` condition.
-    async fn mark(&self, node: &Node, available: bool) -> Result<(), ReconcileError> {
-        let Some(change) = plan::condition(node, available, self.clock.now()) else { return Ok(()) };
+    async fn set_network_condition(&self, node: &Node, available: bool) -> Result<(), ReconcileError> {
+        let Some(change) = plan::condition_patch(node, available, self.clock.now()) else { return Ok(()) };
         match self.api.patch_status(name(node), &PatchParams::default(), &Patch::Strategic(change)).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),

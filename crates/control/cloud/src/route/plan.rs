@@ -73,7 +73,7 @@ pub(super) fn is_available(node: &Node) -> Option<bool> {
 }
 
 /// The strategic merge patch for the condition, if it is to change.
-pub(super) fn condition(node: &Node, available: bool, now: Timestamp) -> Option<Value> {
+pub(super) fn condition_patch(node: &Node, available: bool, now: Timestamp) -> Option<Value> {
     if is_available(node) == Some(available) {
         return None;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{condition, plan};
+use super::plan::{condition_patch, plan};
 use crate::provider::Route;
 
 fn node(name: &str, machine: &str, cidr: &str) -> Arc<Node> {
@@ -50,9 +50,12 @@ fn nodes_without_machine_or_range_are_left_alone() {
 fn the_condition_is_written_when_it_changes() {
     let now = "2026-03-01T12:00:00Z".parse().expect("a literal");
     let mut it = Node::clone(&node("a", "i-a", "10.42.0.0/24"));
-    let change = condition(&it, true, now).expect("a change");
+    let change = condition_patch(&it, true, now).expect("a change");
     assert_eq!(change["status"]["conditions"][0]["reason"], "RouteCreated");
     it.status = serde_json::from_value(change["status"].clone()).expect("a status");
-    assert_eq!(condition(&it, true, now), None);
-    assert_eq!(condition(&it, false, now).expect("a change")["status"]["conditions"][0]["status"], "True");
+    assert_eq!(condition_patch(&it, true, now), None);
+    assert_eq!(
+        condition_patch(&it, false, now).expect("a change")["status"]["conditions"][0]["status"],
+        "True"
+    );
 }

@@ -48,7 +48,7 @@ struct Controller {
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     queue.report_as(instrumentation::Component::CloudControllerManager, "service");
-    wake(&queue, informers);
+    register_handlers(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         services: informers.services.clone(),
@@ -69,44 +69,47 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     start_when_synced(context, synced, move || {
         if let Some(balancers) = controller.provider.load_balancers() {
             let held = controller.services.list();
-            balancers.restore(&held.iter().filter_map(|service| plan::held(service)).collect::<Vec<_>>());
+            balancers.restore(
+                &held.iter().filter_map(|service| plan::assigned_addresses(service)).collect::<Vec<_>>(),
+            );
         }
         controller::run(&tasks, shutdown, "service", queue, WORKERS, move |key: ObjectKey| {
             let controller = controller.clone();
             async move {
                 let result = controller.reconcile(&key).await;
-                controller.retries.settle(&key.to_string(), result)
+                controller.retries.next_step(&key.to_string(), result)
             }
         });
     });
 }
 
-fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let keys = queue.clone();
     let services = informers.services.clone();
     informers.services.on_change(move |change: Change<'_, Service>| {
         // An address was released, and another Service may be waiting for one.
-        let has_address = |service: &Arc<Service>| plan::held(service).is_some();
+        let has_address = |service: &Arc<Service>| plan::assigned_addresses(service).is_some();
         if change.old.is_some_and(has_address) && !change.new.is_some_and(has_address) {
-            let waiting = |service: &&Arc<Service>| plan::wants(service) && !has_address(service);
+            let waiting =
+                |service: &&Arc<Service>| plan::wants_load_balancer(service) && !has_address(service);
             for service in services.list().iter().filter(waiting) {
                 keys.add(ObjectKey::of(&**service));
             }
         }
-        if [change.old, change.new].into_iter().flatten().any(|service| plan::concerns(service)) {
+        if [change.old, change.new].into_iter().flatten().any(|service| plan::needs_reconcile(service)) {
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
     let keys = queue.clone();
     let services = informers.services.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let is_target_changed = change.old.and_then(plan::target) != change.new.and_then(plan::target);
+        let is_target_changed = change.old.and_then(plan::as_target) != change.new.and_then(plan::as_target);
         let relabelled =
             change.old.zip(change.new).filter(|(old, new)| old.metadata.labels != new.metadata.labels);
         if !is_target_changed && relabelled.is_none() {
             return;
         }
-        for service in services.list().iter().filter(|service| plan::wants(service)) {
+        for service in services.list().iter().filter(|service| plan::wants_load_balancer(service)) {
             let is_selection_changed = relabelled.is_some_and(|(old, new)| {
                 plan::has_target_labels(service, old) != plan::has_target_labels(service, new)
             });
@@ -134,10 +137,9 @@ impl Controller {
         let service = self.services.get(key);
         let applied = self.applied().get(key).cloned();
         // The finalizer was removed or the Service recreated: delete the old load balancer first.
-        if let Some(applied) = applied
-            .as_ref()
-            .filter(|applied| service.as_ref().is_none_or(|current| plan::id(current) != applied.service))
-        {
+        if let Some(applied) = applied.as_ref().filter(|applied| {
+            service.as_ref().is_none_or(|current| plan::service_id(current) != applied.service)
+        }) {
             self.balancers()?.delete(&applied.service).await?;
             self.applied().remove(key);
         }
@@ -145,41 +147,53 @@ impl Controller {
             self.written.forget(key);
             return Ok(Next::Done);
         };
-        let applied = applied.filter(|applied| applied.service == plan::id(&service));
+        let applied = applied.filter(|applied| applied.service == plan::service_id(&service));
         match plan::plan(&service, &self.nodes.list(), applied.as_ref())? {
             Step::Nothing => {}
-            Step::Delete => self.delete(key, &service).await?,
-            Step::Ensure(spec) => self.ensure(key, &service, spec).await?,
-            Step::Update(spec) => self.update(key, &service, spec).await?,
+            Step::Delete => self.delete_load_balancer(key, &service).await?,
+            Step::Ensure(spec) => self.ensure_load_balancer(key, &service, spec).await?,
+            Step::Update(spec) => self.update_load_balancer(key, &service, spec).await?,
         }
         Ok(Next::Done)
     }
 
-    fn event(&self, service: &Service, kind: EventType, reason: &str, note: String) {
+    fn record_event(&self, service: &Service, kind: EventType, reason: &str, note: String) {
         self.events.event(&reference(service), kind, reason, note);
     }
 
-    async fn delete(&self, key: &ObjectKey, service: &Service) -> Result<(), ReconcileError> {
-        self.event(service, EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer".to_owned());
-        if let Err(error) = self.balancers()?.delete(&plan::id(service)).await {
+    async fn delete_load_balancer(&self, key: &ObjectKey, service: &Service) -> Result<(), ReconcileError> {
+        self.record_event(
+            service,
+            EventType::Normal,
+            "DeletingLoadBalancer",
+            "Deleting load balancer".to_owned(),
+        );
+        if let Err(error) = self.balancers()?.delete(&plan::service_id(service)).await {
             let note = format!("Error syncing load balancer: failed to delete load balancer: {error}");
-            self.event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
+            self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
             return Err(error.into());
         }
         self.applied().remove(key);
         let mut current = service.clone();
         if let Some(status) = plan::status_change(service, &[]) {
-            let Some(written) = self.patch(key, &status, PatchTarget::Status).await? else { return Ok(()) };
+            let Some(written) = self.patch_service(key, &status, PatchTarget::Status).await? else {
+                return Ok(());
+            };
             current = written;
         }
         if let Some(change) = plan::without_finalizer(&current) {
-            self.patch(key, &change, PatchTarget::Object).await?;
+            self.patch_service(key, &change, PatchTarget::Object).await?;
         }
-        self.event(service, EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer".to_owned());
+        self.record_event(
+            service,
+            EventType::Normal,
+            "DeletedLoadBalancer",
+            "Deleted load balancer".to_owned(),
+        );
         Ok(())
     }
 
-    async fn ensure(
+    async fn ensure_load_balancer(
         &self,
         key: &ObjectKey,
         service: &Service,
@@ -187,17 +201,22 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         if let Some(change) = plan::with_finalizer(service) {
             // If the Service was deleted or replaced, skip the provider; that change requeues the key.
-            if self.patch(key, &change, PatchTarget::Object).await?.is_none() {
+            if self.patch_service(key, &change, PatchTarget::Object).await?.is_none() {
                 return Ok(());
             }
         }
-        self.event(service, EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer".to_owned());
+        self.record_event(
+            service,
+            EventType::Normal,
+            "EnsuringLoadBalancer",
+            "Ensuring load balancer".to_owned(),
+        );
         if spec.nodes.is_empty() {
             let note = "There are no available nodes for LoadBalancer".to_owned();
-            self.event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
+            self.record_event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
         }
         for note in self.balancers()?.warnings(&spec).into_iter().take(MAX_WARNINGS) {
-            self.event(service, EventType::Warning, "UnsupportedLoadBalancerSetting", note);
+            self.record_event(service, EventType::Warning, "UnsupportedLoadBalancerSetting", note);
         }
         let ingress = match self.balancers()?.ensure(&spec).await {
             Ok(ingress) => ingress,
@@ -205,19 +224,24 @@ impl Controller {
                 // The load balancer's state is now unknown.
                 self.applied().remove(key);
                 let note = format!("Error syncing load balancer: failed to ensure load balancer: {error}");
-                self.event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
+                self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
                 return Err(error.into());
             }
         };
         if let Some(status) = plan::status_change(service, &ingress) {
-            self.patch(key, &status, PatchTarget::Status).await?;
+            self.patch_service(key, &status, PatchTarget::Status).await?;
         }
         self.applied().insert(key.clone(), spec);
-        self.event(service, EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer".to_owned());
+        self.record_event(
+            service,
+            EventType::Normal,
+            "EnsuredLoadBalancer",
+            "Ensured load balancer".to_owned(),
+        );
         Ok(())
     }
 
-    async fn update(
+    async fn update_load_balancer(
         &self,
         key: &ObjectKey,
         service: &Service,
@@ -225,23 +249,23 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         if spec.nodes.is_empty() {
             let note = "There are no available nodes for LoadBalancer".to_owned();
-            self.event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
+            self.record_event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
         }
         if let Err(error) = self.balancers()?.update(&spec).await {
             self.applied().remove(key);
             let names: Vec<&str> = spec.nodes.iter().map(|node| node.name.as_str()).collect();
             let note = format!("Error updating load balancer with new hosts {names:?}: {error}");
-            self.event(service, EventType::Warning, "UpdateLoadBalancerFailed", note);
+            self.record_event(service, EventType::Warning, "UpdateLoadBalancerFailed", note);
             return Err(error.into());
         }
         self.applied().insert(key.clone(), spec);
         let note = "Updated load balancer with new hosts".to_owned();
-        self.event(service, EventType::Normal, "UpdatedLoadBalancer", note);
+        self.record_event(service, EventType::Normal, "UpdatedLoadBalancer", note);
         Ok(())
     }
 
     /// The Service as it is now; `None` if it is gone.
-    async fn patch(
+    async fn patch_service(
         &self,
         key: &ObjectKey,
         change: &Value,

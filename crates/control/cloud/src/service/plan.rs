@@ -33,7 +33,7 @@ pub(super) enum Step {
 }
 
 /// Whether the Service wants a load balancer from us.
-pub(super) fn wants(service: &Service) -> bool {
+pub(super) fn wants_load_balancer(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     spec.is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
@@ -45,20 +45,21 @@ fn has_finalizer(service: &Service) -> bool {
 }
 
 /// Whether there may be something to do for it.
-pub(super) fn concerns(service: &Service) -> bool {
+pub(super) fn needs_reconcile(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     // The class cannot be added or removed later: with one, the finalizer is its implementation's.
-    spec.is_some_and(|spec| spec.load_balancer_class.is_none()) && (wants(service) || has_finalizer(service))
+    spec.is_some_and(|spec| spec.load_balancer_class.is_none())
+        && (wants_load_balancer(service) || has_finalizer(service))
 }
 
-pub(super) fn id(service: &Service) -> ServiceId {
+pub(super) fn service_id(service: &Service) -> ServiceId {
     ServiceId { key: ObjectKey::of(service), uid: service.metadata.uid.clone().unwrap_or_default() }
 }
 
 /// The addresses in its status.
-pub(super) fn held(service: &Service) -> Option<(ServiceId, Vec<Ingress>)> {
+pub(super) fn assigned_addresses(service: &Service) -> Option<(ServiceId, Vec<Ingress>)> {
     let ingress = ingress(service);
-    (concerns(service) && !ingress.is_empty()).then(|| (id(service), ingress))
+    (needs_reconcile(service) && !ingress.is_empty()).then(|| (service_id(service), ingress))
 }
 
 fn ingress(service: &Service) -> Vec<Ingress> {
@@ -73,7 +74,7 @@ fn ingress(service: &Service) -> Vec<Ingress> {
 
 /// The node as a target of load balancers, if it is one. Readiness does not matter: health checks are the load balancer's, and
 /// a set of nodes that flaps would cut connections.
-pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
+pub(super) fn as_target(node: &Arc<Node>) -> Option<NodeRef> {
     // Any value but Go's spellings of false excludes the node.
     let excluded = label(node, EXCLUDE_LABEL)
         .is_some_and(|value| !matches!(value, "false" | "False" | "FALSE" | "f" | "F" | "0"));
@@ -105,14 +106,14 @@ pub(super) fn plan(
     nodes: &[Arc<Node>],
     applied: Option<&LoadBalancerSpec>,
 ) -> Result<Step, ProviderError> {
-    if !concerns(service) {
+    if !needs_reconcile(service) {
         return Ok(Step::Nothing);
     }
-    if !wants(service) {
+    if !wants_load_balancer(service) {
         return Ok(Step::Delete);
     }
-    let targets = nodes.iter().filter(|node| has_target_labels(service, node)).filter_map(target);
-    let spec = wanted(service, targets.collect())?;
+    let targets = nodes.iter().filter(|node| has_target_labels(service, node)).filter_map(as_target);
+    let spec = desired_spec(service, targets.collect())?;
     let Some(applied) = applied.filter(|_| !ingress(service).is_empty() && has_finalizer(service)) else {
         return Ok(Step::Ensure(spec));
     };
@@ -123,7 +124,7 @@ pub(super) fn plan(
     Ok(if with_new_nodes == spec { Step::Update(spec) } else { Step::Ensure(spec) })
 }
 
-fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, ProviderError> {
+fn desired_spec(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, ProviderError> {
     let spec = service.spec.clone().unwrap_or_default();
     let number = |number: Option<i32>| {
         number.and_then(|number| u16::try_from(number).ok()).filter(|number| *number != 0)
@@ -147,7 +148,7 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
         name.contains("load-balancer") || ANNOTATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     });
     Ok(LoadBalancerSpec {
-        service: id(service),
+        service: service_id(service),
         ports,
         nodes,
         health_check_port: number(spec.health_check_node_port).filter(|_| local),
@@ -179,18 +180,18 @@ pub(super) fn with_finalizer(service: &Service) -> Option<Value> {
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
     (!has_finalizer(service)).then(|| {
         all.push(FINALIZER.to_owned());
-        finalizers(service, &all)
+        finalizers_patch(service, &all)
     })
 }
 
 pub(super) fn without_finalizer(service: &Service) -> Option<Value> {
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
     all.retain(|finalizer| finalizer != FINALIZER);
-    has_finalizer(service).then(|| finalizers(service, &all))
+    has_finalizer(service).then(|| finalizers_patch(service, &all))
 }
 
 /// The patch replaces the list, so it is conditional on the resourceVersion to keep other finalizers.
-fn finalizers(service: &Service, all: &[String]) -> Value {
+fn finalizers_patch(service: &Service, all: &[String]) -> Value {
     let metadata = &service.metadata;
     json!({"metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": all}})
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde_json::{Value, json};
 
-use super::plan::{FINALIZER, Step, concerns, plan, status_change, wants};
+use super::plan::{FINALIZER, Step, needs_reconcile, plan, status_change, wants_load_balancer};
 use crate::provider::{Ingress, LoadBalancerSpec};
 
 fn service(changes: &Value) -> Service {
@@ -45,7 +45,11 @@ fn which_services_get_a_load_balancer() {
     ];
     for (changes, wanted, concerned) in cases {
         let service = service(&changes);
-        assert_eq!((wants(&service), concerns(&service)), (wanted, concerned), "{changes}");
+        assert_eq!(
+            (wants_load_balancer(&service), needs_reconcile(&service)),
+            (wanted, concerned),
+            "{changes}"
+        );
         if concerned && !wanted {
             assert_eq!(plan(&service, &[], None), Ok(Step::Delete));
         }

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::informers::follow;
+use crate::informers::start_informer;
 use plan::{Assignment, Cluster, NodeFacts, PORT_CONFLICT, Problem};
 pub use settings::{ENABLED_ANNOTATION, Mode, ReservedPort, Settings};
 
@@ -64,7 +64,7 @@ struct Controller {
 impl Controller {
     fn start(context: Context, settings: Settings) -> Self {
         let changed = Arc::new(Notify::new());
-        let services: Informer<Service> = follow(&context);
+        let services: Informer<Service> = start_informer(&context);
         let notify = changed.clone();
         services.on_change(move |change: Change<'_, Service>| {
             if [change.old, change.new].into_iter().flatten().any(|service| uses_nodes(service)) {
@@ -139,10 +139,10 @@ impl Controller {
                 None => (status::release(service), status::unmanaged_problem(service, why_off.as_deref())),
             };
             if let Some(patch) = patch {
-                succeeded &= self.write(service, &patch).await;
+                succeeded &= self.patch_status(service, &patch).await;
             }
             if let Some(problem) = problem {
-                self.report(service, problem, before.remove(&service.metadata.uid));
+                self.report_problem(service, problem, before.remove(&service.metadata.uid));
             }
         }
         succeeded
@@ -174,7 +174,7 @@ impl Controller {
     }
 
     /// Returns `false` if the write must be retried. After a conflict, the change that caused it triggers a sync.
-    async fn write(&self, service: &Service, patch: &Value) -> bool {
+    async fn patch_status(&self, service: &Service, patch: &Value) -> bool {
         let key = ObjectKey::of(service);
         let api: Api<Service> = Api::namespaced(self.context.client.clone(), &key.namespace);
         match api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await {
@@ -195,7 +195,7 @@ impl Controller {
         }
     }
 
-    fn report(&mut self, service: &Service, problem: Problem, before: Option<(Problem, Instant)>) {
+    fn report_problem(&mut self, service: &Service, problem: Problem, before: Option<(Problem, Instant)>) {
         let now = Instant::now();
         let mut due = match before {
             Some((known, due)) if known == problem => due,
@@ -230,8 +230,8 @@ async fn follow_nodes(
     services: &Informer<Service>,
     changed: &Arc<Notify>,
 ) -> (Informer<Node>, Index<EndpointSlice>) {
-    let nodes: Informer<Node> = follow(context);
-    let slices: Informer<EndpointSlice> = follow(context);
+    let nodes: Informer<Node> = start_informer(context);
+    let slices: Informer<EndpointSlice> = start_informer(context);
     let notify = changed.clone();
     nodes.on_change(move |change: Change<'_, Node>| {
         if change.old.map(|node| NodeFacts::of(node)) != change.new.map(|node| NodeFacts::of(node)) {
@@ -239,11 +239,11 @@ async fn follow_nodes(
         }
     });
     let by_service =
-        slices.index(|slice: &EndpointSlice| owner(slice).iter().map(ToString::to_string).collect());
+        slices.index(|slice: &EndpointSlice| service_of(slice).iter().map(ToString::to_string).collect());
     let notify = changed.clone();
     let services = services.clone();
     slices.on_change(move |change: Change<'_, EndpointSlice>| {
-        let owners = [change.old, change.new].into_iter().flatten().filter_map(|slice| owner(slice));
+        let owners = [change.old, change.new].into_iter().flatten().filter_map(|slice| service_of(slice));
         if owners.filter_map(|key| services.get(&key)).any(|service| status::is_load_balancer(&service)) {
             notify.notify_one();
         }
@@ -253,7 +253,7 @@ async fn follow_nodes(
     (nodes, by_service)
 }
 
-fn owner(slice: &EndpointSlice) -> Option<ObjectKey> {
+fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let name = slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
     Some(ObjectKey::new(slice.metadata.namespace.as_deref()?, name.as_str()))
 }

@@ -113,7 +113,7 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
     requests.stable_sort_by_key(|request| {
         (request.service.metadata.creation_timestamp.clone(), request.key.clone())
     });
-    let mut claims = Claims::default();
+    let mut claims = PortsInUse::default();
     for reserved in cluster.reserved {
         let port = (reserved.protocol.to_owned(), reserved.port.into());
         claims.add(port, Owner::Skiff(reserved.user), None);
@@ -246,20 +246,20 @@ fn requested_address(spec: &ServiceSpec) -> Option<&str> {
     spec.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
 }
 
-enum Owner {
+enum PortOwner {
     Skiff(&'static str),
     Service(ObjectKey),
 }
 
 /// A port's user, and the nodes on which it has the port; `None` for all.
-type Claim<'a> = (Owner, Option<BTreeSet<&'a str>>);
+type PortUse<'a> = (PortOwner, Option<BTreeSet<&'a str>>);
 
 /// The ports that are in use.
 #[derive(Default)]
-struct Claims<'a>(BTreeMap<Port, Vec<Claim<'a>>>);
+struct PortsInUse<'a>(BTreeMap<Port, Vec<PortUse<'a>>>);
 
-impl<'a> Claims<'a> {
-    fn add(&mut self, port: Port, owner: Owner, nodes: Option<BTreeSet<&'a str>>) {
+impl<'a> PortsInUse<'a> {
+    fn add(&mut self, port: Port, owner: PortOwner, nodes: Option<BTreeSet<&'a str>>) {
         self.0.entry(port).or_default().push((owner, nodes));
     }
 

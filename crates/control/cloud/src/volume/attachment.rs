@@ -54,7 +54,7 @@ impl Controller {
     }
 
     /// The instance, from the Node or else from the attachment's annotation.
-    fn machine(&self, attachment: &VolumeAttachment) -> NodeRef {
+    fn instance_of(&self, attachment: &VolumeAttachment) -> NodeRef {
         let name = &attachment.spec.node_name;
         let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
         let mut node =
@@ -65,19 +65,19 @@ impl Controller {
         node
     }
 
-    fn handle(&self, attachment: &VolumeAttachment) -> Option<String> {
+    fn volume_handle(&self, attachment: &VolumeAttachment) -> Option<String> {
         annotation(attachment, HANDLE_ANNOTATION).cloned().or_else(|| {
-            let volume = self.volumes.get(&plan::attached(attachment))?;
+            let volume = self.volumes.get(&plan::attached_volume_key(attachment))?;
             plan::csi_handle(&volume, self.provisioner).map(str::to_owned)
         })
     }
 
     async fn attach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
-        let Some(handle) = self.handle(attachment) else {
-            let volume = plan::attached(attachment);
+        let Some(handle) = self.volume_handle(attachment) else {
+            let volume = plan::attached_volume_key(attachment);
             return Err(ProviderError::NotFound(format!("PersistentVolume {volume}")).into());
         };
-        let machine = self.machine(attachment);
+        let machine = self.instance_of(attachment);
         // What a detach needs is recorded before the cloud is called.
         if !plan::has_finalizer(&attachment.metadata, self.provisioner)
             || annotation(attachment, PROVIDER_ID_ANNOTATION) != machine.provider_id.as_ref()
@@ -111,8 +111,8 @@ impl Controller {
     }
 
     async fn detach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
-        if let Some(handle) = self.handle(attachment) {
-            match self.cloud()?.detach(&handle, &self.machine(attachment)).await? {
+        if let Some(handle) = self.volume_handle(attachment) {
+            match self.cloud()?.detach(&handle, &self.instance_of(attachment)).await? {
                 Progress::Pending => return Ok(Next::After(POLL_INTERVAL)),
                 Progress::Done(()) => {}
             }

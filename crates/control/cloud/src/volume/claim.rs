@@ -33,7 +33,7 @@ impl Controller {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned()
         };
-        let step = plan::claim(
+        let step = plan::claim_step(
             &claim,
             class.as_deref(),
             self.provisioner,
@@ -44,7 +44,7 @@ impl Controller {
             (Ok(ClaimStep::Provision(spec)), Some(class)) => self.provision(key, &claim, &class, spec).await,
             (Ok(ClaimStep::CleanUp), _) => self.clean_up(key, &claim).await,
             (Ok(ClaimStep::RemoveFinalizer), _) => self.remove_finalizer(key, &claim).await,
-            (Ok(ClaimStep::Bound), class) => self.bound(key, &claim, class).await,
+            (Ok(ClaimStep::Bound), class) => self.reconcile_bound(key, &claim, class).await,
             (Ok(ClaimStep::Wait), _) => {
                 let note = "waiting for first consumer to be created before binding";
                 self.events.event(&reference(&*claim), EventType::Normal, "WaitForFirstConsumer", note);
@@ -65,7 +65,7 @@ impl Controller {
     /// The node of a pod that uses the PVC.
     fn first_node(&self, key: &ObjectKey) -> Option<String> {
         let pods = self.pods.in_namespace(&key.namespace);
-        pods.iter().flat_map(plan::uses).find(|(claim, _)| claim == key).map(|(_, node)| node)
+        pods.iter().flat_map(plan::needed_pvcs).find(|(claim, _)| claim == key).map(|(_, node)| node)
     }
 
     async fn provision(
@@ -128,7 +128,7 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    async fn bound(
+    async fn reconcile_bound(
         &self,
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
@@ -149,8 +149,8 @@ impl Controller {
             self.patch_claim(key, &json!({"status": status}), PatchTarget::Status).await?;
             return Ok(Next::Done);
         }
-        let wanted = plan::gibibytes(claim)?;
-        if wanted <= plan::capacity(&volume) {
+        let wanted = plan::requested_gibibytes(claim)?;
+        if wanted <= plan::capacity_gibibytes(&volume) {
             if plan::lacks_resize_condition(claim, &volume) {
                 self.mark_resize_pending(key, claim).await?;
             }

@@ -27,7 +27,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 
 use crate::config::Config;
-use crate::informers::{Informers, follow};
+use crate::informers::{Informers, start_informer};
 use crate::provider::{Provider, ProviderError, ProviderResult, Volumes};
 use crate::reconcile::{ProviderBackoff, ReconcileError, start_when_synced};
 
@@ -69,20 +69,20 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         provisioner: volumes.provisioner(),
         provider: config.provider.clone(),
         nodes: informers.nodes.clone(),
-        pods: follow(context),
-        claims: follow(context),
-        volumes: follow(context),
-        classes: follow(context),
-        attachments: follow(context),
+        pods: start_informer(context),
+        claims: start_informer(context),
+        volumes: start_informer(context),
+        classes: start_informer(context),
+        attachments: start_informer(context),
         claim_writes: Freshness::default(),
         volume_writes: Freshness::default(),
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, volumes.provisioner(), None),
     });
     let queues = Queues::default();
-    controller.wake(&queues);
+    controller.register_handlers(&queues);
     let waiting = controller.clone();
-    let synced = async move { waiting.synced().await };
+    let synced = async move { waiting.wait_for_sync().await };
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     start_when_synced(context, synced, move || {
@@ -95,7 +95,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
                     let controller = controller.clone();
                     async move {
                         let result: Result<Next, ReconcileError> = controller.$reconcile(&key).await;
-                        controller.retries.settle(&format!("{} {key}", $name), result)
+                        controller.retries.next_step(&format!("{} {key}", $name), result)
                     }
                 });
             };
@@ -112,7 +112,7 @@ impl Controller {
         self.provider.volumes().ok_or_else(unsupported)
     }
 
-    async fn synced(&self) {
+    async fn wait_for_sync(&self) {
         self.nodes.synced().await;
         self.pods.synced().await;
         self.claims.synced().await;
@@ -121,7 +121,7 @@ impl Controller {
         self.attachments.synced().await;
     }
 
-    fn wake(self: &Arc<Self>, queues: &Queues) {
+    fn register_handlers(self: &Arc<Self>, queues: &Queues) {
         let keys = queues.clone();
         self.claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
             let claim = change.latest();
@@ -166,8 +166,8 @@ impl Controller {
         });
         let keys = queues.clone();
         self.pods.on_change(move |change: Change<'_, Pod>| {
-            let used = change.new.map(plan::uses);
-            if change.old.map(plan::uses) != used {
+            let used = change.new.map(plan::needed_pvcs);
+            if change.old.map(plan::needed_pvcs) != used {
                 for (claim, _) in used.into_iter().flatten() {
                     keys.claims.add(claim);
                 }

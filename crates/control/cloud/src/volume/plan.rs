@@ -65,7 +65,7 @@ pub(super) fn csi_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) ->
 }
 
 /// The cloud's ID of a volume that this provisioner created.
-pub(super) fn handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
+pub(super) fn provisioned_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
     let created_by = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
     csi_handle(volume, provisioner).filter(|_| created_by == provisioner)
 }
@@ -98,16 +98,16 @@ pub(super) fn fallback_zone(
 pub(super) fn lacks_resize_condition(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     let Some(status) = &claim.status else { return false };
     let usable = status.capacity.as_ref().and_then(|all| Quantity::parse(&all.get("storage")?.0).ok());
-    usable.is_some_and(|usable| rounded_up(&usable) < capacity(volume))
+    usable.is_some_and(|usable| rounded_up(&usable) < capacity_gibibytes(volume))
         && !status.conditions.iter().flatten().any(|condition| condition.type_ == RESIZE_PENDING)
 }
 
-pub(super) fn attached(attachment: &VolumeAttachment) -> ObjectKey {
+pub(super) fn attached_volume_key(attachment: &VolumeAttachment) -> ObjectKey {
     ObjectKey::new("", attachment.spec.source.persistent_volume_name.clone().unwrap_or_default())
 }
 
 /// The claims that a pod needs, and its node, as long as it needs them.
-pub(super) fn uses(pod: &Arc<Pod>) -> Vec<(ObjectKey, String)> {
+pub(super) fn needed_pvcs(pod: &Arc<Pod>) -> Vec<(ObjectKey, String)> {
     let node = pod_rules::status::node_name(pod);
     if node.is_empty() || pod_rules::status::is_terminal(pod) {
         return Vec::new();
@@ -156,7 +156,7 @@ fn finalizers_patch(metadata: &ObjectMeta, all: &[String]) -> Value {
 }
 
 /// The size that a PVC requests, in GiB, rounded up.
-pub(super) fn gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, ProviderError> {
+pub(super) fn requested_gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, ProviderError> {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let text =
         requests.and_then(|requests| requests.get("storage")).map_or("", |quantity| quantity.0.as_str());
@@ -166,7 +166,7 @@ pub(super) fn gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, ProviderEr
 }
 
 /// The size of a PersistentVolume, in GiB, rounded up.
-pub(super) fn capacity(volume: &PersistentVolume) -> i64 {
+pub(super) fn capacity_gibibytes(volume: &PersistentVolume) -> i64 {
     let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
     capacity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).map_or(0, |size| rounded_up(&size))
 }
@@ -176,7 +176,7 @@ fn rounded_up(size: &Quantity) -> i64 {
 }
 
 /// The next step for a PVC. `zone_of` returns a node's zone, and `node` is the first pod's node.
-pub(super) fn claim(
+pub(super) fn claim_step(
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,
     provisioner: &str,
@@ -222,7 +222,7 @@ pub(super) fn claim(
     Ok(ClaimStep::Provision(VolumeSpec {
         name: volume_name(claim),
         claim: ObjectKey::of(claim),
-        gibibytes: gibibytes(claim)?,
+        gibibytes: requested_gibibytes(claim)?,
         zone: node.and_then(zone_of),
         parameters,
     }))

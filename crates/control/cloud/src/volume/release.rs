@@ -20,11 +20,15 @@ impl Controller {
             self.volume_writes.forget(key);
             return Ok(Next::Done);
         };
-        let Some(handle) = plan::handle(&volume, self.provisioner) else { return Ok(Next::Done) };
+        let Some(handle) = plan::provisioned_handle(&volume, self.provisioner) else { return Ok(Next::Done) };
         if plan::claim_uid(&volume).is_none() {
             // An administrator has made it available again, so the reclaim policy does not apply.
             let is_deleted = volume.metadata.deletion_timestamp.is_some();
-            return if is_deleted { self.let_go(key, &volume).await } else { Ok(Next::Done) };
+            return if is_deleted {
+                self.remove_volume_finalizer(key, &volume).await
+            } else {
+                Ok(Next::Done)
+            };
         }
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
         if self.is_claimed(&volume).await? {
@@ -42,9 +46,11 @@ impl Controller {
         }
         let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
         match policy {
-            Some("Delete") => self.delete(key, &volume, handle).await,
+            Some("Delete") => self.delete_volume(key, &volume, handle).await,
             // With the Retain policy, deleting the object keeps the cloud volume.
-            _ if volume.metadata.deletion_timestamp.is_some() => self.let_go(key, &volume).await,
+            _ if volume.metadata.deletion_timestamp.is_some() => {
+                self.remove_volume_finalizer(key, &volume).await
+            }
             _ => Ok(Next::Done),
         }
     }
@@ -60,7 +66,7 @@ impl Controller {
         Ok(api.get_opt(&key.name).await?.is_some_and(|claim| claim.metadata.uid == uid))
     }
 
-    async fn delete(
+    async fn delete_volume(
         &self,
         key: &ObjectKey,
         volume: &PersistentVolume,
@@ -80,10 +86,14 @@ impl Controller {
                 Ok(_) | Err(_) => return Ok(Next::Done),
             }
         }
-        self.let_go(key, volume).await
+        self.remove_volume_finalizer(key, volume).await
     }
 
-    async fn let_go(&self, key: &ObjectKey, volume: &PersistentVolume) -> Result<Next, ReconcileError> {
+    async fn remove_volume_finalizer(
+        &self,
+        key: &ObjectKey,
+        volume: &PersistentVolume,
+    ) -> Result<Next, ReconcileError> {
         let change = json!({"metadata": plan::without_finalizer(&volume.metadata, self.provisioner)});
         self.patch_volume(key, &change, PatchTarget::Object).await?;
         Ok(Next::Done)

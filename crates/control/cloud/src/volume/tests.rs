@@ -27,7 +27,7 @@ fn class(changes: &Value) -> StorageClass {
 #[test]
 fn the_next_step_of_a_pvc() {
     let zone_of = |node: &str| (node == "n1").then(|| "z1".to_owned());
-    let step = |changes: Value, of: &Value, node: Option<&str>| match plan::claim(
+    let step = |changes: Value, of: &Value, node: Option<&str>| match plan::claim_step(
         &claim(&changes),
         Some(&class(of)),
         OURS,
@@ -75,7 +75,7 @@ fn a_pvc_that_is_bound_to_its_own_volume_is_never_cleaned_up() {
     ] {
         let metadata = json!({"finalizers": [plan::finalizer(OURS)], "deletionTimestamp": deleted});
         let held = claim(&json!({"metadata": metadata, "spec": {"volumeName": volume}}));
-        assert_eq!(plan::claim(&held, None, OURS, None, &|_: &str| None), Ok(expected), "{volume}");
+        assert_eq!(plan::claim_step(&held, None, OURS, None, &|_: &str| None), Ok(expected), "{volume}");
         assert_eq!(plan::is_bound_to_another(&held, &own), volume == "static");
     }
     assert!(!plan::is_bound_to_another(&claim(&json!({})), &own));
@@ -86,10 +86,10 @@ fn a_persistent_volume_has_its_zone_and_handle() {
     let made = Volume { handle: "vol-1".to_owned(), gibibytes: 2, zone: "z1".to_owned() };
     let volume = plan::persistent_volume(&claim(&json!({})), &class(&json!({})), OURS, &made);
     let volume: PersistentVolume = serde_json::from_value(volume).expect("a volume");
-    assert_eq!(plan::handle(&volume, OURS), Some("vol-1"));
-    assert_eq!(plan::handle(&volume, "other"), None);
+    assert_eq!(plan::provisioned_handle(&volume, OURS), Some("vol-1"));
+    assert_eq!(plan::provisioned_handle(&volume, "other"), None);
     assert_eq!(plan::claim_of(&volume), ObjectKey::new("default", "data"));
-    assert_eq!(plan::capacity(&volume), 2);
+    assert_eq!(plan::capacity_gibibytes(&volume), 2);
 }
 
 #[test]

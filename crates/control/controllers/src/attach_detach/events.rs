@@ -10,15 +10,18 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 
-use super::{Controller, attached};
+use super::{Controller, attached_volume_key};
 
 /// The event for what the attacher has just reported, if that is new.
-fn outcome(old: &VolumeAttachment, new: &VolumeAttachment) -> Option<(EventType, &'static str, String)> {
+fn outcome_event(
+    old: &VolumeAttachment,
+    new: &VolumeAttachment,
+) -> Option<(EventType, &'static str, String)> {
     let state = |attachment: &VolumeAttachment| {
         let status = attachment.status.clone().unwrap_or_default();
         (status.attached, status.attach_error.and_then(|error| error.message))
     };
-    let volume = attached(new).name;
+    let volume = attached_volume_key(new).name;
     match (state(old), state(new)) {
         ((false, _), (true, _)) => {
             let note = format!("AttachVolume.Attach succeeded for volume {volume:?} ");
@@ -54,8 +57,8 @@ fn describe_users(waiting: &PartialPod, users: &[&PartialPod]) -> String {
 impl Controller {
     pub(super) fn report_outcome(&self, change: &Change<'_, VolumeAttachment>) {
         let Some((old, new)) = change.old.zip(change.new) else { return };
-        let Some((kind, reason, note)) = outcome(old, new) else { return };
-        let Some(volume) = self.volumes.get(&attached(new)) else { return };
+        let Some((kind, reason, note)) = outcome_event(old, new) else { return };
+        let Some(volume) = self.volumes.get(&attached_volume_key(new)) else { return };
         for pod in self.users_of_volume(&volume).iter().filter(|pod| node_name(&***pod) == new.spec.node_name)
         {
             self.events.event(&reference(&**pod), kind, reason, note.clone());

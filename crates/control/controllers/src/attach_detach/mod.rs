@@ -33,7 +33,7 @@ use pod_rules::{attachments, status, volumes};
 use small_code::CollectBTree;
 
 use self::deleted_nodes::DeletedNodes;
-use self::node_status::{is_listed, is_usable, listed};
+use self::node_status::{is_listed, is_usable, volumes_attached};
 use self::plan::{NodeHealth, needed_claims};
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
@@ -83,13 +83,13 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
         volumes_by_handle: informers.persistent_volumes.index(|volume| {
-            Vec::from_iter(source(volume).map(|(driver, handle)| attachments::volume(driver, handle)))
+            Vec::from_iter(csi_source(volume).map(|(driver, handle)| attachments::volume(driver, handle)))
         }),
         pods_by_claim: informers.pods_by_claim.clone(),
         drivers: informers.csi_drivers.clone(),
         attachments: attachments.clone(),
         attachments_by_node: attachments.index(|attachment| vec![attachment.spec.node_name.clone()]),
-        attachments_by_volume: attachments.index(|attachment| vec![attached(attachment).name]),
+        attachments_by_volume: attachments.index(|attachment| vec![attached_volume_key(attachment).name]),
         volume_queue: queue.clone(),
         node_queue: WorkQueue::with_max_backoff(MAX_BACKOFF),
         events: Recorder::new(context, "attachdetach-controller", None),
@@ -97,7 +97,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         unneeded_since: Mutex::default(),
         writes: Freshness::default(),
     });
-    wake(&queue, informers, &controller);
+    register_handlers(&queue, informers, &controller);
     let caches: [&dyn Cache; 6] = [
         &informers.nodes,
         &informers.pods,
@@ -113,13 +113,13 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
+fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
     let keys = queue.clone();
     let by_handle = controller.volumes_by_handle.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         keys.add(ObjectKey::of(&**change.latest()));
         // A deleted PV may have been reconciled for others with its handle.
-        if let Some((driver, handle)) = source(change.latest()).filter(|_| change.new.is_none()) {
+        if let Some((driver, handle)) = csi_source(change.latest()).filter(|_| change.new.is_none()) {
             for alias in &by_handle.get(&attachments::volume(driver, handle)) {
                 keys.add(ObjectKey::of(&**alias));
             }
@@ -159,15 +159,15 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Co
     let keys = queue.clone();
     let volumes = informers.persistent_volumes.clone();
     informers.csi_drivers.on_change(move |_| {
-        for volume in volumes.list().iter().filter(|volume| source(volume).is_some()) {
+        for volume in volumes.list().iter().filter(|volume| csi_source(volume).is_some()) {
             keys.add(ObjectKey::of(&**volume));
         }
     });
-    wake_by_attachments(queue, informers, controller);
+    enqueue_by_attachment(queue, informers, controller);
 }
 
 /// Queues the volume and the node of an attachment when it changes, or what its node reports.
-fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
+fn enqueue_by_attachment(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
     let keys = queue.clone();
     // The informer keeps its handlers, so this one must not keep the controller, which has the informer.
     let weak = Arc::downgrade(controller);
@@ -180,7 +180,7 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
             controller.node_queue.add(ObjectKey::new("", &attachment.spec.node_name));
             controller.report_outcome(&change);
         }
-        keys.add(attached(attachment));
+        keys.add(attached_volume_key(attachment));
     });
     let keys = queue.clone();
     let node_keys = controller.node_queue.clone();
@@ -188,7 +188,7 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
     let deleted_nodes = controller.deleted_nodes.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let reported_by = |node: &Arc<Node>| {
-            (attachments::in_use(node).to_vec(), listed(node).to_vec(), NodeHealth::of(node))
+            (attachments::in_use(node).to_vec(), volumes_attached(node).to_vec(), NodeHealth::of(node))
         };
         if change.old.map(reported_by) != change.new.map(reported_by) {
             let key = ObjectKey::of(&**change.latest());
@@ -199,7 +199,7 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
                 deleted_nodes.remember(&key.name, change.latest());
             }
             for attachment in attachments.iter() {
-                keys.add(attached(attachment));
+                keys.add(attached_volume_key(attachment));
             }
             node_keys.add(key);
         }
@@ -210,12 +210,12 @@ fn bound_to(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
     volumes::volume_name(claim).map(|name| ObjectKey::new("", name))
 }
 
-fn attached(attachment: &VolumeAttachment) -> ObjectKey {
+fn attached_volume_key(attachment: &VolumeAttachment) -> ObjectKey {
     ObjectKey::new("", attachment.spec.source.persistent_volume_name.clone().unwrap_or_default())
 }
 
 /// A PV's CSI driver and volume handle.
-fn source(volume: &PersistentVolume) -> Option<(&str, &str)> {
+fn csi_source(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
     Some((&source.driver, &source.volume_handle))
 }
@@ -241,7 +241,7 @@ impl Controller {
             return Ok(Next::Done);
         }
         let Some(volume) = self.volumes.get(key) else { return self.detach_orphans(key).await };
-        let Some((driver, handle)) = source(&volume) else { return Ok(Next::Done) };
+        let Some((driver, handle)) = csi_source(&volume) else { return Ok(Next::Done) };
         // PVs with one handle are one disk, and share its attachments. The first of them is reconciled for all.
         let unique_name = attachments::volume(driver, handle);
         let aliases = self.volumes_by_handle.get(&unique_name);
@@ -262,9 +262,9 @@ impl Controller {
         {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
-        let pods = if self.requires_attachment(driver) { self.users(&unique_name) } else { Vec::new() };
+        let pods = if self.requires_attachment(driver) { self.pods_using(&unique_name) } else { Vec::new() };
         let nodes = self.needing_nodes(&pods, &existing);
-        let (held, mut next) = self.held(&existing, &unique_name, &nodes);
+        let (held, mut next) = self.nodes_blocking_detach(&existing, &unique_name, &nodes);
         let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         let allows_multi_attach = modes.into_iter().any(|mode| mode.ends_with("Many"));
         let wanted = attachments::wanted(&nodes, &existing, &held, allows_multi_attach);
@@ -368,7 +368,7 @@ impl Controller {
     }
 
     /// The pods that need a CSI volume, through any PV with its handle.
-    fn users(&self, unique_name: &str) -> Vec<Arc<PartialPod>> {
+    fn pods_using(&self, unique_name: &str) -> Vec<Arc<PartialPod>> {
         self.volumes_by_handle
             .get(unique_name)
             .iter()
@@ -417,7 +417,7 @@ impl Controller {
 
     /// The nodes from which a volume must not be detached yet, and when the first of them may be force-detached. Queues the
     /// nodes whose `volumesAttached` is out of date.
-    fn held(
+    fn nodes_blocking_detach(
         &self,
         existing: &[Arc<VolumeAttachment>],
         volume: &String,

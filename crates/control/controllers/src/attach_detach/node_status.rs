@@ -14,15 +14,15 @@ use pod_rules::status::node_name;
 use serde_json::json;
 use small_code::CollectBTree;
 
-use super::{Controller, attached, source};
+use super::{Controller, attached_volume_key, csi_source};
 use crate::api_errors::is_not_found;
 
-pub(super) fn listed(node: &Node) -> &[AttachedVolume] {
+pub(super) fn volumes_attached(node: &Node) -> &[AttachedVolume] {
     node.status.as_ref().and_then(|status| status.volumes_attached.as_deref()).unwrap_or_default()
 }
 
 pub(super) fn is_listed(node: &Node, volume: &str) -> bool {
-    listed(node).iter().any(|entry| entry.name == volume)
+    volumes_attached(node).iter().any(|entry| entry.name == volume)
 }
 
 /// Whether the attacher has attached it, and has not been asked to detach it.
@@ -32,7 +32,7 @@ pub(super) fn is_usable(attachment: &VolumeAttachment) -> bool {
 }
 
 /// The list with exactly these CSI volumes, unless it has them already. Entries of other plugins are kept.
-fn updated(listed: &[AttachedVolume], volumes: BTreeSet<String>) -> Option<Vec<AttachedVolume>> {
+fn with_csi_volumes(listed: &[AttachedVolume], volumes: BTreeSet<String>) -> Option<Vec<AttachedVolume>> {
     let (csi, mut kept): (Vec<_>, Vec<_>) =
         listed.iter().cloned().partition(|entry| entry.name.starts_with("kubernetes.io/csi/"));
     if csi.into_iter().map(|entry| entry.name).collect_btree::<BTreeSet<_>>() == volumes {
@@ -45,7 +45,7 @@ fn updated(listed: &[AttachedVolume], volumes: BTreeSet<String>) -> Option<Vec<A
 impl Controller {
     pub(super) async fn reconcile_node(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(node) = self.nodes.get(key) else { return Ok(Next::Done) };
-        let Some(list) = updated(listed(&node), self.attached_to(&node, &key.name)) else {
+        let Some(list) = with_csi_volumes(volumes_attached(&node), self.attached_to(&node, &key.name)) else {
             return Ok(Next::Done);
         };
         // No precondition: only this controller writes the list, and each change of it is reconciled again.
@@ -62,12 +62,12 @@ impl Controller {
     /// The attached volumes that a node's pods need, or that it has still mounted.
     fn attached_to(&self, node: &Node, name: &str) -> BTreeSet<String> {
         let volume_of = |attachment: &VolumeAttachment| {
-            let volume = self.volumes.get(&attached(attachment))?;
+            let volume = self.volumes.get(&attached_volume_key(attachment))?;
             let (driver, handle) =
-                source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
+                csi_source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
             let unique_name = attachments::volume(driver, handle);
             let is_needed = self.requires_attachment(driver)
-                && self.users(&unique_name).iter().any(|pod| node_name(pod) == name);
+                && self.pods_using(&unique_name).iter().any(|pod| node_name(pod) == name);
             (is_needed || self.is_mounted(node, attachment, &unique_name)).then_some(unique_name)
         };
         let attachments = self.attachments_by_node.get(name);

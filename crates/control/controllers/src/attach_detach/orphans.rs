@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::attachments;
 
-use super::node_status::listed;
+use super::node_status::volumes_attached;
 use super::{Controller, ORPHAN_RECHECK};
 
 /// Whether it has a name that this controller gives: a prefix and a SHA-256 digest. Others belong to their creators.
@@ -19,7 +19,7 @@ fn is_generated(attachment: &VolumeAttachment) -> bool {
 }
 
 /// Whether an attachment is that of a volume in a Node's status. Without the PV, only its name shows the handle.
-fn attaches(attachment: &VolumeAttachment, volume: &str) -> bool {
+fn is_attachment_of(attachment: &VolumeAttachment, volume: &str) -> bool {
     let driver = &attachment.spec.attacher;
     let node = &attachment.spec.node_name;
     let handle = volume.strip_prefix(attachments::volume(driver, "").as_str());
@@ -43,7 +43,7 @@ impl Controller {
             self.track_need(attachment, &BTreeSet::new());
             let name = attachment.spec.node_name.as_str();
             let node = self.read_node(name).await?;
-            if node.is_some_and(|node| self.holds(&node, attachment)) {
+            if node.is_some_and(|node| self.is_in_use_on(&node, attachment)) {
                 self.node_queue.add(ObjectKey::new("", name));
                 next = Next::After(ORPHAN_RECHECK);
             } else {
@@ -54,9 +54,11 @@ impl Controller {
     }
 
     /// Whether a node has mounted an attachment's volume, or still lists it as attached.
-    fn holds(&self, node: &Node, attachment: &VolumeAttachment) -> bool {
+    fn is_in_use_on(&self, node: &Node, attachment: &VolumeAttachment) -> bool {
         let in_use = attachments::in_use(node);
-        in_use.iter().any(|volume| attaches(attachment, volume) && self.is_mounted(node, attachment, volume))
-            || listed(node).iter().any(|entry| attaches(attachment, &entry.name))
+        in_use
+            .iter()
+            .any(|volume| is_attachment_of(attachment, volume) && self.is_mounted(node, attachment, volume))
+            || volumes_attached(node).iter().any(|entry| is_attachment_of(attachment, &entry.name))
     }
 }

@@ -20,9 +20,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use small_code::CollectBTree;
 
-use super::{entry, expiration};
+use super::{expiration, secret_value};
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_namespace_terminating, is_not_found};
 use crate::informers::CLUSTER_INFO;
 use crate::wiring::{self, Cache, Workers};
 
@@ -109,10 +109,10 @@ pub(super) fn plan(
     let Some(content) = wanted.get(KUBECONFIG).cloned() else { return (wanted, None) };
     let mut next = None;
     for token in tokens {
-        let id = entry(token, "token-id");
-        let secret = entry(token, "token-secret");
+        let id = secret_value(token, "token-id");
+        let secret = secret_value(token, "token-secret");
         let named = token.metadata.name.as_deref() == Some(format!("bootstrap-token-{id}").as_str());
-        if !named || secret.is_empty() || entry(token, "usage-bootstrap-signing") != "true" {
+        if !named || secret.is_empty() || secret_value(token, "usage-bootstrap-signing") != "true" {
             continue;
         }
         match expiration(token) {
@@ -152,7 +152,7 @@ impl Publisher {
         match written {
             Ok(_) => Ok(next),
             // The unobserved change requeues the key.
-            Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
+            Err(error) if is_conflict(&error) || is_not_found(&error) || is_namespace_terminating(&error) => {
                 Ok(next)
             }
             Err(error) => Err(error),

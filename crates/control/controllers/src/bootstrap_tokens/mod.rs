@@ -11,14 +11,14 @@ use k8s_openapi::api::core::v1::Secret;
 
 pub use crate::informers::{BOOTSTRAP_TOKEN_NAMESPACE as NAMESPACE, BOOTSTRAP_TOKEN_TYPE as TYPE};
 
-fn entry<'a>(secret: &'a Secret, key: &str) -> &'a str {
+fn secret_value<'a>(secret: &'a Secret, key: &str) -> &'a str {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.and_then(|bytes| std::str::from_utf8(&bytes.0).ok()).unwrap_or_default()
 }
 
 /// When a token expires; `None` if never. An invalid expiry counts as expired.
 fn expiration(secret: &Secret) -> Option<Timestamp> {
-    match entry(secret, "expiration") {
+    match secret_value(secret, "expiration") {
         "" => None,
         text => Some(text.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
     }

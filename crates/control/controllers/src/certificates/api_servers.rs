@@ -46,7 +46,7 @@ impl ApiServerNames {
 
     /// All names, normalized. `endpoints` are those of the Service `kubernetes`.
     pub async fn collect(&mut self, endpoints: Option<&Endpoints>) -> BTreeSet<String> {
-        let sockets = endpoints.map(sockets).unwrap_or_default();
+        let sockets = endpoints.map(socket_addresses).unwrap_or_default();
         self.known.names.extend(sockets.iter().map(|socket| socket.ip().to_string()));
         if let Some(ca) = &self.known.ca {
             self.probed.retain(|_, at| at.elapsed() < PROBE_INTERVAL);
@@ -72,7 +72,7 @@ impl ApiServerNames {
     }
 }
 
-fn sockets(endpoints: &Endpoints) -> Vec<SocketAddr> {
+fn socket_addresses(endpoints: &Endpoints) -> Vec<SocketAddr> {
     let mut sockets = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
         let port = subset.ports.iter().flatten().find_map(|port| u16::try_from(port.port).ok());
@@ -92,7 +92,7 @@ async fn certified_names(url: &str, ca: &[u8]) -> anyhow::Result<Vec<String>> {
     let extension = parsed.subject_alternative_name()?;
     let mut found = ParsedCsr::default();
     for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
-        found.add(name);
+        found.add_alternative_name(name);
     }
     Ok(found.dns_names.into_iter().chain(found.addresses.iter().map(IpAddr::to_string)).collect())
 }

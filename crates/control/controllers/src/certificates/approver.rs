@@ -140,13 +140,13 @@ pub(super) fn decide(
     in_use: &NamesInUse,
 ) -> Verdict {
     let signer = request.spec.signer_name.as_str();
-    if csr.fits(signer, &request::usages(request)).is_err() {
+    if csr.validate_for_signer(signer, &request::usages(request)).is_err() {
         return Verdict::Leave;
     }
     if csr.has_several_common_names {
         return Verdict::Conflict("the subject has several common names".to_owned());
     }
-    let name = csr.node().unwrap_or_default();
+    let name = csr.node_name().unwrap_or_default();
     let user = request.spec.username.as_deref().unwrap_or_default();
     let is_self_request = user == csr.common_name;
     if signer == KUBELET_CLIENT {
@@ -214,7 +214,7 @@ impl Approver {
                 return Ok(Next::Done);
             }
         };
-        let node = csr.node().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
+        let node = csr.node_name().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
         // Read after the requester's Node, so that of two nodes racing for an address the later sees the earlier.
         let in_use = self.names_in_use(&request.spec.signer_name, &csr).await;
         let message = match decide(&request, &csr, node.as_deref(), &in_use) {

@@ -42,7 +42,7 @@ pub fn start(context: &Context, informers: &Informers) {
         context: context.clone(),
         requests: informers.certificate_requests.clone(),
         api: |client, _| Api::all(client),
-        deadline,
+        deadline: expires_at,
     };
     cleaner.start("certificate-cleaner");
 }
@@ -53,17 +53,17 @@ pub fn start_for_pods(context: &Context, informers: &Informers) {
         context: context.clone(),
         requests: informers.pod_certificate_requests.clone(),
         api: |client, key| Api::namespaced(client, &key.namespace),
-        deadline: |request: &PodCertificateRequest| created(&request.metadata) + POD_REQUEST_TTL,
+        deadline: |request: &PodCertificateRequest| creation_time(&request.metadata) + POD_REQUEST_TTL,
     };
     cleaner.start("pod-certificate-cleaner");
 }
 
-fn created(metadata: &ObjectMeta) -> Timestamp {
+fn creation_time(metadata: &ObjectMeta) -> Timestamp {
     metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0)
 }
 
-pub(super) fn deadline(request: &CertificateSigningRequest) -> Timestamp {
-    let created = created(&request.metadata);
+pub(super) fn expires_at(request: &CertificateSigningRequest) -> Timestamp {
+    let created = creation_time(&request.metadata);
     let since = |condition: &CertificateSigningRequestCondition| {
         let time = condition.last_update_time.as_ref().or(condition.last_transition_time.as_ref());
         time.map_or(created, |time| time.0)

@@ -107,7 +107,7 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
             if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() {
                 csr.alternatives = Some((extension.value.to_vec(), extension.critical));
                 for name in names.general_names.iter() {
-                    csr.add(name);
+                    csr.add_alternative_name(name);
                 }
             }
         }
@@ -130,7 +130,7 @@ impl ParsedCsr {
     }
 
     /// Records an alternative name.
-    pub fn add(&mut self, name: &GeneralName<'_>) {
+    pub fn add_alternative_name(&mut self, name: &GeneralName<'_>) {
         let address = |bytes: &[u8]| match bytes.len() {
             4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
             _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -150,7 +150,7 @@ impl ParsedCsr {
     }
 
     /// The node whose name this is.
-    pub fn node(&self) -> Option<&str> {
+    pub fn node_name(&self) -> Option<&str> {
         self.common_name.strip_prefix(NODE_USER).filter(|name| !name.is_empty())
     }
 
@@ -158,14 +158,14 @@ impl ParsedCsr {
         if self.organizations != [NODES] {
             return Err(RuleViolation::Organization);
         }
-        match self.node() {
+        match self.node_name() {
             Some(_) => Ok(()),
             None => Err(RuleViolation::CommonName),
         }
     }
 
     /// Validates the request against a signer's rules and these usages.
-    pub fn fits(&self, signer: &str, usages: &[String]) -> Result<(), RuleViolation> {
+    pub fn validate_for_signer(&self, signer: &str, usages: &[String]) -> Result<(), RuleViolation> {
         match signer {
             KUBELET_CLIENT => {
                 self.check_node_subject()?;

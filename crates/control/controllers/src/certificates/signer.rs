@@ -128,7 +128,7 @@ impl Authority {
 
     /// Sets the maximum lifetime.
     #[must_use]
-    pub fn with_longest(mut self, max_lifetime: SignedDuration) -> Authority {
+    pub fn with_max_duration(mut self, max_lifetime: SignedDuration) -> Authority {
         self.max_lifetime = max_lifetime.max(SignedDuration::from_secs(1));
         self
     }
@@ -217,7 +217,7 @@ pub fn start(context: &Context, informers: &Informers, authorities: Authorities)
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
-        if change.new.is_some_and(|request| is_due(request)) {
+        if change.new.is_some_and(|request| needs_signing(request)) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
@@ -229,7 +229,7 @@ pub fn start(context: &Context, informers: &Informers, authorities: Authorities)
 }
 
 /// Whether this signer should sign the CSR.
-pub(super) fn is_due(request: &CertificateSigningRequest) -> bool {
+pub(super) fn needs_signing(request: &CertificateSigningRequest) -> bool {
     matches!(request.spec.signer_name.as_str(), API_CLIENT | KUBELET_CLIENT | KUBELET_SERVING)
         && condition(request, "Approved").is_some()
         && condition(request, "Denied").is_none()
@@ -240,14 +240,14 @@ pub(super) fn is_due(request: &CertificateSigningRequest) -> bool {
 
 fn parse_and_validate(request: &CertificateSigningRequest, usages: &[String]) -> anyhow::Result<ParsedCsr> {
     let csr = request::parse(&request.spec.request.0)?;
-    csr.fits(&request.spec.signer_name, usages)?;
+    csr.validate_for_signer(&request.spec.signer_name, usages)?;
     Ok(csr)
 }
 
 impl Signer {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let request = self.requests.get(&ObjectKey::new("", name));
-        let Some(request) = request.filter(|request| is_due(request)) else { return Ok(Next::Done) };
+        let Some(request) = request.filter(|request| needs_signing(request)) else { return Ok(Next::Done) };
         let Some(authority) = self.authorities.get(request.spec.signer_name.as_str()) else {
             return Ok(Next::Done);
         };

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::approver::{self, Verdict};
-use super::cleaner::deadline;
+use super::cleaner::expires_at;
 use super::names::NamesInUse;
 use super::request::{ParsedCsr, parse};
-use super::signer::is_due;
+use super::signer::needs_signing;
 use super::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
 
 fn pkcs10(name: &str, group: &str, alternatives: &[&str]) -> String {
@@ -79,7 +79,7 @@ fn signer_rules() {
     ];
     for (signer, usages, csr, good) in table {
         let usages: Vec<String> = usages.iter().map(|usage| (*usage).to_owned()).collect();
-        assert_eq!(csr.fits(signer, &usages).is_ok(), good, "{signer} {usages:?} {csr:?}");
+        assert_eq!(csr.validate_for_signer(signer, &usages).is_ok(), good, "{signer} {usages:?} {csr:?}");
     }
 }
 
@@ -91,7 +91,10 @@ fn refusals_have_upstreams_messages() {
         (KUBELET_SERVING, "DNS or IP subjectAltName is required"),
         (API_CLIENT, "invalid usage for client certificate: server auth"),
     ] {
-        assert_eq!(request.fits(signer, &SERVER.map(str::to_owned)).unwrap_err().to_string(), expected);
+        assert_eq!(
+            request.validate_for_signer(signer, &SERVER.map(str::to_owned)).unwrap_err().to_string(),
+            expected
+        );
     }
 }
 
@@ -152,14 +155,14 @@ fn approval_decisions() {
 #[test]
 fn signing_decisions() {
     let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
-    assert!(is_due(&request(KUBELET_CLIENT, &CLIENT, "u", approved.clone())));
-    assert!(!is_due(&request("example.com/x", &CLIENT, "u", approved.clone())));
+    assert!(needs_signing(&request(KUBELET_CLIENT, &CLIENT, "u", approved.clone())));
+    assert!(!needs_signing(&request("example.com/x", &CLIENT, "u", approved.clone())));
     for status in [
         json!({}),
         json!({"conditions": [{"type": "Approved", "status": "True"}, {"type": "Failed", "status": "True"}]}),
         json!({"conditions": approved["conditions"], "certificate": "eA=="}),
     ] {
-        assert!(!is_due(&request(KUBELET_CLIENT, &CLIENT, "u", status.clone())), "{status}");
+        assert!(!needs_signing(&request(KUBELET_CLIENT, &CLIENT, "u", status.clone())), "{status}");
     }
 }
 
@@ -225,7 +228,7 @@ fn a_certificate_does_not_outlive_its_authority() {
 
 #[test]
 fn a_short_lived_certificate_is_barely_backdated() {
-    let authority = authority().0.with_longest(SignedDuration::from_secs(30));
+    let authority = authority().0.with_max_duration(SignedDuration::from_secs(30));
     let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
     for wanted in [None, Some(600), Some(i32::MAX)] {
         let text = authority.sign(&csr("a", "b", &[]), &CLIENT.map(str::to_owned), wanted, now).unwrap();
@@ -240,7 +243,7 @@ fn a_short_lived_certificate_is_barely_backdated() {
 #[test]
 fn stale_csrs_are_deleted() {
     let created: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-    let hours = |request: &CertificateSigningRequest| deadline(request).duration_since(created).as_hours();
+    let hours = |request: &CertificateSigningRequest| expires_at(request).duration_since(created).as_hours();
     let decided = |kind: &str| {
         let condition = json!({"type": kind, "status": "True", "lastUpdateTime": "2026-01-01T02:00:00Z"});
         request(KUBELET_CLIENT, &CLIENT, "u", json!({"conditions": [condition]}))
@@ -256,7 +259,7 @@ fn stale_csrs_are_deleted() {
         authority.sign(&csr("a", "b", &[]), &CLIENT.map(str::to_owned), Some(600), now).unwrap();
     let mut issued = decided("Approved");
     issued.status.as_mut().unwrap().certificate = Some(ByteString(certificate.into_bytes()));
-    assert_eq!(deadline(&issued), now + SignedDuration::from_mins(10));
+    assert_eq!(expires_at(&issued), now + SignedDuration::from_mins(10));
 }
 
 fn node_listing(name: &str, addresses: &[&str]) -> Node {

@@ -63,7 +63,7 @@ impl Controller {
         if !self.written.ready(key, self.roles.revision()) {
             return Ok(Next::Done);
         }
-        let Some(rules) = plan::rules(&role, self.roles.list()) else { return Ok(Next::Done) };
+        let Some(rules) = plan::aggregated_rules(&role, self.roles.list()) else { return Ok(Next::Done) };
         let apply = Patch::Apply(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
             "metadata": {"name": key.name, "uid": role.metadata.uid}, "rules": rules,

@@ -5,7 +5,7 @@ use pod_rules::labels;
 use small_code::StableSort;
 
 /// The desired rules, deduplicated and ordered by selector and role name; `None` if the role is not aggregated or is up to date.
-pub(crate) fn rules(
+pub(crate) fn aggregated_rules(
     aggregated: &ClusterRole,
     roles: impl IntoIterator<Item = impl AsRef<ClusterRole>>,
 ) -> Option<Vec<PolicyRule>> {

@@ -29,7 +29,7 @@ fn an_aggregated_role_has_the_rules_of_its_parts() {
     let roles =
         [role("b", &["get", "list"]), role("a", &["watch", "get"]), role("sum", &["own"]), role("c", &[])];
     let verbs = |sum: &ClusterRole| {
-        plan::rules(sum, &roles)
+        plan::aggregated_rules(sum, &roles)
             .map(|rules| rules.into_iter().map(|rule| rule.verbs.join(",")).collect::<Vec<_>>().join(" "))
     };
     for (parts, now, expected) in [
@@ -52,5 +52,5 @@ fn an_aggregated_role_has_the_rules_of_its_parts() {
 fn an_empty_list_in_a_part_is_no_difference() {
     let mut part = (*role("a", &["get"])).clone();
     part.rules.as_mut().expect("rules")[0].resource_names = Some(Vec::new());
-    assert_eq!(plan::rules(&sum(&["a"], &["get"]), [Arc::new(part)]), None);
+    assert_eq!(plan::aggregated_rules(&sum(&["a"], &["get"]), [Arc::new(part)]), None);
 }

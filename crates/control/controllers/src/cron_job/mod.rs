@@ -109,14 +109,14 @@ impl Controller {
         };
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
-        self.job_writes.resolve(key, &api, "", uid).await?;
+        self.job_writes.resolve_unknown_writes(key, &api, "", uid).await?;
         let cache_revision = self.jobs.revision();
         let jobs = self.jobs_of(key, &cron);
         let is_alive = |uid: &str| {
             let staying = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
             staying.into_iter().any(|job| job.metadata.uid.as_deref() == Some(uid))
         };
-        if !self.job_writes.met(key, cache_revision, is_alive)
+        if !self.job_writes.are_satisfied(key, cache_revision, is_alive)
             || !self.cron_writes.are_writes_observed(key, self.cron_jobs.revision())
         {
             return Ok(AWAIT_CACHE);
@@ -129,7 +129,7 @@ impl Controller {
         // A failure of one of these three steps must not hold back the others.
         let mut pruned = Ok(());
         for job in &plan.prune {
-            pruned = pruned.and(self.delete(key, &cron, &api, job).await);
+            pruned = pruned.and(self.delete_job(key, &cron, &api, job).await);
         }
         let mut status = plan.status;
         let started = match &plan.run {
@@ -148,7 +148,7 @@ impl Controller {
     /// The Jobs that a CronJob controls, and its active ones that have lost their owner reference.
     fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Vec<Arc<Job>> {
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
-        let mut jobs = self.jobs_by_owner.controlled(&key.namespace, uid);
+        let mut jobs = self.jobs_by_owner.controlled_by(&key.namespace, uid);
         for entry in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
             if jobs.iter().all(|job| job.metadata.uid != entry.uid) {
                 let job =
@@ -169,7 +169,7 @@ impl Controller {
         status: &mut CronJobStatus,
     ) -> kube::Result<()> {
         for job in &run.replace {
-            self.delete(key, cron, api, job).await?;
+            self.delete_job(key, cron, api, job).await?;
             plan::remove_active(status, job.metadata.uid.as_ref());
         }
         let name = run.job.metadata.name.as_deref().unwrap_or_default();
@@ -185,11 +185,11 @@ impl Controller {
                 let existing = api.get(name).await?;
                 let uid = cron.metadata.uid.as_deref().unwrap_or_default();
                 if controller_ref::is_controlled_by(&existing.metadata, uid) {
-                    self.job_writes.wrote(key, &existing);
+                    self.job_writes.expect_write(key, &existing);
                     plan::record_run(status, run.scheduled, &existing);
                 }
             }
-            Err(error) if api_errors::namespace_terminates(&error) => {}
+            Err(error) if api_errors::is_namespace_terminating(&error) => {}
             Err(error) => {
                 let note = format!("Error creating job: {}", api_errors::message(&error));
                 self.events.event(&reference(cron), EventType::Warning, "FailedCreate", note);
@@ -199,7 +199,13 @@ impl Controller {
         Ok(())
     }
 
-    async fn delete(&self, key: &ObjectKey, cron: &CronJob, api: &Api<Job>, job: &Job) -> kube::Result<()> {
+    async fn delete_job(
+        &self,
+        key: &ObjectKey,
+        cron: &CronJob,
+        api: &Api<Job>,
+        job: &Job,
+    ) -> kube::Result<()> {
         let name = job.metadata.name.as_deref().unwrap_or_default();
         let background = DeleteParams {
             propagation_policy: Some(PropagationPolicy::Background),

@@ -49,7 +49,7 @@ pub(crate) struct Run {
 }
 
 impl Plan {
-    fn event(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
+    fn add_event(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
         self.events.push(Event { kind, reason, message: message.into() });
     }
 }
@@ -62,7 +62,7 @@ pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     if cron.metadata.deletion_timestamp.is_none()
         && let Err(error) = schedule_run(cron, jobs, now, &mut plan)
     {
-        plan.event(EventType::Warning, error.reason(), error.to_string());
+        plan.add_event(EventType::Warning, error.reason(), error.to_string());
     }
     // The Job of the due time is no surprise: an earlier reconcile created it, but did not write the status.
     let due_name = plan.run.as_ref().map(|run| job_name(cron, run.scheduled));
@@ -70,7 +70,7 @@ pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
         if !is_active(&plan.status, unfinished) && unfinished.metadata.name != due_name {
             let message =
                 format!("Saw a job that the controller did not create or forgot: {}", name(unfinished));
-            plan.event(EventType::Warning, "UnexpectedJob", message);
+            plan.add_event(EventType::Warning, "UnexpectedJob", message);
         }
     }
     plan
@@ -106,9 +106,11 @@ fn follow_active_jobs(jobs: &[Arc<Job>], plan: &mut Plan) {
             Some(None) => continue,
             Some(Some(condition)) => {
                 let message = format!("Saw completed job: {name}, condition: {}", condition.type_);
-                plan.event(EventType::Normal, "SawCompletedJob", message);
+                plan.add_event(EventType::Normal, "SawCompletedJob", message);
             }
-            None => plan.event(EventType::Normal, "MissingJob", format!("Active job went missing: {name}")),
+            None => {
+                plan.add_event(EventType::Normal, "MissingJob", format!("Active job went missing: {name}"))
+            }
         }
         remove_active(&mut plan.status, entry.uid.as_ref());
     }
@@ -161,14 +163,14 @@ fn schedule_run(
              https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details",
             spec.schedule
         );
-        plan.event(EventType::Warning, "UnsupportedSchedule", message);
+        plan.add_event(EventType::Warning, "UnsupportedSchedule", message);
     }
     let times = schedule::times(cron, now)?;
     plan.requeue_at = times.next;
     if times.missed_too_many {
         let message =
             "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-        plan.event(EventType::Warning, "TooManyMissedTimes", message);
+        plan.add_event(EventType::Warning, "TooManyMissedTimes", message);
     }
     let Some(scheduled) = times.due else { return Ok(()) };
     let active: Vec<_> = jobs.iter().filter(|job| is_active(&plan.status, job)).cloned().collect();
@@ -181,7 +183,7 @@ fn schedule_run(
         Some("Forbid") if !active.is_empty() => {
             let message =
                 "Not starting job because prior execution is running and concurrency policy is Forbid";
-            plan.event(EventType::Normal, "JobAlreadyActive", message);
+            plan.add_event(EventType::Normal, "JobAlreadyActive", message);
             return Ok(());
         }
         Some("Replace") => active,

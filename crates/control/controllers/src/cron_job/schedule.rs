@@ -31,7 +31,7 @@ impl ScheduleError {
 }
 
 /// The times since the last Job or the CronJob's creation, within the starting deadline.
-pub(crate) struct Times {
+pub(crate) struct ScheduleTimes {
     /// The latest time that is due and has no Job.
     pub due: Option<Timestamp>,
     pub next: Option<Timestamp>,
@@ -57,7 +57,7 @@ fn parse(spec: &CronJobSpec) -> Result<(Schedule, TimeZone), ScheduleError> {
     Ok((Schedule::parse(fields).map_err(unparseable)?, zone))
 }
 
-pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<Times, ScheduleError> {
+pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<ScheduleTimes, ScheduleError> {
     let (schedule, zone) = parse(&cron.spec)?;
     let created = cron.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let last = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
@@ -78,7 +78,7 @@ pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<Times, ScheduleErr
         next = schedule.next(&time);
         due = Some(time.timestamp());
     }
-    Ok(Times { due, next: next.map(|time| time.timestamp()), missed_too_many: missed > MAX_MISSED })
+    Ok(ScheduleTimes { due, next: next.map(|time| time.timestamp()), missed_too_many: missed > MAX_MISSED })
 }
 
 /// A scheduled time shortly before `now` and not before `from`, found by bisection however many lie between. The probes are

@@ -40,14 +40,14 @@ impl FailedPodBackoff {
     }
 
     /// When a node's backoff ends; `None` if it has none.
-    pub(crate) fn until(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn ends_at(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Timestamp> {
         let backoffs = self.lock();
         let backoff = backoffs.get(&BackoffKey::new(set, node))?;
         Some(backoff.since + backoff.time).filter(|until| *until > now)
     }
 
     /// Records the replacement of a failed pod, doubling the backoff. It resets after a long time without failures.
-    pub(crate) fn failed(&self, set: &DaemonSet, node: &str, now: Timestamp) {
+    pub(crate) fn record_failure(&self, set: &DaemonSet, node: &str, now: Timestamp) {
         let mut backoffs = self.lock();
         backoffs.retain(|_, backoff| now.duration_since(backoff.since) <= MAX_BACKOFF * 2);
         let key = BackoffKey::new(set, node);

@@ -41,10 +41,10 @@ pub(super) fn beyond_limit(
     pods: &[Arc<PartialPod>],
     limit: i32,
 ) -> Vec<Arc<ControllerRevision>> {
-    let live_hashes: BTreeSet<&str> = pods.iter().map(|one| pod::hash(one)).collect_btree();
+    let live_hashes: BTreeSet<&str> = pods.iter().map(|one| pod::revision_hash(one)).collect_btree();
     let live = history.all.iter().filter(|revision| live_hashes.contains(hash_of(revision)));
     let used: BTreeSet<String> =
         live.chain([&history.newest]).map(|revision| revisions::name(revision).to_owned()).collect_btree();
     let old_but_used = i32::try_from(used.len() - 1).unwrap_or(i32::MAX);
-    revisions::forgettable(&history.all, &used, limit.saturating_sub(old_but_used).max(0))
+    revisions::beyond_history_limit(&history.all, &used, limit.saturating_sub(old_but_used).max(0))
 }

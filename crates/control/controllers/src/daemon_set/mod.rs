@@ -34,7 +34,7 @@ use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, Failure, PodControl};
-use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
+use crate::revisions::{History, REVISION_LABEL, RevisionStore, SyncOutcome};
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, controller_ref};
 use backoff::FailedPodBackoff;
@@ -127,20 +127,20 @@ impl Controller {
         }
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
-        self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
+        self.control.writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len().max(self.nodes.len()));
         if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
-        let claims = controller_ref::sort(&set.metadata, &selector, &pods);
-        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
+        let claims = controller_ref::group_by_ownership(&set.metadata, &selector, &pods);
+        let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut owned = controller_ref::settle(&sets, &*set, &api, claims, wrote).await?;
+        let mut owned = controller_ref::adopt_and_release(&sets, &*set, &api, claims, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
         owned.retain(|pod| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(pod))));
-        let Some(history) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
+        let Some(history) = self.sync_history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let hash = history::hash_of(&history.newest);
         let duplicates = history::duplicates(&history);
         if self.relabel_pods(key, &owned, &duplicates, hash).await? > 0 {
@@ -149,15 +149,16 @@ impl Controller {
         let nodes = self.nodes.list();
         let now = self.clock.now();
         let snapshot = Snapshot::new(&set, &nodes, &owned, hash, now);
-        let plan = snapshot.plan(|node| self.backoffs.until(&set, node, now).is_some());
-        let applied = self.act(key, &set, hash, &plan).await;
+        let plan = snapshot.plan(|node| self.backoffs.ends_at(&set, node, now).is_some());
+        let applied = self.apply_plan(key, &set, hash, &plan).await;
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
         let counts = snapshot.status(collisions);
-        let delay = self.statuses.wait(key, applied.is_err() || !plan::can_wait(&set, &counts));
+        let delay = self.statuses.remaining_delay(key, applied.is_err() || !plan::can_wait(&set, &counts));
         if delay.is_none() {
             self.write_status(key, &set, counts).await?;
         }
-        let next = self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
+        let next =
+            self.next_requeue(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
         applied.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         if let Some(grace) = history::grace_of_duplicates(&history, now).filter(|_| !duplicates.is_empty()) {
             return Ok(next.or_sooner(Next::After(grace)));
@@ -179,11 +180,11 @@ impl Controller {
     ) -> kube::Result<usize> {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let mut relabelled = 0;
-        for pod in pods.iter().filter(|pod| pod::hash(pod) != hash) {
-            if duplicates.iter().any(|revision| history::hash_of(revision) == pod::hash(pod)) {
+        for pod in pods.iter().filter(|pod| pod::revision_hash(pod) != hash) {
+            if duplicates.iter().any(|revision| history::hash_of(revision) == pod::revision_hash(pod)) {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": {REVISION_LABEL: hash}}});
-                self.control.writes.note(key, &api.merge(name, patch).await?);
+                self.control.writes.expect_written(key, &api.merge(name, patch).await?);
                 relabelled += 1;
             }
         }
@@ -194,13 +195,13 @@ impl Controller {
         let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        self.control.writes.met(key, cache_revision, is_alive)
+        self.control.writes.are_satisfied(key, cache_revision, is_alive)
             && self.set_writes.are_writes_observed(key, self.sets.revision())
-            && self.revisions.met(key)
+            && self.revisions.are_writes_observed(key)
     }
 
     /// Syncs the DaemonSet's revisions; `None` if that must be retried.
-    async fn history(
+    async fn sync_history(
         &self,
         key: &ObjectKey,
         set: &DaemonSet,
@@ -219,13 +220,19 @@ impl Controller {
         }
     }
 
-    async fn act(&self, key: &ObjectKey, set: &DaemonSet, hash: &str, plan: &Plan) -> Result<(), Failure> {
+    async fn apply_plan(
+        &self,
+        key: &ObjectKey,
+        set: &DaemonSet,
+        hash: &str,
+        plan: &Plan,
+    ) -> Result<(), Failure> {
         let involved_object = reference(set);
         for pod in &plan.terminal {
             let node = pod::node_of(pod);
             let place = format!("{} on node {node}", ObjectKey::of(&**pod));
             if status::phase(pod) == "Failed" {
-                self.backoffs.failed(set, node, self.clock.now());
+                self.backoffs.record_failure(set, node, self.clock.now());
                 let note = format!("Found failed daemon pod {place}, will try to kill it");
                 self.events.event(&involved_object, EventType::Warning, "FailedDaemonPod", note);
             } else {
@@ -255,7 +262,7 @@ impl Controller {
     }
 
     /// When to requeue: when a pod becomes available, or the first failed-pod backoff ends.
-    fn next(
+    fn next_requeue(
         &self,
         set: &DaemonSet,
         pods: &[Arc<PartialPod>],
@@ -263,8 +270,8 @@ impl Controller {
         now: Timestamp,
     ) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
-        let backoff_end = failed.filter_map(|pod| self.backoffs.until(set, pod::node_of(pod), now)).min();
-        let at = [backoff_end, snapshot.wake()].into_iter().flatten().min();
+        let backoff_end = failed.filter_map(|pod| self.backoffs.ends_at(set, pod::node_of(pod), now)).min();
+        let at = [backoff_end, snapshot.next_available()].into_iter().flatten().min();
         let wait = at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         wait.map_or(Next::Done, Next::After)
     }

@@ -83,9 +83,13 @@ impl<'a> Snapshot<'a> {
     /// First creates and deletes pods until every node is right, then replaces pods of older templates. `backing_off` tells
     /// which nodes are in failed-pod backoff.
     pub(crate) fn plan(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
-        let mut plan = self.manage(backing_off);
+        let mut plan = self.plan_pods(backing_off);
         if plan.create.is_empty() && plan.delete.is_empty() && self.is_rolling() {
-            plan = if self.surge(self.wanted()) > 0 { self.update_with_surge() } else { self.update() };
+            plan = if self.max_surge(self.desired_count()) > 0 {
+                self.update_with_surge()
+            } else {
+                self.plan_rolling_update()
+            };
         }
         plan.create.truncate(BURST);
         plan.delete.truncate(BURST);
@@ -96,7 +100,7 @@ impl<'a> Snapshot<'a> {
         self.pods.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    fn manage(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
+    fn plan_pods(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
         let mut plan = Plan::default();
         for (node, eligibility) in &self.nodes {
             let pods = self.pods_on(node);
@@ -112,7 +116,7 @@ impl<'a> Snapshot<'a> {
                         plan.terminal.push((*pod).clone());
                         plan.delete.push((*pod).clone());
                     }
-                    plan.delete.extend(self.surplus(pods).into_iter().cloned());
+                    plan.delete.extend(self.surplus_pods(pods).into_iter().cloned());
                     // With surge, two pods may share a node, so a new one need not wait for the old one to go.
                     let needs_pod =
                         *eligibility == Eligibility::Wanted && !pods.iter().any(status::is_active);
@@ -135,7 +139,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The surplus pods of a node. During a surge it may keep an old pod until the new one is available.
-    fn surplus(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
+    fn surplus_pods(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
         let running: Vec<_> = pods.iter().copied().filter(status::is_active).collect();
         if !self.allows_surge() || running.len() < 2 {
             return running.into_iter().skip(1).collect();
@@ -151,7 +155,7 @@ impl<'a> Snapshot<'a> {
 
     /// Deletes old pods within `maxUnavailable`. Unavailable ones are replaced at once, and count against it, so that
     /// a broken template does not take the healthy pods too.
-    fn update(&self) -> Plan {
+    fn plan_rolling_update(&self) -> Plan {
         let mut plan = Plan::default();
         let mut unavailable = 0;
         let mut available_old = Vec::new();
@@ -200,10 +204,10 @@ impl<'a> Snapshot<'a> {
             }
         }
         // They go without a successor, as far as more pods are available than wanted.
-        let wanted = self.wanted();
+        let wanted = self.desired_count();
         irreplaceable.truncate(available.saturating_sub(wanted));
         plan.delete.extend(irreplaceable);
-        nodes_to_surge.truncate(self.surge(wanted).saturating_sub(surging));
+        nodes_to_surge.truncate(self.max_surge(wanted).saturating_sub(surging));
         plan.create.extend(nodes_to_surge);
         plan
     }
@@ -233,7 +237,7 @@ impl<'a> Snapshot<'a> {
         strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
     }
 
-    fn wanted(&self) -> usize {
+    fn desired_count(&self) -> usize {
         self.nodes.values().filter(|eligibility| **eligibility == Eligibility::Wanted).count()
     }
 
@@ -242,18 +246,18 @@ impl<'a> Snapshot<'a> {
     }
 
     /// `maxSurge` for this many wanted pods.
-    fn surge(&self, wanted: usize) -> usize {
+    fn max_surge(&self, wanted: usize) -> usize {
         let surge = self.rolling_update().and_then(|rolling| rolling.max_surge.as_ref());
         surge.map_or(0, |surge| resolve_rounding_up(surge, wanted))
     }
 
     fn allows_surge(&self) -> bool {
-        self.surge(1) > 0
+        self.max_surge(1) > 0
     }
 
     /// `maxUnavailable` without surge: at least one if any pod is wanted, or the rollout could not progress.
     fn max_unavailable(&self) -> usize {
-        let wanted = self.wanted();
+        let wanted = self.desired_count();
         let most = self.rolling_update().and_then(|rolling| rolling.max_unavailable.as_ref());
         most.map_or(1, |most| resolve_rounding_up(most, wanted)).max(wanted.min(1))
     }
@@ -289,7 +293,7 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    pub(crate) fn wake(&self) -> Option<Timestamp> {
+    pub(crate) fn next_available(&self) -> Option<Timestamp> {
         let wait = self.set.spec.min_ready_seconds.unwrap_or(0);
         let times = self.pods.values().flatten().filter_map(|pod| status::available_at(pod, wait));
         times.filter(|at| *at > self.now).min()

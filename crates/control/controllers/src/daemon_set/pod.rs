@@ -44,7 +44,7 @@ impl NodeConstraints {
             host_network: spec.host_network,
             ..PodSpec::default()
         };
-        tolerate(&mut tolerant);
+        add_daemon_tolerations(&mut tolerant);
         let of = |spec| Pod { spec: Some(spec), ..Pod::default() };
         Self { requested: of(spec), tolerant: of(tolerant) }
     }
@@ -78,7 +78,7 @@ pub(crate) fn node_of(pod: &PartialPod) -> &str {
     }
 }
 
-pub(crate) fn hash(pod: &PartialPod) -> &str {
+pub(crate) fn revision_hash(pod: &PartialPod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }
 
@@ -89,7 +89,7 @@ fn template_generation(set: &DaemonSet) -> Option<&String> {
 /// Whether a pod has the current template. Either label proves it, so a changed hash alone restarts no pod.
 pub(crate) fn is_updated(set: &DaemonSet, pod: &PartialPod, current_hash: &str) -> bool {
     let generation = pod.metadata.labels.as_ref().and_then(|labels| labels.get(GENERATION_LABEL));
-    hash(pod) == current_hash || (generation.is_some() && generation == template_generation(set))
+    revision_hash(pod) == current_hash || (generation.is_some() && generation == template_generation(set))
 }
 
 /// A new pod for a node, with a generated name. The scheduler binds it.
@@ -103,7 +103,7 @@ pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     }
     let mut spec = template.spec.unwrap_or_default();
     only_on(&mut spec, node);
-    tolerate(&mut spec);
+    add_daemon_tolerations(&mut spec);
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", set.metadata.name.as_deref().unwrap_or_default())),
@@ -134,7 +134,7 @@ fn only_on(spec: &mut PodSpec, node: &str) {
 }
 
 /// Adds the tolerations that every DaemonSet pod gets.
-fn tolerate(spec: &mut PodSpec) {
+fn add_daemon_tolerations(spec: &mut PodSpec) {
     let always = [
         ("not-ready", taints::NO_EXECUTE),
         ("unreachable", taints::NO_EXECUTE),

@@ -239,7 +239,7 @@ fn a_new_pod_has_node_affinity_and_default_tolerations() {
             {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]}}}}}}));
     let pod = pod::new_pod(&set, "a", "hash");
     let cached = PartialPod::try_from(&pod).expect("a pod");
-    assert_eq!((pod::node_of(&cached), pod::hash(&cached)), ("a", "hash"));
+    assert_eq!((pod::node_of(&cached), pod::revision_hash(&cached)), ("a", "hash"));
     let spec = pod.spec.expect("a spec");
     assert_eq!(spec.node_name, None, "the scheduler binds it");
     let keys: Vec<_> = spec.tolerations.iter().flatten().filter_map(|one| one.key.as_deref()).collect();
@@ -264,7 +264,7 @@ fn the_status_counts_nodes() {
         status.updated_number_scheduled.unwrap_or(0),
     ];
     assert_eq!(found, [3, 2, 1, 1, 0, 3, 1]);
-    assert_eq!(world.wake(), Some(now() + SignedDuration::from_secs(5)));
+    assert_eq!(world.next_available(), Some(now() + SignedDuration::from_secs(5)));
 }
 
 #[test]
@@ -272,19 +272,19 @@ fn failed_pod_backoff_grows() {
     let backoffs = FailedPodBackoff::default();
     let second = SignedDuration::from_secs(1);
     let mut set = set(&json!({}));
-    assert_eq!(backoffs.until(&set, "a", now()), None);
-    backoffs.failed(&set, "a", now());
-    assert_eq!(backoffs.until(&set, "a", now()), Some(now() + second));
-    assert_eq!(backoffs.until(&set, "b", now()), None);
+    assert_eq!(backoffs.ends_at(&set, "a", now()), None);
+    backoffs.record_failure(&set, "a", now());
+    assert_eq!(backoffs.ends_at(&set, "a", now()), Some(now() + second));
+    assert_eq!(backoffs.ends_at(&set, "b", now()), None);
     let later = now() + second;
-    assert_eq!(backoffs.until(&set, "a", later), None);
-    backoffs.failed(&set, "a", later);
-    assert_eq!(backoffs.until(&set, "a", later), Some(later + second * 2));
+    assert_eq!(backoffs.ends_at(&set, "a", later), None);
+    backoffs.record_failure(&set, "a", later);
+    assert_eq!(backoffs.ends_at(&set, "a", later), Some(later + second * 2));
     let much_later = now() + SignedDuration::from_hours(1);
-    backoffs.failed(&set, "a", much_later);
-    assert_eq!(backoffs.until(&set, "a", much_later), Some(much_later + second));
+    backoffs.record_failure(&set, "a", much_later);
+    assert_eq!(backoffs.ends_at(&set, "a", much_later), Some(much_later + second));
     set.metadata.generation = Some(3);
-    assert_eq!(backoffs.until(&set, "a", much_later), None, "an edit ends the backoff");
+    assert_eq!(backoffs.ends_at(&set, "a", much_later), None, "an edit ends the backoff");
 }
 
 #[test]

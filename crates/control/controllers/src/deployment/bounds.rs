@@ -27,26 +27,30 @@ impl Bounds {
             return Self { replicas, surge: 0, unavailable: 0, rolling: false };
         }
         let update = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-        let surge = resolve(update.and_then(|update| update.max_surge.as_ref()), replicas, true);
-        let mut unavailable =
-            resolve(update.and_then(|update| update.max_unavailable.as_ref()), replicas, false);
+        let surge =
+            resolve_int_or_percent(update.and_then(|update| update.max_surge.as_ref()), replicas, true);
+        let mut unavailable = resolve_int_or_percent(
+            update.and_then(|update| update.max_unavailable.as_ref()),
+            replicas,
+            false,
+        );
         if surge == 0 && unavailable == 0 {
             unavailable = 1;
         }
         Self { replicas, surge, unavailable: unavailable.min(replicas), rolling: true }
     }
 
-    pub(crate) fn most(self) -> i32 {
+    pub(crate) fn max_pods(self) -> i32 {
         self.replicas.saturating_add(self.surge)
     }
 
-    pub(crate) fn fewest(self) -> i32 {
+    pub(crate) fn min_available(self) -> i32 {
         self.replicas - self.unavailable
     }
 }
 
 /// A number, or a percentage of `replicas`. Invalid values, which the API server rejects, count as zero.
-fn resolve(value: Option<&IntOrString>, replicas: i32, round_up: bool) -> i32 {
+fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i32, round_up: bool) -> i32 {
     let quarter = IntOrString::String("25%".to_owned());
     match value.unwrap_or(&quarter) {
         IntOrString::Int(number) => (*number).max(0),
@@ -69,15 +73,15 @@ pub(crate) struct Share {
 
 /// New sizes of sets that share a Deployment which is scaled in the middle of a rolling update: each changes in proportion
 /// to its size. `shares` are sorted largest first; the first also gets what rounding left over.
-pub(crate) fn proportional(bounds: Bounds, shares: &[Share]) -> Vec<i32> {
+pub(crate) fn proportional_sizes(bounds: Bounds, shares: &[Share]) -> Vec<i32> {
     let total: i32 = shares.iter().map(|share| share.size).sum();
-    let allowed = if bounds.replicas > 0 { bounds.most() } else { 0 };
+    let allowed = if bounds.replicas > 0 { bounds.max_pods() } else { 0 };
     let to_add = allowed - total;
     let mut added = 0;
     let mut sizes: Vec<i32> = shares
         .iter()
         .map(|share| {
-            let change = change(bounds, *share, to_add - added, to_add);
+            let change = proportional_change(bounds, *share, to_add - added, to_add);
             added += change;
             share.size + change
         })
@@ -89,7 +93,7 @@ pub(crate) fn proportional(bounds: Bounds, shares: &[Share]) -> Vec<i32> {
 }
 
 /// By how much one set changes, when `left` of `to_add` are still to be given out.
-fn change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
+fn proportional_change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
     if share.size == 0 || left == 0 {
         return 0;
     }
@@ -99,7 +103,7 @@ fn change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
         0
     } else {
         let size = i64::from(share.size);
-        let now = i64::from(bounds.most());
+        let now = i64::from(bounds.max_pods());
         let before = i64::from(share.previous_max_replicas);
         let rounded = (2 * size * now + before) / (2 * before);
         i32::try_from(rounded).unwrap_or(i32::MAX) - share.size

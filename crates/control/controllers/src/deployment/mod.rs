@@ -36,15 +36,15 @@ use serde_json::json;
 use small_code::CollectBTree;
 
 use crate::batching::{Batching, MAX_STATUS_DELAY};
-use crate::controller_ref::{self, CannotAdopt};
-use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
+use crate::controller_ref::{self, AdoptionError};
+use crate::expectations::{AWAIT_CACHE, Expectations, encode_body};
 use crate::indices::{ByOwner, Selector};
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 use bounds::Bounds;
 use plan::Plan;
 
-pub(crate) use template::{hash as template_hash, same as same_template};
+pub(crate) use template::{are_equivalent as same_template, hash as template_hash};
 
 const WORKERS: usize = 4;
 
@@ -53,7 +53,7 @@ enum Error {
     #[error(transparent)]
     Api(#[from] kube::Error),
     #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
+    Adopt(#[from] AdoptionError),
     #[error("spec.selector: {0}")]
     Selector(#[from] SelectorError),
 }
@@ -86,7 +86,7 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    wake(&queue, informers);
+    register_handlers(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -104,7 +104,7 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let deployments = &informers.deployments;
     let sets = &informers.replica_sets;
     wiring::enqueue_on_change(queue, deployments);
@@ -127,7 +127,7 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         };
         let key = ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), set.name.clone());
         // Only the `Recreate` strategy waits for pods.
-        if let Some(owner) = sets.get(&key).and_then(|set| owner(&set))
+        if let Some(owner) = sets.get(&key).and_then(|set| deployment_key(&set))
             && deployments.get(&owner).is_some_and(|deployment| !Bounds::of(&deployment).rolling)
         {
             keys.add(owner);
@@ -135,7 +135,7 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     });
 }
 
-fn owner(set: &ReplicaSet) -> Option<ObjectKey> {
+fn deployment_key(set: &ReplicaSet) -> Option<ObjectKey> {
     let owner = controller_ref::controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment")?;
     Some(ObjectKey::new(set.metadata.namespace.clone().unwrap_or_default(), owner.name.clone()))
 }
@@ -157,23 +157,23 @@ impl Controller {
         let owners = self.deployments_api(key);
         let api = self.sets_api(key);
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
-        self.set_writes.resolve(key, &api, &selector.to_string(), uid).await?;
+        self.set_writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
         let cache_revision = self.sets.revision();
         let sets = self.sets_by_owner.claimable(&deployment.metadata, &selector);
         let is_alive = |uid: &str| {
             let has_uid = |set: &Arc<ReplicaSet>| set.metadata.uid.as_deref() == Some(uid);
             sets.iter().any(|set| has_uid(set) && set.metadata.deletion_timestamp.is_none())
         };
-        let fresh = self.set_writes.met(key, cache_revision, is_alive)
+        let fresh = self.set_writes.are_satisfied(key, cache_revision, is_alive)
             && self.deployment_writes.are_writes_observed(key, self.deployments.revision());
         if !fresh {
             return Ok(AWAIT_CACHE);
         }
-        let claims = controller_ref::sort(&deployment.metadata, &selector, &sets);
-        let wrote = |set: &ReplicaSet| self.set_writes.wrote(key, set);
-        let sets = controller_ref::settle(&owners, &*deployment, &api, claims, wrote).await?;
+        let claims = controller_ref::group_by_ownership(&deployment.metadata, &selector, &sets);
+        let wrote = |set: &ReplicaSet| self.set_writes.expect_write(key, set);
+        let sets = controller_ref::adopt_and_release(&owners, &*deployment, &api, claims, wrote).await?;
         if let Some(rollback) = rollback::requested(&deployment, &sets) {
-            self.deployment_writes.note(key, &owners.put(&key.name, &rollback.deployment).await?);
+            self.deployment_writes.expect_written(key, &owners.put(&key.name, &rollback.deployment).await?);
             self.events.event(
                 &reference(&*deployment),
                 rollback.event_type,
@@ -184,7 +184,7 @@ impl Controller {
         }
         let with_pods = self.with_pods(&deployment, &sets);
         let plan = plan::plan(&deployment, &sets, &with_pods, self.clock.now());
-        self.carry_out(key, &deployment, plan).await
+        self.apply_plan(key, &deployment, plan).await
     }
 
     fn deployments_api(&self, key: &ObjectKey) -> Api<Deployment> {
@@ -203,49 +203,49 @@ impl Controller {
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
         let uids = sets.iter().filter_map(|set| set.metadata.uid.clone());
         let runs = |pod: &Arc<PartialPod>| !pod_rules::status::is_terminal(pod);
-        uids.filter(|uid| self.pods_by_owner.controlled(namespace, uid).iter().any(runs)).collect_btree()
+        uids.filter(|uid| self.pods_by_owner.controlled_by(namespace, uid).iter().any(runs)).collect_btree()
     }
 
-    async fn carry_out(&self, key: &ObjectKey, deployment: &Deployment, plan: Plan) -> Result<Next, Error> {
+    async fn apply_plan(&self, key: &ObjectKey, deployment: &Deployment, plan: Plan) -> Result<Next, Error> {
         if let Some(set) = &plan.create {
-            match self.create(key, deployment, set).await? {
+            match self.create_replica_set(key, deployment, set).await? {
                 CreateOutcome::Created => {}
                 CreateOutcome::AlreadyExists => return Ok(AWAIT_CACHE),
                 CreateOutcome::NamespaceTerminating => return Ok(Next::Done),
                 CreateOutcome::NameCollision => {
-                    self.write_status(key, deployment, plan::collided(deployment)).await?;
+                    self.write_status(key, deployment, plan::status_after_collision(deployment)).await?;
                     return Ok(Next::Done);
                 }
             }
         }
         for update in &plan.updates {
-            self.update(key, deployment, &update.set, update.previous_replicas).await?;
+            self.update_replica_set(key, deployment, &update.set, update.previous_replicas).await?;
         }
         for set in &plan.delete {
-            self.delete(key, set).await?;
+            self.delete_replica_set(key, set).await?;
         }
-        let next = self.report(key, deployment, plan.status, plan.revision).await?;
+        let next = self.sync_status(key, deployment, plan.status, plan.revision).await?;
         let wait = plan.requeue_at.map(|wake| wake.duration_since(self.clock.now()));
         Ok(wait
             .map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default()))
             .or_sooner(next))
     }
 
-    async fn create(
+    async fn create_replica_set(
         &self,
         key: &ObjectKey,
         deployment: &Deployment,
         set: &ReplicaSet,
     ) -> Result<CreateOutcome, Error> {
         let api = self.sets_api(key);
-        let error = match self.set_writes.create_encoded(key, &api, encoded(set)).await {
+        let error = match self.set_writes.create_encoded(key, &api, encode_body(set)).await {
             Ok(_) => {
                 self.record_scaling(deployment, set, 0);
                 return Ok(CreateOutcome::Created);
             }
             Err(error) => error,
         };
-        if api_errors::namespace_terminates(&error) {
+        if api_errors::is_namespace_terminating(&error) {
             return Ok(CreateOutcome::NamespaceTerminating);
         }
         if api_errors::is_already_exists(&error) {
@@ -254,9 +254,10 @@ impl Controller {
             let Some(live) = api.get_opt(name).await? else { return Err(error.into()) };
             let template = live.spec.template.as_ref();
             let ours = controller_ref::is_controlled_by(&live.metadata, uid)
-                && template.is_some_and(|template| template::same(template, &deployment.spec.template));
+                && template
+                    .is_some_and(|template| template::are_equivalent(template, &deployment.spec.template));
             if ours {
-                self.set_writes.wrote(key, &live);
+                self.set_writes.expect_write(key, &live);
                 return Ok(CreateOutcome::AlreadyExists);
             }
             return Ok(CreateOutcome::NameCollision);
@@ -267,14 +268,14 @@ impl Controller {
             &involved_object,
             EventType::Warning,
             status::SET_NOT_CREATED,
-            plan::refusal(set, &cause),
+            plan::create_failure_message(set, &cause),
         );
-        let status = plan::refused(deployment, set, &cause, self.clock.now());
+        let status = plan::status_after_create_failure(deployment, set, &cause, self.clock.now());
         self.write_status(key, deployment, status).await?;
         Err(error.into())
     }
 
-    async fn update(
+    async fn update_replica_set(
         &self,
         key: &ObjectKey,
         deployment: &Deployment,
@@ -286,14 +287,14 @@ impl Controller {
             "metadata": {"resourceVersion": set.metadata.resource_version, "annotations": set.metadata.annotations},
             "spec": {"replicas": set.spec.replicas, "minReadySeconds": set.spec.min_ready_seconds},
         });
-        self.set_writes.note(key, &self.sets_api(key).merge(name, patch).await?);
+        self.set_writes.expect_written(key, &self.sets_api(key).merge(name, patch).await?);
         self.record_scaling(deployment, set, before);
         Ok(())
     }
 
     fn record_scaling(&self, deployment: &Deployment, set: &ReplicaSet, before: i32) {
         let name = set.metadata.name.as_deref().unwrap_or_default();
-        let now = working_sets::size(set);
+        let now = working_sets::spec_replicas(set);
         if now != before {
             let direction = if now > before { "up" } else { "down" };
             let note = format!("Scaled {direction} replica set {name} from {before} to {now}");
@@ -301,7 +302,7 @@ impl Controller {
         }
     }
 
-    async fn delete(&self, key: &ObjectKey, set: &ReplicaSet) -> Result<(), Error> {
+    async fn delete_replica_set(&self, key: &ObjectKey, set: &ReplicaSet) -> Result<(), Error> {
         // Only if it is unchanged since it was found unused.
         let preconditions =
             Preconditions { uid: None, resource_version: set.metadata.resource_version.clone() };
@@ -315,7 +316,7 @@ impl Controller {
         deployment: &Deployment,
         status: DeploymentStatus,
     ) -> Result<(), Error> {
-        if !plan::differs(deployment.status.as_ref(), &status) {
+        if !plan::status_differs(deployment.status.as_ref(), &status) {
             return Ok(());
         }
         let changed = Deployment { status: Some(status), ..deployment.clone() };
@@ -324,19 +325,19 @@ impl Controller {
     }
 
     /// Writes the planned status and revision, or returns when they are due.
-    async fn report(
+    async fn sync_status(
         &self,
         key: &ObjectKey,
         deployment: &Deployment,
         status: DeploymentStatus,
         revision: Option<i64>,
     ) -> Result<Next, Error> {
-        if revision.is_none() && !plan::differs(deployment.status.as_ref(), &status) {
+        if revision.is_none() && !plan::status_differs(deployment.status.as_ref(), &status) {
             self.statuses.forget(key);
             return Ok(Next::Done);
         }
         if let Some(wait) =
-            self.statuses.wait(key, revision.is_some() || plan::is_urgent(deployment, &status))
+            self.statuses.remaining_delay(key, revision.is_some() || plan::is_urgent(deployment, &status))
         {
             return Ok(Next::After(wait));
         }

@@ -13,7 +13,7 @@ use small_code::StableSort;
 
 use super::revision;
 use super::status::{self, Conditions};
-use super::working_sets::{WorkingSets, available, size, updated};
+use super::working_sets::{WorkingSets, available_replicas, spec_replicas, with_changes};
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
@@ -46,32 +46,36 @@ pub(crate) fn plan(
 ) -> Plan {
     let mut rollout = WorkingSets::new(deployment, sets, now);
     if deployment.metadata.deletion_timestamp.is_some() {
-        return Plan { revision: None, ..finish(rollout, false, now) };
+        return Plan { revision: None, ..build_plan(rollout, false, now) };
     }
     let paused = deployment.spec.paused == Some(true);
     set_pause_condition(&mut rollout, paused);
     if paused || rollout.is_scaling() {
         rollout.sync_newest(false);
-        rollout.follow_size();
+        rollout.sync_scale();
         let delete = if paused { beyond_history_limit(&rollout) } else { Vec::new() };
-        return Plan { delete, ..finish(rollout, false, now) };
+        return Plan { delete, ..build_plan(rollout, false, now) };
     }
-    let scaled = if rollout.bounds.rolling { roll(&mut rollout) } else { recreate(&mut rollout, with_pods) };
+    let scaled = if rollout.bounds.rolling {
+        rolling_update_step(&mut rollout)
+    } else {
+        recreate_step(&mut rollout, with_pods)
+    };
     let done = deployment.status.as_ref().is_some_and(|status| status::is_complete(deployment, status));
     let delete = if !scaled && done { beyond_history_limit(&rollout) } else { Vec::new() };
-    Plan { delete, ..finish(rollout, true, now) }
+    Plan { delete, ..build_plan(rollout, true, now) }
 }
 
 /// Turns the changes of the working copies into writes, and sets `Progressing` if progress is `tracks_progress`.
-fn finish(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -> Plan {
+fn build_plan(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -> Plan {
     let deployment = rollout.deployment;
-    let counts = status::counts(deployment, &rollout.sets, rollout.new);
-    status::availability(&mut rollout.conditions, &counts, rollout.bounds);
+    let counts = status::replica_counts(deployment, &rollout.sets, rollout.new);
+    status::set_available(&mut rollout.conditions, &counts, rollout.bounds);
     let mut requeue_at = None;
     if tracks_progress {
         let new = rollout.new.map(|new| &rollout.sets[new]);
-        requeue_at = status::progress(&mut rollout.conditions, deployment, &counts, new, now);
-        status::failures(&mut rollout.conditions, &rollout.sets, rollout.new);
+        requeue_at = status::set_progressing(&mut rollout.conditions, deployment, &counts, new, now);
+        status::copy_replica_failure(&mut rollout.conditions, &rollout.sets, rollout.new);
     }
     let revision = rollout.new.map(|new| revision::of(&rollout.sets[new].metadata));
     let mut changed = rollout.sets;
@@ -79,8 +83,8 @@ fn finish(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -
     let create = if changed.len() > rollout.before.len() { changed.pop() } else { None };
     let mut updates = Vec::new();
     for (copy, before) in changed.into_iter().zip(&rollout.before) {
-        if let Some(set) = updated(copy, before) {
-            updates.push(Update { set, previous_replicas: size(before) });
+        if let Some(set) = with_changes(copy, before) {
+            updates.push(Update { set, previous_replicas: spec_replicas(before) });
         }
     }
     Plan {
@@ -95,7 +99,7 @@ fn finish(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -
 
 /// Pausing stops the progress deadline, and resuming restarts it. An exceeded deadline stays exceeded.
 fn set_pause_condition(rollout: &mut WorkingSets<'_>, paused: bool) {
-    if status::deadline(rollout.deployment).is_none() {
+    if status::progress_deadline(rollout.deployment).is_none() {
         return;
     }
     let reason = rollout.conditions.reason(status::PROGRESSING).to_owned();
@@ -112,55 +116,55 @@ fn set_pause_condition(rollout: &mut WorkingSets<'_>, paused: bool) {
 }
 
 /// One step of a rolling update. Returns whether any size changed.
-fn roll(rollout: &mut WorkingSets<'_>) -> bool {
+fn rolling_update_step(rollout: &mut WorkingSets<'_>) -> bool {
     let existed = rollout.new.is_some();
     rollout.sync_newest(true);
     let Some(new) = rollout.new else { return false };
     let wanted = rollout.bounds.replicas;
     // Scale up or down, never both at once: an increase must be observed before old pods are removed.
-    let to = if size(&rollout.sets[new]) > wanted { wanted } else { rollout.new_size(new) };
-    if to != size(&rollout.sets[new]) {
+    let to = if spec_replicas(&rollout.sets[new]) > wanted { wanted } else { rollout.new_size(new) };
+    if to != spec_replicas(&rollout.sets[new]) {
         return rollout.scale(new, to);
     }
-    !existed || shrink_old(rollout, new)
+    !existed || scale_down_old(rollout, new)
 }
 
 /// Scales old sets down as far as the pods that are available allow; pods that are not available go first.
-fn shrink_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
+fn scale_down_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
     if rollout.old_total() == 0 {
         return false;
     }
-    let fewest = rollout.bounds.fewest();
-    let new_unavailable = size(&rollout.sets[new]) - available(&rollout.sets[new]);
+    let fewest = rollout.bounds.min_available();
+    let new_unavailable = spec_replicas(&rollout.sets[new]) - available_replicas(&rollout.sets[new]);
     // New pods that are not available yet cannot stand in for old ones.
-    let mut removable = rollout.total() - fewest - new_unavailable;
+    let mut removable = rollout.total_replicas() - fewest - new_unavailable;
     let mut scaled = false;
-    for index in rollout.old() {
-        let unavailable = size(&rollout.sets[index]) - available(&rollout.sets[index]);
+    for index in rollout.old_indices() {
+        let unavailable = spec_replicas(&rollout.sets[index]) - available_replicas(&rollout.sets[index]);
         let decrease = unavailable.min(removable);
         if decrease > 0 {
             removable -= decrease;
-            scaled |= rollout.scale(index, size(&rollout.sets[index]) - decrease);
+            scaled |= rollout.scale(index, spec_replicas(&rollout.sets[index]) - decrease);
         }
     }
-    let all_available: i32 = rollout.sets.iter().map(available).sum();
+    let all_available: i32 = rollout.sets.iter().map(available_replicas).sum();
     let mut removable = removable.min(all_available - fewest);
-    for index in rollout.old() {
-        let decrease = size(&rollout.sets[index]).min(removable);
+    for index in rollout.old_indices() {
+        let decrease = spec_replicas(&rollout.sets[index]).min(removable);
         if decrease > 0 {
             removable -= decrease;
-            scaled |= rollout.scale(index, size(&rollout.sets[index]) - decrease);
+            scaled |= rollout.scale(index, spec_replicas(&rollout.sets[index]) - decrease);
         }
     }
     scaled
 }
 
 /// One step of the `Recreate` strategy: old pods terminate before new ones start.
-fn recreate(rollout: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
+fn recreate_step(rollout: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
     rollout.sync_newest(false);
     let mut scaled = false;
-    for index in rollout.old() {
-        if size(&rollout.sets[index]) > 0 {
+    for index in rollout.old_indices() {
+        if spec_replicas(&rollout.sets[index]) > 0 {
             scaled |= rollout.scale(index, 0);
         }
     }
@@ -176,7 +180,7 @@ fn old_pods_run(rollout: &WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool
     let new = rollout.new.and_then(|new| rollout.sets[new].metadata.uid.as_deref());
     let counted =
         |index: usize| rollout.sets[index].status.as_ref().is_some_and(|status| status.replicas > 0);
-    rollout.old().any(counted) || with_pods.iter().any(|uid| Some(uid.as_str()) != new)
+    rollout.old_indices().any(counted) || with_pods.iter().any(|uid| Some(uid.as_str()) != new)
 }
 
 /// The oldest revisions beyond the limit, without those that still have pods or that wait for their controller.
@@ -184,13 +188,13 @@ fn beyond_history_limit(rollout: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
     let limit = rollout.deployment.spec.revision_history_limit.filter(|limit| *limit != i32::MAX);
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
     let mut old: Vec<&Arc<ReplicaSet>> =
-        rollout.old().filter_map(|index| rollout.before.get(index)).collect();
+        rollout.old_indices().filter_map(|index| rollout.before.get(index)).collect();
     old.retain(|set| set.metadata.deletion_timestamp.is_none());
     old.stable_sort_by_key(|set| (revision::of(&set.metadata), template_age(set)));
     let surplus = old.len().saturating_sub(limit);
     let unused = |set: &ReplicaSet| {
         let status = set.status.as_ref();
-        size(set) == 0
+        spec_replicas(set) == 0
             && status.is_none_or(|status| status.replicas == 0)
             && set.metadata.generation <= status.and_then(|status| status.observed_generation)
     };
@@ -198,20 +202,25 @@ fn beyond_history_limit(rollout: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
 }
 
 fn template_age(set: &ReplicaSet) -> (Option<Timestamp>, Option<String>) {
-    let (created, name) = super::template::age(set);
+    let (created, name) = super::template::creation_order(set);
     (created, name.map(str::to_owned))
 }
 
 /// The status after the API server rejected the new ReplicaSet.
-pub(crate) fn refused(
+pub(crate) fn status_after_create_failure(
     deployment: &Deployment,
     set: &ReplicaSet,
     cause: &str,
     now: Timestamp,
 ) -> DeploymentStatus {
     let mut conditions = Conditions::of(deployment, now);
-    if status::deadline(deployment).is_some() {
-        conditions.set(status::PROGRESSING, "False", status::SET_NOT_CREATED, refusal(set, cause));
+    if status::progress_deadline(deployment).is_some() {
+        conditions.set(
+            status::PROGRESSING,
+            "False",
+            status::SET_NOT_CREATED,
+            create_failure_message(set, cause),
+        );
     }
     DeploymentStatus {
         conditions: conditions.into_list(),
@@ -221,7 +230,7 @@ pub(crate) fn refused(
 }
 
 /// The condition and event message for that rejection.
-pub(crate) fn refusal(set: &ReplicaSet, cause: &str) -> String {
+pub(crate) fn create_failure_message(set: &ReplicaSet, cause: &str) -> String {
     format!(
         "Failed to create new replica set {:?}: {cause}",
         set.metadata.name.as_deref().unwrap_or_default()
@@ -229,7 +238,7 @@ pub(crate) fn refusal(set: &ReplicaSet, cause: &str) -> String {
 }
 
 /// The status after a name collision, with the count that gives the next name.
-pub(crate) fn collided(deployment: &Deployment) -> DeploymentStatus {
+pub(crate) fn status_after_collision(deployment: &Deployment) -> DeploymentStatus {
     let status = deployment.status.clone().unwrap_or_default();
     let collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
     DeploymentStatus { collision_count, ..status }
@@ -255,7 +264,7 @@ pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool
 }
 
 /// Whether the status needs a write. Zero and absent are equal.
-pub(crate) fn differs(old: Option<&DeploymentStatus>, new: &DeploymentStatus) -> bool {
+pub(crate) fn status_differs(old: Option<&DeploymentStatus>, new: &DeploymentStatus) -> bool {
     let numbers = |status: &DeploymentStatus| {
         [
             status.replicas,

@@ -33,23 +33,23 @@ pub(crate) fn of(meta: &ObjectMeta) -> i64 {
 }
 
 /// The size of the Deployment when the set was last scaled.
-pub(crate) fn desired(set: &ReplicaSet) -> Option<i32> {
+pub(crate) fn desired_replicas(set: &ReplicaSet) -> Option<i32> {
     get(&set.metadata, DESIRED)?.parse().ok()
 }
 
 /// The most pods that the Deployment allowed when the set was last scaled.
-pub(crate) fn most(set: &ReplicaSet) -> Option<i32> {
+pub(crate) fn max_replicas(set: &ReplicaSet) -> Option<i32> {
     get(&set.metadata, MAX)?.parse().ok()
 }
 
-pub(crate) fn note_size(set: &mut ReplicaSet, bounds: Bounds) {
+pub(crate) fn annotate_size(set: &mut ReplicaSet, bounds: Bounds) {
     let annotations = set.metadata.annotations.get_or_insert_default();
     annotations.insert(DESIRED.to_owned(), bounds.replicas.to_string());
-    annotations.insert(MAX.to_owned(), bounds.most().to_string());
+    annotations.insert(MAX.to_owned(), bounds.max_pods().to_string());
 }
 
 /// Marks a ReplicaSet as the new one: copies annotations and raises its revision above all others.
-pub(crate) fn note_newest(set: &mut ReplicaSet, deployment: &Deployment, newest_other: i64) {
+pub(crate) fn annotate_newest(set: &mut ReplicaSet, deployment: &Deployment, newest_other: i64) {
     let before = of(&set.metadata);
     let annotations = set.metadata.annotations.get_or_insert_default();
     for (name, value) in deployment.metadata.annotations.iter().flatten() {
@@ -60,7 +60,7 @@ pub(crate) fn note_newest(set: &mut ReplicaSet, deployment: &Deployment, newest_
     if before <= newest_other {
         annotations.insert(REVISION.to_owned(), (newest_other + 1).to_string());
         if before > 0 {
-            remember(annotations, before);
+            append_to_history(annotations, before);
         }
     }
     if annotations.is_empty() {
@@ -69,7 +69,7 @@ pub(crate) fn note_newest(set: &mut ReplicaSet, deployment: &Deployment, newest_
 }
 
 /// Appends to the history, which forgets its oldest entries.
-fn remember(annotations: &mut Annotations, revision: i64) {
+fn append_to_history(annotations: &mut Annotations, revision: i64) {
     let mut history = match annotations.get(HISTORY).filter(|history| !history.is_empty()) {
         Some(history) => format!("{history},{revision}"),
         None => revision.to_string(),

@@ -39,7 +39,7 @@ pub(crate) fn requested(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Op
     };
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
     let mut old_template = set.spec.template.clone().unwrap_or_default();
-    if template::same(&old_template, &deployment.spec.template) {
+    if template::are_equivalent(&old_template, &deployment.spec.template) {
         let message =
             format!("The rollback revision contains the same template as current deployment {name:?}");
         return refuse("DeploymentRollbackTemplateUnchanged", message);

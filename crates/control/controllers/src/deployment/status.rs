@@ -79,7 +79,7 @@ impl Conditions {
     }
 }
 
-pub(crate) fn deadline(deployment: &Deployment) -> Option<SignedDuration> {
+pub(crate) fn progress_deadline(deployment: &Deployment) -> Option<SignedDuration> {
     let seconds = deployment.spec.progress_deadline_seconds.filter(|seconds| *seconds != i32::MAX)?;
     Some(SignedDuration::from_secs(i64::from(seconds)))
 }
@@ -89,7 +89,11 @@ fn sum(sets: &[ReplicaSet], field: impl Fn(&ReplicaSetStatus) -> i32) -> i32 {
 }
 
 /// The counts, without conditions. `new` is the index of the newest set.
-pub(crate) fn counts(deployment: &Deployment, sets: &[ReplicaSet], new: Option<usize>) -> DeploymentStatus {
+pub(crate) fn replica_counts(
+    deployment: &Deployment,
+    sets: &[ReplicaSet],
+    new: Option<usize>,
+) -> DeploymentStatus {
     let some = |number: i32| (number != 0).then_some(number);
     let available = sum(sets, |status| status.available_replicas.unwrap_or(0));
     let wanted: i32 = sets.iter().map(|set| set.spec.replicas.unwrap_or(0)).sum();
@@ -107,8 +111,8 @@ pub(crate) fn counts(deployment: &Deployment, sets: &[ReplicaSet], new: Option<u
     }
 }
 
-pub(crate) fn availability(conditions: &mut Conditions, counts: &DeploymentStatus, bounds: Bounds) {
-    if counts.available_replicas.unwrap_or(0) >= bounds.fewest() {
+pub(crate) fn set_available(conditions: &mut Conditions, counts: &DeploymentStatus, bounds: Bounds) {
+    if counts.available_replicas.unwrap_or(0) >= bounds.min_available() {
         let message = "Deployment has minimum availability.".to_owned();
         conditions.set(AVAILABLE, "True", "MinimumReplicasAvailable", message);
     } else {
@@ -137,8 +141,8 @@ fn has_progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
 }
 
 /// When the progress deadline expires, counted from the last progress; `None` if no progress is awaited.
-fn ends(deployment: &Deployment, conditions: &Conditions) -> Option<Timestamp> {
-    let deadline = deadline(deployment)?;
+fn progress_expires_at(deployment: &Deployment, conditions: &Conditions) -> Option<Timestamp> {
+    let deadline = progress_deadline(deployment)?;
     let condition = conditions.get(PROGRESSING)?;
     if matches!(condition.reason.as_deref(), Some(SET_AVAILABLE | TIMED_OUT)) {
         return None;
@@ -147,14 +151,14 @@ fn ends(deployment: &Deployment, conditions: &Conditions) -> Option<Timestamp> {
 }
 
 /// Sets `Progressing`, and returns when to check the deadline.
-pub(crate) fn progress(
+pub(crate) fn set_progressing(
     conditions: &mut Conditions,
     deployment: &Deployment,
     counts: &DeploymentStatus,
     new: Option<&ReplicaSet>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    if deadline(deployment).is_none() {
+    if progress_deadline(deployment).is_none() {
         conditions.remove(PROGRESSING);
         return None;
     }
@@ -165,20 +169,21 @@ pub(crate) fn progress(
     let nothing = DeploymentStatus::default();
     let before = deployment.status.as_ref().unwrap_or(&nothing);
     if is_complete(deployment, counts) {
-        let message = format!("{} has successfully progressed.", subject(deployment, new));
+        let message = format!("{} has successfully progressed.", message_subject(deployment, new));
         conditions.set(PROGRESSING, "True", SET_AVAILABLE, message);
     } else if has_progressed(before, counts) {
-        let message = format!("{} is progressing.", subject(deployment, new));
+        let message = format!("{} is progressing.", message_subject(deployment, new));
         conditions.renew(PROGRESSING, "True", SET_UPDATED, message);
-    } else if ends(deployment, conditions).is_some_and(|end| end < now) {
-        let message = format!("{} has timed out progressing.", subject(deployment, new));
+    } else if progress_expires_at(deployment, conditions).is_some_and(|end| end < now) {
+        let message = format!("{} has timed out progressing.", message_subject(deployment, new));
         conditions.set(PROGRESSING, "False", TIMED_OUT, message);
     }
     // Just after the end, when it is over for certain.
-    ends(deployment, conditions).and_then(|end| end.checked_add(SignedDuration::from_secs(1)).ok())
+    progress_expires_at(deployment, conditions)
+        .and_then(|end| end.checked_add(SignedDuration::from_secs(1)).ok())
 }
 
-fn subject(deployment: &Deployment, new: Option<&ReplicaSet>) -> String {
+fn message_subject(deployment: &Deployment, new: Option<&ReplicaSet>) -> String {
     let name = |name: &Option<String>| name.clone().unwrap_or_default();
     match new {
         Some(set) => format!("ReplicaSet {:?}", name(&set.metadata.name)),
@@ -187,7 +192,7 @@ fn subject(deployment: &Deployment, new: Option<&ReplicaSet>) -> String {
 }
 
 /// Copies `ReplicaFailure` from the new ReplicaSet or, if that has none, from any other.
-pub(crate) fn failures(conditions: &mut Conditions, sets: &[ReplicaSet], new: Option<usize>) {
+pub(crate) fn copy_replica_failure(conditions: &mut Conditions, sets: &[ReplicaSet], new: Option<usize>) {
     let failure = |set: &ReplicaSet| {
         let conditions = set.status.as_ref()?.conditions.as_deref()?;
         conditions.iter().find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE)).cloned()

@@ -49,7 +49,7 @@ fn normal_form(template: &PodTemplateSpec) -> Value {
 }
 
 /// Drops nulls and empty lists and maps. Hashes of released versions depend on exactly this.
-fn prune(value: &mut Value) {
+fn drop_empty_values(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.values_mut().for_each(prune);
@@ -79,7 +79,7 @@ fn prune(value: &mut Value) {
 }
 
 /// Whether they are equal but for the hash label, which is far cheaper than comparing normal forms.
-fn identical(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
+fn equal_ignoring_hash(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
     let metadata = |template: &PodTemplateSpec| {
         let mut metadata = template.metadata.clone().unwrap_or_default();
         metadata.labels.get_or_insert_default().remove(HASH_LABEL);
@@ -88,8 +88,8 @@ fn identical(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
     one.spec == two.spec && metadata(one) == metadata(two)
 }
 
-pub(crate) fn same(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
-    identical(one, two) || normal_form(one) == normal_form(two)
+pub(crate) fn are_equivalent(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
+    equal_ignoring_hash(one, two) || normal_form(one) == normal_form(two)
 }
 
 /// The set with the Deployment's template. An earlier release may have created several that differ in zero values only:
@@ -97,9 +97,13 @@ pub(crate) fn same(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
 pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Option<usize> {
     let wanted = &deployment.spec.template;
     let normal = LazyCell::new(|| normal_form(wanted));
-    let equal = |template: &PodTemplateSpec| identical(template, wanted) || normal_form(template) == *normal;
+    let equal = |template: &PodTemplateSpec| {
+        equal_ignoring_hash(template, wanted) || normal_form(template) == *normal
+    };
     let mut order: Vec<usize> = (0..sets.len()).collect();
-    order.stable_sort_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])));
+    order.stable_sort_by_key(|index| {
+        (Reverse(revision::of(&sets[*index].metadata)), creation_order(&sets[*index]))
+    });
     // Another notation of a quantity is no new generation, and starts no rollout.
     let equivalent = |template: &PodTemplateSpec| {
         normalize::is_equivalent(&normal_form(template), &normal, Some(POD_TEMPLATES.schema.view()))
@@ -111,7 +115,7 @@ pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Opt
 }
 
 /// Sorts older sets first.
-pub(crate) fn age(set: &ReplicaSet) -> (Option<jiff::Timestamp>, Option<&str>) {
+pub(crate) fn creation_order(set: &ReplicaSet) -> (Option<jiff::Timestamp>, Option<&str>) {
     (set.metadata.creation_timestamp.as_ref().map(|time| time.0), set.metadata.name.as_deref())
 }
 
@@ -119,7 +123,7 @@ pub(crate) fn age(set: &ReplicaSet) -> (Option<jiff::Timestamp>, Option<&str>) {
 pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let mut digest = Sha256::new();
     let mut value = without_hash_label(template);
-    prune(&mut value);
+    drop_empty_values(&mut value);
     digest.update(value.to_string());
     if let Some(collisions) = collisions {
         digest.update(collisions.to_be_bytes());
@@ -171,7 +175,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
     use super::*;
-    use crate::revisions::{self, Newest};
+    use crate::revisions::{self, RevisionWrite};
 
     fn template(spec: Value) -> PodTemplateSpec {
         serde_json::from_value(json!({"metadata": {"labels": {"app": "a"}}, "spec": spec}))
@@ -232,7 +236,14 @@ mod tests {
     #[test]
     fn a_rewritten_owner_keeps_its_controller_revision() {
         let newest = |template: &PodTemplateSpec, known: &[Arc<ControllerRevision>]| {
-            revisions::newest(&ObjectMeta::default(), OwnerReference::default(), template, known, 0, "hash")
+            revisions::plan_newest(
+                &ObjectMeta::default(),
+                OwnerReference::default(),
+                template,
+                known,
+                0,
+                "hash",
+            )
         };
         let Newest::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
         let stored = [Arc::new(*stored)];
@@ -242,7 +253,7 @@ mod tests {
     #[test]
     fn a_zero_behind_a_pointer_is_another_template() {
         let automount = json!({"containers": [], "automountServiceAccountToken": false});
-        assert!(!same(&template(automount), &template(json!({"containers": []}))));
+        assert!(!are_equivalent(&template(automount), &template(json!({"containers": []}))));
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl Cluster {
     /// Plays the ReplicaSet controller: every set has as many pods as it wants, of which `available(set)` are.
     fn follow(&mut self, available: impl Fn(&ReplicaSet) -> i32) {
         for set in &mut self.sets {
-            let size = super::working_sets::size(set);
+            let size = super::working_sets::spec_replicas(set);
             let available = available(set).min(size);
             let status = json!({
                 "replicas": size, "readyReplicas": available, "availableReplicas": available,
@@ -120,7 +120,7 @@ impl Cluster {
     /// Plans, and lets every pod become available, until nothing is left to do.
     fn settle(&mut self, at: Timestamp) {
         for _ in 0..100 {
-            self.follow(super::working_sets::size);
+            self.follow(super::working_sets::spec_replicas);
             let plan = self.plan(at);
             if !writes(&self.deployment, &plan) {
                 return;
@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     fn sizes(&self) -> Vec<i32> {
-        self.sets.iter().map(super::working_sets::size).collect()
+        self.sets.iter().map(super::working_sets::spec_replicas).collect()
     }
 
     fn condition(&self, kind: &str) -> (String, String, String) {
@@ -160,5 +160,5 @@ fn writes(deployment: &Deployment, plan: &Plan) -> bool {
         || !plan.updates.is_empty()
         || !plan.delete.is_empty()
         || plan.revision.is_some()
-        || plan::differs(deployment.status.as_ref(), &plan.status)
+        || plan::status_differs(deployment.status.as_ref(), &plan.status)
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use small_code::StableSort;
 
-use super::bounds::{Bounds, Share, proportional};
+use super::bounds::{Bounds, Share, proportional_sizes};
 use super::revision;
 use super::status::{self, Conditions};
 use super::template;
@@ -23,19 +23,19 @@ pub(crate) struct WorkingSets<'a> {
     pub conditions: Conditions,
 }
 
-pub(crate) fn size(set: &ReplicaSet) -> i32 {
+pub(crate) fn spec_replicas(set: &ReplicaSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
 
 /// How many of the set's pods are available and will stay: the status may not know yet that the set was scaled down.
-pub(crate) fn available(set: &ReplicaSet) -> i32 {
+pub(crate) fn available_replicas(set: &ReplicaSet) -> i32 {
     let available = set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0);
-    available.min(size(set))
+    available.min(spec_replicas(set))
 }
 
 /// How many pods a set has or will have.
-fn pods(set: &ReplicaSet) -> i32 {
-    size(set).max(set.status.as_ref().map_or(0, |status| status.replicas))
+fn expected_pods(set: &ReplicaSet) -> i32 {
+    spec_replicas(set).max(set.status.as_ref().map_or(0, |status| status.replicas))
 }
 
 fn is_observed(set: &ReplicaSet) -> bool {
@@ -52,7 +52,7 @@ fn working_copy(set: &ReplicaSet) -> ReplicaSet {
 }
 
 /// The whole set with the changes of its working copy, if there are any.
-pub(crate) fn updated(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSet> {
+pub(crate) fn with_changes(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSet> {
     let ReplicaSetSpec { replicas, min_ready_seconds, .. } = copy.spec;
     let same = (replicas, min_ready_seconds) == (before.spec.replicas, before.spec.min_ready_seconds)
         && copy.metadata.annotations == before.metadata.annotations;
@@ -65,7 +65,7 @@ pub(crate) fn updated(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSe
 impl<'a> WorkingSets<'a> {
     pub(crate) fn new(deployment: &'a Deployment, sets: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
         let mut before = sets.to_vec();
-        before.stable_sort_by(|a, b| template::age(a).cmp(&template::age(b)));
+        before.stable_sort_by(|a, b| template::creation_order(a).cmp(&template::creation_order(b)));
         Self {
             deployment,
             bounds: Bounds::of(deployment),
@@ -77,27 +77,27 @@ impl<'a> WorkingSets<'a> {
     }
 
     /// Indices of all sets but the newest, oldest first.
-    pub(crate) fn old(&self) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn old_indices(&self) -> impl Iterator<Item = usize> + use<> {
         let new = self.new;
         (0..self.sets.len()).filter(move |index| Some(*index) != new)
     }
 
     /// The desired replicas of all sets.
-    pub(crate) fn total(&self) -> i32 {
-        self.sets.iter().map(size).sum()
+    pub(crate) fn total_replicas(&self) -> i32 {
+        self.sets.iter().map(spec_replicas).sum()
     }
 
     pub(crate) fn old_total(&self) -> i32 {
-        self.old().map(|index| size(&self.sets[index])).sum()
+        self.old_indices().map(|index| spec_replicas(&self.sets[index])).sum()
     }
 
     /// Gives a set a size, and notes the Deployment's. Returns whether the size changed.
     pub(crate) fn scale(&mut self, index: usize, to: i32) -> bool {
         let bounds = self.bounds;
         let set = &mut self.sets[index];
-        let changed = size(set) != to;
+        let changed = spec_replicas(set) != to;
         set.spec.replicas = Some(to);
-        revision::note_size(set, bounds);
+        revision::annotate_size(set, bounds);
         changed
     }
 
@@ -105,14 +105,14 @@ impl<'a> WorkingSets<'a> {
     /// already names this set.
     pub(crate) fn sync_newest(&mut self, create: bool) {
         let newest_other =
-            self.old().map(|index| revision::of(&self.sets[index].metadata)).max().unwrap_or(0);
+            self.old_indices().map(|index| revision::of(&self.sets[index].metadata)).max().unwrap_or(0);
         let created = self.new.is_none() && create;
         if created {
             self.sets.push(template::new_set(self.deployment));
             self.new = Some(self.sets.len() - 1);
         }
         let Some(new) = self.new else { return };
-        revision::note_newest(&mut self.sets[new], self.deployment, newest_other);
+        revision::annotate_newest(&mut self.sets[new], self.deployment, newest_other);
         if created {
             let size = self.new_size(new);
             self.scale(new, size);
@@ -127,7 +127,7 @@ impl<'a> WorkingSets<'a> {
 
     fn set_newest_condition(&mut self, new: usize, created: bool) {
         let paused = self.conditions.reason(status::PROGRESSING) == status::PAUSED;
-        if paused || status::deadline(self.deployment).is_none() {
+        if paused || status::progress_deadline(self.deployment).is_none() {
             return;
         }
         let set = &self.sets[new];
@@ -150,42 +150,42 @@ impl<'a> WorkingSets<'a> {
     /// The new ReplicaSet's size: the desired replicas, as far as `maxSurge` allows. An old set's pods count until its
     /// status shows them removed, so the limit is never exceeded, even briefly.
     pub(crate) fn new_size(&self, new: usize) -> i32 {
-        let current = size(&self.sets[new]);
+        let current = spec_replicas(&self.sets[new]);
         if !self.bounds.rolling {
             return self.bounds.replicas;
         }
-        if self.old().any(|index| !is_observed(&self.sets[index])) {
+        if self.old_indices().any(|index| !is_observed(&self.sets[index])) {
             return current;
         }
-        let existing_pods: i32 = self.sets.iter().map(pods).sum();
-        let headroom = self.bounds.most().saturating_sub(existing_pods).max(0);
+        let existing_pods: i32 = self.sets.iter().map(expected_pods).sum();
+        let headroom = self.bounds.max_pods().saturating_sub(existing_pods).max(0);
         current + headroom.min(self.bounds.replicas - current).max(0)
     }
 
     pub(crate) fn is_scaling(&self) -> bool {
-        let active = self.sets.iter().filter(|set| size(set) > 0);
-        active.filter_map(revision::desired).any(|desired| desired != self.bounds.replicas)
+        let active = self.sets.iter().filter(|set| spec_replicas(set) > 0);
+        active.filter_map(revision::desired_replicas).any(|desired| desired != self.bounds.replicas)
     }
 
     /// Scales the ReplicaSets to the Deployment's size at any stage of a rollout, without advancing it.
-    pub(crate) fn follow_size(&mut self) {
+    pub(crate) fn sync_scale(&mut self) {
         match self.only_active() {
             Some(only) => {
                 self.scale(only, self.bounds.replicas);
             }
-            None => self.share_size(),
+            None => self.scale_proportionally(),
         }
         for index in 0..self.sets.len() {
-            let size = size(&self.sets[index]);
+            let size = spec_replicas(&self.sets[index]);
             if size > 0 {
                 self.scale(index, size);
             }
         }
     }
 
-    fn share_size(&mut self) {
+    fn scale_proportionally(&mut self) {
         if self.new.is_some_and(|new| self.is_saturated(new)) {
-            for index in self.old() {
+            for index in self.old_indices() {
                 self.scale(index, 0);
             }
             return;
@@ -193,31 +193,33 @@ impl<'a> WorkingSets<'a> {
         if !self.bounds.rolling {
             return;
         }
-        let grows = self.bounds.most() > self.total();
+        let grows = self.bounds.max_pods() > self.total_replicas();
         let mut active: Vec<usize> =
-            (0..self.sets.len()).filter(|index| size(&self.sets[*index]) > 0).collect();
+            (0..self.sets.len()).filter(|index| spec_replicas(&self.sets[*index]) > 0).collect();
         // Largest first; of equals the newer one grows first and the older one shrinks first.
         if grows {
             active.reverse();
         }
-        active.stable_sort_by_key(|index| -size(&self.sets[*index]));
+        active.stable_sort_by_key(|index| -spec_replicas(&self.sets[*index]));
         let reported = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
         let share = |index: &usize| {
             let set = &self.sets[*index];
             Share {
-                size: size(set),
-                previous_max_replicas: revision::most(set).filter(|most| *most > 0).unwrap_or(reported),
+                size: spec_replicas(set),
+                previous_max_replicas: revision::max_replicas(set)
+                    .filter(|most| *most > 0)
+                    .unwrap_or(reported),
             }
         };
         let shares: Vec<Share> = active.iter().map(share).collect();
-        for (index, size) in active.into_iter().zip(proportional(self.bounds, &shares)) {
+        for (index, size) in active.into_iter().zip(proportional_sizes(self.bounds, &shares)) {
             self.scale(index, size);
         }
     }
 
     /// The only set with pods; with none, the newest, or else the youngest.
     fn only_active(&self) -> Option<usize> {
-        let mut active = (0..self.sets.len()).filter(|index| size(&self.sets[*index]) > 0);
+        let mut active = (0..self.sets.len()).filter(|index| spec_replicas(&self.sets[*index]) > 0);
         match (active.next(), active.next()) {
             (None, _) => self.new.or(self.sets.len().checked_sub(1)),
             (only, None) => only,
@@ -229,6 +231,6 @@ impl<'a> WorkingSets<'a> {
         let set = &self.sets[index];
         let wanted = self.bounds.replicas;
         let available = set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0);
-        size(set) == wanted && revision::desired(set) == Some(wanted) && available == wanted
+        spec_replicas(set) == wanted && revision::desired_replicas(set) == Some(wanted) && available == wanted
     }
 }

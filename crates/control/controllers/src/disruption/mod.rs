@@ -93,7 +93,7 @@ pub fn start(context: &Context, informers: &Informers) {
 
 fn enqueue_budgets(queue: &WorkQueue<ObjectKey>, informers: &Informers, events: &Recorder) {
     wiring::enqueue_on_change(queue, &informers.pod_disruption_budgets);
-    let budgets = BySelector::of(&informers.pod_disruption_budgets, |budget| {
+    let budgets = BySelector::add_to(&informers.pod_disruption_budgets, |budget| {
         budget.spec.as_ref()?.selector.as_ref().map(Selector::Full)
     });
     enqueue_by_pod(queue.clone(), &informers.pods, budgets.clone(), events.clone());
@@ -119,7 +119,7 @@ fn enqueue_by_pod(
     pods.on_change(move |change: Change<'_, PartialPod>| {
         let health = |pod: &Arc<PartialPod>| (status::is_ready(pod), status::is_deleting(pod));
         if let (Some(old), Some(new)) = (change.old, change.new) {
-            if !controller_ref::same_claim(&old.metadata, &new.metadata) {
+            if !controller_ref::same_for_ownership(&old.metadata, &new.metadata) {
                 budgets.each_selecting(&old.metadata, |budget| queue.add(budget));
             } else if health(old) == health(new) {
                 return;
@@ -158,7 +158,7 @@ fn enqueue_by_size<K: Object>(
     let sets_by_owner = informers.replica_sets_by_owner.clone();
     owners.on_change(move |change: Change<'_, K>| {
         let same = change.old.zip(change.new).is_some_and(|(old, new)| {
-            size(old) == size(new) && controller_ref::same_claim(old.meta(), new.meta())
+            size(old) == size(new) && controller_ref::same_for_ownership(old.meta(), new.meta())
         });
         // Every budget is reconciled once the pods have synced.
         if same || !pods.has_synced() {
@@ -168,9 +168,10 @@ fn enqueue_by_size<K: Object>(
         for uid in
             [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref())
         {
-            let sets = sets_by_owner.controlled(namespace, uid);
+            let sets = sets_by_owner.controlled_by(namespace, uid);
             let uids = sets.iter().filter_map(|set| set.metadata.uid.as_deref()).chain([uid]);
-            let mut owned: Vec<_> = uids.flat_map(|uid| pods_by_owner.controlled(namespace, uid)).collect();
+            let mut owned: Vec<_> =
+                uids.flat_map(|uid| pods_by_owner.controlled_by(namespace, uid)).collect();
             owned.dedup_by(|one, other| one.metadata.labels == other.metadata.labels);
             for pod in owned {
                 budgets.each_selecting(&pod.metadata, |budget| keys.add(budget));
@@ -198,9 +199,9 @@ impl Controller {
             }
         };
         batching::pace(&self.queue, key, selected);
-        let changed = plan::differs(budget.status.as_ref(), &plan.status);
+        let changed = plan::status_differs(budget.status.as_ref(), &plan.status);
         let urgent = !changed || plan::is_urgent(budget.status.as_ref(), &plan.status, selected);
-        if let Some(wait) = self.statuses.wait(key, urgent) {
+        if let Some(wait) = self.statuses.remaining_delay(key, urgent) {
             return Ok(Next::After(wait));
         }
         self.record_events(&budget, selected, &plan);
@@ -220,7 +221,7 @@ impl Controller {
         budget: &PodDisruptionBudget,
     ) -> Result<Selection, SelectorError> {
         let selector = labels::compile(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))?;
-        let candidates = self.pods_by_label.selectable(&key.namespace, &selector);
+        let candidates = self.pods_by_label.candidates_for_selector(&key.namespace, &selector);
         let mut pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
         pods.retain(|pod| labels::matches(&selector, pod.metadata.labels.as_ref()));
 
@@ -231,11 +232,11 @@ impl Controller {
             if !plan::depends_on_scale(budget) || scales_by_uid.contains_key(owner.uid.as_str()) {
                 continue;
             }
-            let scale = match self.owners.cached(&key.namespace, owner) {
+            let scale = match self.owners.scale_from_cache(&key.namespace, owner) {
                 Some(scale) => scale,
                 None => {
                     poll = Next::After(SCALE_POLL_INTERVAL);
-                    self.owners.read(&key.namespace, owner).await
+                    self.owners.read_scale(&key.namespace, owner).await
                 }
             };
             let is_known = matches!(scale, OwnerScale::Known { .. });

@@ -58,7 +58,7 @@ impl Owners {
     }
 
     /// The scale of a pod's controller, if that is a built-in workload and in the cache.
-    pub(super) fn cached(&self, namespace: &str, owner: &OwnerReference) -> Option<OwnerScale> {
+    pub(super) fn scale_from_cache(&self, namespace: &str, owner: &OwnerReference) -> Option<OwnerScale> {
         if is_apps_kind(owner, "ReplicaSet") {
             // Only a Deployment speaks for its ReplicaSets. Below any other controller, each counts for itself.
             let own = cached_scale(&self.replica_sets, namespace, owner, |set| set.spec.replicas)?;
@@ -84,7 +84,7 @@ impl Owners {
     }
 
     /// The scale of any controller, from its `scale` subresource.
-    pub(super) async fn read(&self, namespace: &str, owner: &OwnerReference) -> OwnerScale {
+    pub(super) async fn read_scale(&self, namespace: &str, owner: &OwnerReference) -> OwnerScale {
         match tokio::time::timeout(SCALE_TIMEOUT, self.read_subresource(namespace, owner)).await {
             Ok(Ok(scale)) => scale,
             Ok(Err(error)) => OwnerScale::Unreadable(SyncFailure::Lookup(error.to_string())),

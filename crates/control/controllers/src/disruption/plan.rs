@@ -254,7 +254,10 @@ pub(crate) fn is_urgent(
         || (selected > 0 && new.current_healthy == all && new.expected_pods == all)
 }
 
-pub(crate) fn differs(old: Option<&PodDisruptionBudgetStatus>, new: &PodDisruptionBudgetStatus) -> bool {
+pub(crate) fn status_differs(
+    old: Option<&PodDisruptionBudgetStatus>,
+    new: &PodDisruptionBudgetStatus,
+) -> bool {
     let pods = |status: &PodDisruptionBudgetStatus| status.disrupted_pods.clone().unwrap_or_default();
     old.is_none_or(|old| {
         pods(old) != pods(new)

@@ -76,6 +76,6 @@ impl Controller {
             "status": {"conditions": [condition]},
         }));
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        finalizers::written(api.patch_status(&key.name, &PatchParams::default(), &patch).await)
+        finalizers::next_after_write(api.patch_status(&key.name, &PatchParams::default(), &patch).await)
     }
 }

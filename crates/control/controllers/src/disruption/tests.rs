@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
-use super::plan::{OwnerScale, SelectedPod, differs, plan};
+use super::plan::{OwnerScale, SelectedPod, plan, status_differs};
 
 fn now() -> Timestamp {
     "2026-03-01T12:00:00Z".parse().expect("a literal")
@@ -129,13 +129,13 @@ fn an_unknown_scale_allows_no_disruption() {
 fn nothing_new_is_not_written() {
     let spec = json!({"minAvailable": 1});
     let first = plan(&budget(&spec, &Value::Null), &pods(2, 0, 2), now());
-    assert!(differs(None, &first.status));
+    assert!(status_differs(None, &first.status));
     let known = serde_json::to_value(&first.status).expect("it has a form");
     let again = budget(&spec, &known);
     let later = plan(&again, &pods(2, 0, 2), now() + SignedDuration::from_secs(60));
-    assert!(!differs(again.status.as_ref(), &later.status));
+    assert!(!status_differs(again.status.as_ref(), &later.status));
     let fewer = plan(&again, &pods(1, 1, 2), now());
-    assert!(differs(again.status.as_ref(), &fewer.status));
+    assert!(status_differs(again.status.as_ref(), &fewer.status));
 }
 
 #[test]

@@ -50,9 +50,9 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::new();
-    services::wake(&queue, informers);
-    services::wake_by_nodes(&queue, informers);
-    slices::wake(&queue, &informers.endpoint_slices, MANAGER);
+    services::register_handlers(&queue, informers);
+    services::enqueue_by_node(&queue, informers);
+    slices::register_handlers(&queue, &informers.endpoint_slices, MANAGER);
     let controller = Arc::new(Controller {
         services: informers.services.clone(),
         pods: informers.pods_by_label.clone(),
@@ -91,10 +91,12 @@ impl Controller {
         }
         let uid = service.metadata.uid.as_deref().unwrap_or_default();
         let Some(slices) = self.slices.slices_of(key, uid).await? else { return Ok(AWAIT_CACHE) };
-        let candidates = services::candidates(&service, &self.pods);
+        let candidates = services::candidate_pods(&service, &self.pods);
         batching::pace(&self.queue, key, candidates.len());
         let published = (!slices.is_empty()).then(|| ready_addresses(&slices));
-        if let Some(wait) = self.updates.wait(key, services::is_urgent(&service, &candidates, published)) {
+        if let Some(wait) =
+            self.updates.remaining_delay(key, services::is_urgent(&service, &candidates, published))
+        {
             return Ok(Next::After(wait));
         }
         let pods = services::pods_of(&service, &candidates);
@@ -104,7 +106,7 @@ impl Controller {
         let (mut plan, hint_outcomes) = plan::plan(&service, &pods, &slices, &nodes, self.capacity);
         trigger_time::annotate(&mut plan, &service, &pods, &slices);
         match self.slices.apply(key, plan).await {
-            Err(error) if api_errors::namespace_terminates(&error) => Ok(Next::Done),
+            Err(error) if api_errors::is_namespace_terminating(&error) => Ok(Next::Done),
             Err(error) => {
                 let why = api_errors::message(&error);
                 let note = format!("Error updating Endpoint Slices for Service {key}: {why}");

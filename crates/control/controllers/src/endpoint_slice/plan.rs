@@ -14,7 +14,7 @@ use pod_rules::status;
 use small_code::StableSort;
 
 use super::topology::{self, NoHints, ZoneShares};
-use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable, written};
+use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports};
 use crate::{controller_ref, services};
 
 /// Our value of the `managed-by` label.
@@ -63,11 +63,11 @@ pub(super) fn plan<'a>(
     let mut outcomes = Vec::new();
     for family in families {
         let existing: Vec<_> = usable.iter().filter(|slice| slice.address_type == family).cloned().collect();
-        let mut groups = desired(service, pods, family, nodes);
+        let mut groups = desired_endpoints(service, pods, family, nodes);
         if nodes.zone_shares.is_some() {
             keep_hints(&mut groups, &existing);
         }
-        let mut family_plan = Family { service, family, capacity }.plan(groups, &existing);
+        let mut family_plan = FamilyPlanner { service, family, capacity }.plan(groups, &existing);
         if let Some(shares) = nodes.zone_shares {
             outcomes.push(HintOutcome {
                 family,
@@ -88,7 +88,7 @@ pub(super) fn plan<'a>(
 /// Gives the desired endpoints the hints that they have now, so that hints alone do not make a slice look changed.
 fn keep_hints(groups: &mut BTreeMap<Ports, Endpoints>, existing: &[Arc<EndpointSlice>]) {
     for endpoint in existing.iter().flat_map(|slice| slice.endpoints.iter().flatten()) {
-        let identity = identity(endpoint);
+        let identity = endpoint_key(endpoint);
         for desired in groups.values_mut().filter_map(|endpoints| endpoints.get_mut(&identity)) {
             desired.hints.clone_from(&endpoint.hints);
         }
@@ -96,7 +96,7 @@ fn keep_hints(groups: &mut BTreeMap<Ports, Endpoints>, existing: &[Arc<EndpointS
 }
 
 /// The endpoints of one address family, grouped by their ports: pods may disagree on the number behind a name.
-fn desired(
+fn desired_endpoints(
     service: &Service,
     pods: &[Arc<PartialPod>],
     family: &str,
@@ -111,7 +111,7 @@ fn desired(
         }
         let zone = node.as_deref().and_then(services::zone).map(str::to_owned);
         if let Some(endpoint) = endpoint(service, pod, family, zone) {
-            groups.entry(ports_of(service, pod)).or_default().insert(identity(&endpoint), endpoint);
+            groups.entry(ports_of(service, pod)).or_default().insert(endpoint_key(&endpoint), endpoint);
         }
     }
     if groups.is_empty() {
@@ -135,7 +135,7 @@ fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
 
 fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<String>) -> Option<Endpoint> {
     let of_family =
-        services::addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
+        services::pod_addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
     let addresses: Vec<String> = of_family.map(str::to_owned).collect();
     let serving = status::is_ready(pod);
     let terminating = status::is_deleting(pod);
@@ -150,7 +150,7 @@ fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<Stri
         hints: if ready { hints(service, status::node_name(pod), zone.as_deref()) } else { None },
         hostname: services::hostname(service, pod),
         node_name: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
-        target_ref: Some(services::reference(pod)),
+        target_ref: Some(services::target_ref(pod)),
         zone,
         ..Endpoint::default()
     })
@@ -168,7 +168,7 @@ fn hints(service: &Service, node: &str, zone: Option<&str>) -> Option<EndpointHi
     (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
 
-fn identity(endpoint: &Endpoint) -> (String, String) {
+fn endpoint_key(endpoint: &Endpoint) -> (String, String) {
     let target = endpoint.target_ref.as_ref();
     let text = |text: Option<&String>| text.cloned().unwrap_or_default();
     (
@@ -178,7 +178,7 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
 }
 
 /// Plans the slices of one address family.
-struct Family<'a> {
+struct FamilyPlanner<'a> {
     service: &'a Service,
     family: &'a str,
     /// The most endpoints in a slice.
@@ -197,27 +197,27 @@ impl Draft {
     fn of(before: &Arc<EndpointSlice>, wanted: &mut Endpoints) -> Self {
         let had = before.endpoints.as_deref().unwrap_or_default();
         let endpoints: Vec<Endpoint> =
-            had.iter().filter_map(|endpoint| wanted.remove(&identity(endpoint))).collect();
+            had.iter().filter_map(|endpoint| wanted.remove(&endpoint_key(endpoint))).collect();
         Self { before: before.clone(), changed: endpoints != had, endpoints }
     }
 
-    fn free(&self, capacity: usize) -> usize {
+    fn free_capacity(&self, capacity: usize) -> usize {
         capacity.saturating_sub(self.endpoints.len())
     }
 }
 
-impl Family<'_> {
+impl FamilyPlanner<'_> {
     fn plan(&self, groups: BTreeMap<Ports, Endpoints>, slices: &[Arc<EndpointSlice>]) -> Plan {
         let mut by_ports: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
         for slice in slices {
-            by_ports.entry(comparable(slice.ports.as_ref())).or_default().push(slice.clone());
+            by_ports.entry(comparable_ports(slice.ports.as_ref())).or_default().push(slice.clone());
         }
         let mut keep = Vec::new();
         let mut missing = Vec::new();
         let mut spare = Vec::new();
         for (ports, wanted) in groups {
             let existing = by_ports.remove(&ports).unwrap_or_default();
-            let (drafts, new) = fill(&existing, wanted, self.capacity);
+            let (drafts, new) = distribute_endpoints(&existing, wanted, self.capacity);
             missing.extend(new.into_iter().map(|endpoints| (ports.clone(), endpoints)));
             for draft in drafts {
                 if draft.endpoints.is_empty() {
@@ -246,7 +246,7 @@ impl Family<'_> {
         plan.delete = spare.collect();
         for (before, ports, endpoints) in keep {
             let wanted = self.slice(before.metadata.clone(), &ports, endpoints);
-            if !same(&before, &wanted) {
+            if !is_up_to_date(&before, &wanted) {
                 plan.update.push(wanted);
             }
         }
@@ -271,13 +271,18 @@ impl Family<'_> {
         metadata.labels = Some(labels);
         metadata.owner_references = Some(vec![controller_ref::owner_reference(self.service)]);
         let endpoints = (!endpoints.is_empty()).then_some(endpoints);
-        EndpointSlice { address_type: self.family.to_owned(), endpoints, metadata, ports: written(ports) }
+        EndpointSlice {
+            address_type: self.family.to_owned(),
+            endpoints,
+            metadata,
+            ports: to_api_ports(ports),
+        }
     }
 }
 
 /// Distributes the endpoints over slices with the right ports. Returns those, and the contents of the slices to create
 /// for the rest.
-fn fill(
+fn distribute_endpoints(
     existing: &[Arc<EndpointSlice>],
     mut wanted: Endpoints,
     capacity: usize,
@@ -286,9 +291,9 @@ fn fill(
     let mut unassigned: Vec<Endpoint> = wanted.into_values().collect();
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
-    written.stable_sort_by_key(|draft| draft.free(capacity));
+    written.stable_sort_by_key(|draft| draft.free_capacity(capacity));
     for draft in written {
-        let fits = unassigned.len().min(draft.free(capacity));
+        let fits = unassigned.len().min(draft.free_capacity(capacity));
         draft.endpoints.extend(unassigned.drain(..fits));
     }
     let mut new = Vec::new();
@@ -296,9 +301,10 @@ fn fill(
         new.push(unassigned.drain(..capacity).collect());
     }
     if !unassigned.is_empty() {
-        let fitting =
-            drafts.iter_mut().filter(|draft| !draft.changed && draft.free(capacity) >= unassigned.len());
-        match fitting.min_by_key(|draft| draft.free(capacity)) {
+        let fitting = drafts
+            .iter_mut()
+            .filter(|draft| !draft.changed && draft.free_capacity(capacity) >= unassigned.len());
+        match fitting.min_by_key(|draft| draft.free_capacity(capacity)) {
             Some(draft) => draft.endpoints.append(&mut unassigned),
             None => new.push(unassigned),
         }
@@ -306,9 +312,9 @@ fn fill(
     (drafts, new)
 }
 
-fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
+fn is_up_to_date(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     before.metadata.labels == wanted.metadata.labels
         && before.metadata.owner_references == wanted.metadata.owner_references
         && before.endpoints.as_deref().unwrap_or_default() == wanted.endpoints.as_deref().unwrap_or_default()
-        && comparable(before.ports.as_ref()) == comparable(wanted.ports.as_ref())
+        && comparable_ports(before.ports.as_ref()) == comparable_ports(wanted.ports.as_ref())
 }

@@ -45,7 +45,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     wiring::enqueue_on_change(&queue, &informers.endpoints);
     wiring::enqueue_on_change(&queue, &informers.services);
-    slices::wake(&queue, &informers.endpoint_slices, MANAGER);
+    slices::register_handlers(&queue, &informers.endpoint_slices, MANAGER);
     let controller = Arc::new(Controller {
         endpoints: informers.endpoints.clone(),
         services: informers.services.clone(),
@@ -71,7 +71,7 @@ impl Controller {
         let service = self.services.get(key);
         let Some(endpoints) = endpoints.filter(|endpoints| plan::is_mirrored(endpoints, service.as_deref()))
         else {
-            self.slices.apply(key, plan::none(&slices)).await?;
+            self.slices.apply(key, plan::delete_all(&slices)).await?;
             if slices.is_empty() {
                 self.slices.forget(key);
             }
@@ -86,7 +86,7 @@ impl Controller {
             self.events.event(&reference(&*endpoints), EventType::Warning, "TooManyAddressesToMirror", note);
         }
         match self.slices.apply(key, plan).await {
-            Err(error) if !api_errors::namespace_terminates(&error) => Err(error),
+            Err(error) if !api_errors::is_namespace_terminating(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }
     }

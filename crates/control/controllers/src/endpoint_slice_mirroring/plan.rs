@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use small_code::StableSort;
 
-use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable, written};
+use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports};
 use crate::{controller_ref, services, subsets};
 
 /// Our value of the `managed-by` label.
@@ -39,7 +39,7 @@ pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> b
 }
 
 /// The plan that deletes all slices.
-pub(crate) fn none(slices: &[Arc<EndpointSlice>]) -> Plan {
+pub(crate) fn delete_all(slices: &[Arc<EndpointSlice>]) -> Plan {
     Plan { delete: slices.iter().filter(|slice| stays(slice)).cloned().collect(), ..Plan::default() }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn plan(
     slices: &[Arc<EndpointSlice>],
     max_addresses: usize,
 ) -> (Plan, usize) {
-    let (groups, skipped) = wanted(endpoints, max_addresses);
+    let (groups, skipped) = desired_endpoints(endpoints, max_addresses);
     let mut spare: Vec<Arc<EndpointSlice>> = slices.iter().filter(|slice| stays(slice)).cloned().collect();
     let mut take = |fits: &dyn Fn(&EndpointSlice) -> bool| {
         let index = spare.iter().position(|slice| fits(slice))?;
@@ -62,7 +62,7 @@ pub(crate) fn plan(
     let mut placed = Vec::new();
     for (group, wanted) in groups {
         let own = |slice: &EndpointSlice| {
-            slice.address_type == group.family && comparable(slice.ports.as_ref()) == group.ports
+            slice.address_type == group.family && comparable_ports(slice.ports.as_ref()) == group.ports
         };
         placed.push((take(&own), group, wanted));
     }
@@ -70,12 +70,12 @@ pub(crate) fn plan(
     for (before, group, wanted) in placed {
         // Reuse a slice rather than deleting one and creating another.
         let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.family));
-        let slice = slice(endpoints, before.as_deref(), &group, wanted);
+        let slice = desired_slice(endpoints, before.as_deref(), &group, wanted);
         match before {
             // In foreground deletion the garbage collector would never be done with the slices.
             None if endpoints.metadata.deletion_timestamp.is_some() => {}
             None => plan.create.push(slice),
-            Some(before) if !same(&before, &slice) => plan.update.push(slice),
+            Some(before) if !is_up_to_date(&before, &slice) => plan.update.push(slice),
             Some(_) => {}
         }
     }
@@ -83,7 +83,7 @@ pub(crate) fn plan(
     (plan, skipped)
 }
 
-fn wanted(endpoints: &Endpoints, max_addresses: usize) -> (BTreeMap<Group, Vec<Endpoint>>, usize) {
+fn desired_endpoints(endpoints: &Endpoints, max_addresses: usize) -> (BTreeMap<Group, Vec<Endpoint>>, usize) {
     let mut groups: BTreeMap<Group, Vec<Endpoint>> = BTreeMap::new();
     let mut skipped = 0;
     for subset in subsets::repack(endpoints.subsets.as_deref().unwrap_or_default()) {
@@ -129,7 +129,7 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     }
 }
 
-fn slice(
+fn desired_slice(
     source: &Endpoints,
     before: Option<&EndpointSlice>,
     group: &Group,
@@ -156,16 +156,16 @@ fn slice(
         address_type: group.family.to_owned(),
         endpoints: Some(endpoints),
         metadata,
-        ports: written(&group.ports),
+        ports: to_api_ports(&group.ports),
     }
 }
 
-fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
+fn is_up_to_date(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     let old = &before.metadata;
     let new = &wanted.metadata;
     old.labels == new.labels
         && old.annotations.clone().unwrap_or_default() == new.annotations.clone().unwrap_or_default()
         && old.owner_references == new.owner_references
         && before.endpoints == wanted.endpoints
-        && comparable(before.ports.as_ref()) == comparable(wanted.ports.as_ref())
+        && comparable_ports(before.ports.as_ref()) == comparable_ports(wanted.ports.as_ref())
 }

@@ -129,7 +129,7 @@ fn writes_are_minimal_and_slices_are_reused() {
     assert!(plan.create.is_empty() && plan.delete.is_empty());
     let (plan, _) = plan::plan(&endpoints(&json!({"subsets": null})), &slices, 1000);
     assert_eq!(plan.delete.len(), 2);
-    assert_eq!(plan::none(&slices).delete.len(), 2);
+    assert_eq!(plan::delete_all(&slices).delete.len(), 2);
 }
 
 #[test]

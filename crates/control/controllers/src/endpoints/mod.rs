@@ -22,7 +22,7 @@ use kube::api::{DeleteParams, Preconditions};
 use pod_rules::partial::PartialPod;
 
 use crate::batching::{self, Batching, MAX_ENDPOINT_DELAY};
-use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
+use crate::expectations::{AWAIT_CACHE, Expectations, encode_body};
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors, services};
@@ -43,8 +43,8 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    services::wake(&queue, informers);
-    wake_by_endpoints(&queue, &informers.endpoints);
+    services::register_handlers(&queue, informers);
+    enqueue_by_endpoints(&queue, &informers.endpoints);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         services: informers.services.clone(),
@@ -62,7 +62,7 @@ pub fn start(context: &Context, informers: &Informers) {
 
 /// Queues the Endpoints that this controller manages when they change, and all others once: the Service of any of them may
 /// have been deleted while no controller ran. Those created later may come before their Service.
-fn wake_by_endpoints(queue: &WorkQueue<ObjectKey>, informer: &Informer<Endpoints>) {
+fn enqueue_by_endpoints(queue: &WorkQueue<ObjectKey>, informer: &Informer<Endpoints>) {
     let keys = queue.clone();
     let cache = informer.clone();
     let is_registered = Arc::new(AtomicBool::new(false));
@@ -104,21 +104,21 @@ impl Controller {
             return Ok(AWAIT_CACHE);
         }
         let before = self.endpoints.get(key);
-        let candidates = services::candidates(&service, &self.pods);
+        let candidates = services::candidate_pods(&service, &self.pods);
         batching::pace(&self.queue, key, candidates.len());
         let urgent = services::is_urgent(&service, &candidates, before.as_deref().map(ready_addresses));
-        if let Some(wait) = self.updates.wait(key, urgent) {
+        if let Some(wait) = self.updates.remaining_delay(key, urgent) {
             return Ok(Next::After(wait));
         }
         let pods = services::pods_of(&service, &candidates);
         let Some(wanted) = plan::plan(&service, &pods, before.as_deref()) else { return Ok(Next::Done) };
         let written = match before {
             Some(_) => api.put(&key.name, &wanted).await,
-            None => api.post_encoded(encoded(&wanted)).await,
+            None => api.post_encoded(encode_body(&wanted)).await,
         };
         match written {
-            Ok(written) => self.writes.note(key, &written),
-            Err(error) if api_errors::namespace_terminates(&error) => {}
+            Ok(written) => self.writes.expect_written(key, &written),
+            Err(error) if api_errors::is_namespace_terminating(&error) => {}
             Err(error) => {
                 if !api_errors::is_conflict(&error) {
                     let why = api_errors::message(&error);

@@ -72,7 +72,8 @@ fn subset_of_pod(service: &Service, pod: &PartialPod) -> Option<EndpointSubset> 
         return None;
     }
     let family = services::families(service).first().copied().unwrap_or("IPv4");
-    let ip = services::addresses(pod).into_iter().find(|address| services::family_of(address) == family)?;
+    let ip =
+        services::pod_addresses(pod).into_iter().find(|address| services::family_of(address) == family)?;
     let ports = services::resolved_ports(service, pod);
     // Only a Service without ports has addresses without a port.
     if ports.is_empty() && !(services::ports(service).is_empty() && services::is_headless(service)) {
@@ -82,7 +83,7 @@ fn subset_of_pod(service: &Service, pod: &PartialPod) -> Option<EndpointSubset> 
         ip: ip.to_owned(),
         hostname: services::hostname(service, pod),
         node_name: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
-        target_ref: Some(services::reference(pod)),
+        target_ref: Some(services::target_ref(pod)),
     };
     let ports = Some(ports.into_iter().map(subsets::endpoint_port).collect());
     if include_unready || status::is_ready(pod) {

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::core::ObjectMeta;
 use serde_json::json;
 
-use super::plan::{self, Action, Dependent, ORPHAN, Owner, Propagation};
+use super::plan::{self, Action, Dependent, ORPHAN, OwnerState, Propagation};
 use super::{Collector, Error};
 use crate::api_errors::{is_conflict, is_object_not_found};
 use crate::live;
@@ -38,7 +38,7 @@ impl Collector {
         let dependents = self.dependents(object.uid.as_deref().unwrap_or_default());
         let states: Vec<Dependent> = dependents.iter().map(|(_, state)| *state).collect();
         let action = plan::decide(&object, &owners, &states);
-        self.act(&api, &object, action, &dependents).await?;
+        self.apply_action(&api, &object, action, &dependents).await?;
         // An owner that exists but is not cached is unreadable or not watched, and its deletion would queue nothing.
         let is_owned = !owners.is_empty() && owners.iter().all(|owner| *owner == Owner::Present);
         if is_owned && self.needs_live_read(item, &object) {
@@ -63,7 +63,7 @@ impl Collector {
         let with_state = |item: Item| {
             let watched = self.resources.get(&item.kind)?;
             match watched.objects.get(&item.key) {
-                Some(object) => Some((item, plan::dependent(object.metadata(), owner_uid))),
+                Some(object) => Some((item, plan::as_dependent(object.metadata(), owner_uid))),
                 None if watched.objects.has_synced() => None,
                 // Its kind has moved to another version, which has not been listed yet. The owner waits for that.
                 None => Some((item, Dependent { blocks: true, deleting: false, waiting: false })),
@@ -72,7 +72,7 @@ impl Collector {
         items.into_iter().filter_map(with_state).collect()
     }
 
-    async fn act(
+    async fn apply_action(
         &self,
         api: &MetadataApi,
         object: &ObjectMeta,
@@ -104,7 +104,7 @@ impl Collector {
             }
             Action::Delete { propagation, unblock: false } => delete(api, object, propagation).await?,
             Action::Delete { propagation, unblock: true } => {
-                if let Some(unblocked) = set_owners(api, object, &plan::unblocked(object)).await? {
+                if let Some(unblocked) = set_owners(api, object, &plan::unblocked_references(object)).await? {
                     delete(api, &unblocked, propagation).await?;
                 }
             }

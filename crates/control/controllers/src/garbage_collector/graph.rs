@@ -39,7 +39,12 @@ impl Graph {
     }
 
     /// Records that an object was added, updated or deleted.
-    pub fn change(&mut self, item: &Item, old: Option<&ObjectMeta>, new: Option<&ObjectMeta>) -> Affected {
+    pub fn record_change(
+        &mut self,
+        item: &Item,
+        old: Option<&ObjectMeta>,
+        new: Option<&ObjectMeta>,
+    ) -> Affected {
         if old.map(owners) != new.map(owners) {
             // An owner that stays is not unlinked, which would forget that it was seen deleted.
             let stays = |uid: &str| new.into_iter().flat_map(owners).any(|owner| owner.uid == uid);

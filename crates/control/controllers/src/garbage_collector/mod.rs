@@ -115,7 +115,7 @@ impl Collector {
             return;
         }
         let item = Item { kind: kind.clone(), key: change.latest().key() };
-        let affected = self.graph().change(&item, old, new);
+        let affected = self.graph().record_change(&item, old, new);
         self.enqueue(item, old, affected);
     }
 
@@ -129,7 +129,7 @@ impl Collector {
             let affected = match successor {
                 Some(successor) => {
                     let current = successor.objects.get(&item.key);
-                    graph.change(&item, Some(old), current.as_ref().map(|current| current.metadata()))
+                    graph.record_change(&item, Some(old), current.as_ref().map(|current| current.metadata()))
                 }
                 None => graph.forget(&item, old),
             };

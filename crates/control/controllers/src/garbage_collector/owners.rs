@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::core::ObjectMeta;
 
-use super::plan::{self, Owner};
+use super::plan::{self, OwnerState};
 use super::{Collector, Error};
 use crate::api_errors::is_not_found;
 use crate::live;
-use crate::resources::{Discovered, Item};
+use crate::resources::{DiscoveredKind, Item};
 
 /// How long to wait for an informer to show an owner that exists.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,10 +26,10 @@ impl Collector {
     /// The state of one owner of `dependent`, an object of the kind `dependent_kind`.
     pub(super) async fn owner_state(
         &self,
-        dependent_kind: &Discovered,
+        dependent_kind: &DiscoveredKind,
         dependent: &ObjectMeta,
         reference: &OwnerReference,
-    ) -> Result<Owner, Error> {
+    ) -> Result<OwnerState, Error> {
         match self.read_owner(dependent_kind, dependent, reference).await {
             // Deleting a CRD deletes its objects and then the resource, often before their dependents are reconciled.
             Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => Ok(Owner::Absent),
@@ -39,10 +39,10 @@ impl Collector {
 
     async fn read_owner(
         &self,
-        dependent_kind: &Discovered,
+        dependent_kind: &DiscoveredKind,
         dependent: &ObjectMeta,
         reference: &OwnerReference,
-    ) -> Result<Owner, Error> {
+    ) -> Result<OwnerState, Error> {
         let unknown_kind = || Error::UnknownKind {
             api_version: reference.api_version.clone(),
             kind: reference.kind.clone(),
@@ -123,7 +123,7 @@ impl Collector {
 
     fn report_invalid_namespace(
         &self,
-        dependent_kind: &Discovered,
+        dependent_kind: &DiscoveredKind,
         dependent: &ObjectMeta,
         reference: &OwnerReference,
     ) {

@@ -19,7 +19,7 @@ pub enum Propagation {
 
 /// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum OwnerState {
     /// It exists.
     Present,
     /// It is in foreground deletion.
@@ -86,7 +86,7 @@ pub fn is_waiting(meta: &ObjectMeta) -> bool {
 }
 
 /// Decides from the states of an object's owners, in the order of its references, and from its dependents.
-pub fn decide(object: &ObjectMeta, owner_states: &[Owner], dependents: &[Dependent]) -> Action {
+pub fn decide(object: &ObjectMeta, owner_states: &[OwnerState], dependents: &[Dependent]) -> Action {
     if object.deletion_timestamp.is_some() {
         return decide_deleting(object, dependents);
     }
@@ -130,7 +130,7 @@ fn decide_deleting(object: &ObjectMeta, dependents: &[Dependent]) -> Action {
 }
 
 /// An object as one that depends on `owner`.
-pub fn dependent(meta: &ObjectMeta, owner: &str) -> Dependent {
+pub fn as_dependent(meta: &ObjectMeta, owner: &str) -> Dependent {
     let mut refs = owners(meta).iter().filter(|reference| reference.uid == owner);
     Dependent {
         blocks: refs.any(|reference| reference.block_owner_deletion == Some(true)),
@@ -147,7 +147,7 @@ pub fn without_owner(meta: &ObjectMeta, owner: &str) -> Option<Vec<OwnerReferenc
 }
 
 /// The owner references with `blockOwnerDeletion` cleared.
-pub fn unblocked(meta: &ObjectMeta) -> Vec<OwnerReference> {
+pub fn unblocked_references(meta: &ObjectMeta) -> Vec<OwnerReference> {
     let unblocked = |reference: &OwnerReference| OwnerReference {
         block_owner_deletion: reference.block_owner_deletion.map(|_| false),
         ..reference.clone()

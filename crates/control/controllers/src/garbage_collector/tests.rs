@@ -5,7 +5,7 @@ use kube::core::ObjectMeta;
 use serde_json::{Value, json};
 
 use super::graph::{Affected, Graph};
-use super::plan::{self, Action, Dependent, Owner, Propagation};
+use super::plan::{self, Action, Dependent, OwnerState, Propagation};
 use crate::resources::Item;
 
 /// `owner:uid`, `blocking:uid`, `deleting`, `foreground`, `orphan`, in any order; the first word is the object's uid.
@@ -47,7 +47,7 @@ fn decisions() {
     let going = Dependent { deleting: true, ..idle };
     let waiting = Dependent { waiting: true, ..going };
     let loose = Dependent { blocks: false, ..idle };
-    let cases: &[(&str, &[Owner], &[Dependent], Action)] = &[
+    let cases: &[(&str, &[OwnerState], &[Dependent], Action)] = &[
         ("x", &[], &[], Action::Nothing),
         ("x owner:a", &[Present], &[], Action::Nothing),
         ("x owner:a", &[Absent], &[], delete(None, false)),
@@ -103,12 +103,12 @@ fn objects_affected_by_a_change() {
     ];
     for (before, after, (itself, owners, dependents)) in cases {
         let mut graph = Graph::default();
-        graph.change(&item("child"), None, Some(&object("child owner:x")));
+        graph.record_change(&item("child"), None, Some(&object("child owner:x")));
         let (before, after) = [before, after].map(|words| (!words.is_empty()).then(|| object(words))).into();
         if before.is_some() {
-            graph.change(&item("x"), None, before.as_ref());
+            graph.record_change(&item("x"), None, before.as_ref());
         }
-        let woken = graph.change(&item("x"), before.as_ref(), after.as_ref());
+        let woken = graph.record_change(&item("x"), before.as_ref(), after.as_ref());
         let dependents = if dependents { vec![item("child")] } else { vec![] };
         assert_eq!(woken, Affected { itself, dependents, owners }, "{before:?} -> {after:?}");
     }
@@ -117,13 +117,13 @@ fn objects_affected_by_a_change() {
 #[test]
 fn the_graph_tracks_unseen_owners_and_drops_removed_references() {
     let mut graph = Graph::default();
-    graph.change(&item("x"), None, Some(&object("x owner:a owner:b")));
-    graph.change(&item("y"), None, Some(&object("y owner:a")));
+    graph.record_change(&item("x"), None, Some(&object("x owner:a owner:b")));
+    graph.record_change(&item("y"), None, Some(&object("y owner:a")));
     assert_eq!(graph.dependents("a"), [item("x"), item("y")]);
-    graph.change(&item("x"), Some(&object("x owner:a owner:b")), Some(&object("x owner:b")));
+    graph.record_change(&item("x"), Some(&object("x owner:a owner:b")), Some(&object("x owner:b")));
     assert_eq!(graph.dependents("a"), [item("y")]);
-    graph.change(&item("x"), Some(&object("x owner:b")), None);
-    graph.change(&item("y"), Some(&object("y owner:a")), None);
+    graph.record_change(&item("x"), Some(&object("x owner:b")), None);
+    graph.record_change(&item("y"), Some(&object("y owner:a")), None);
     assert_eq!(format!("{graph:?}"), format!("{:?}", Graph::default()), "nothing is left behind");
 }
 
@@ -132,7 +132,7 @@ fn owner_references_are_removed_and_unblocked() {
     let meta = object("x owner:a blocking:b");
     assert_eq!(plan::without_owner(&meta, "c"), None);
     assert_eq!(plan::without_owner(&meta, "b").unwrap(), plan::owners(&object("x owner:a")));
-    assert_eq!(plan::unblocked(&meta), plan::owners(&object("x owner:a owner:b")));
+    assert_eq!(plan::unblocked_references(&meta), plan::owners(&object("x owner:a owner:b")));
 }
 
 /// Foreground deletion of an ownership cycle terminates: x <-> y, both blocking.
@@ -141,11 +141,14 @@ fn an_ownership_cycle_terminates() {
     let x = object("x blocking:y deleting foreground");
     let y = object("y blocking:x");
     // y's owner waits, and y's dependent x waits: y is unblocked and deleted.
-    let action = plan::decide(&y, &[Owner::Waiting], &[plan::dependent(&x, "y")]);
+    let action = plan::decide(&y, &[Owner::Waiting], &[plan::as_dependent(&x, "y")]);
     assert_eq!(action, Action::Delete { propagation: Some(Propagation::Foreground), unblock: true });
-    let y = ObjectMeta { owner_references: Some(plan::unblocked(&y)), ..object("y deleting foreground") };
+    let y = ObjectMeta {
+        owner_references: Some(plan::unblocked_references(&y)),
+        ..object("y deleting foreground")
+    };
     // Nothing keeps x, and once it is gone nothing keeps y.
     let finalizer = Action::RemoveFinalizer("foregroundDeletion");
-    assert_eq!(plan::decide(&x, &[], &[plan::dependent(&y, "x")]), finalizer);
+    assert_eq!(plan::decide(&x, &[], &[plan::as_dependent(&y, "x")]), finalizer);
     assert_eq!(plan::decide(&y, &[], &[]), finalizer);
 }

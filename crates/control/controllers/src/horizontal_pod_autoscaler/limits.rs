@@ -17,7 +17,7 @@ pub(crate) struct History {
     removed: Vec<(Timestamp, i32)>,
 }
 
-fn note(entries: &mut Vec<(Timestamp, i32)>, now: Timestamp, number: i32) {
+fn record_entry(entries: &mut Vec<(Timestamp, i32)>, now: Timestamp, number: i32) {
     entries.retain(|(at, _)| now.duration_since(*at) < MAX_WINDOW);
     if entries.len() == MAX_ENTRIES {
         entries.remove(0);
@@ -25,21 +25,25 @@ fn note(entries: &mut Vec<(Timestamp, i32)>, now: Timestamp, number: i32) {
     entries.push((now, number));
 }
 
-fn within(entries: &[(Timestamp, i32)], seconds: i64, now: Timestamp) -> impl Iterator<Item = i32> + use<'_> {
+fn entries_within(
+    entries: &[(Timestamp, i32)],
+    seconds: i64,
+    now: Timestamp,
+) -> impl Iterator<Item = i32> + use<'_> {
     let window = SignedDuration::from_secs(seconds);
     entries.iter().filter(move |(at, _)| now.duration_since(*at) < window).map(|(_, number)| *number)
 }
 
 /// A replica count, with the reason and message of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limited {
+pub(crate) struct LimitedReplicas {
     pub replicas: i32,
     pub reason: &'static str,
     pub message: &'static str,
 }
 
-const fn limited(replicas: i32, reason: &'static str, message: &'static str) -> Limited {
-    Limited { replicas, reason, message }
+const fn limited(replicas: i32, reason: &'static str, message: &'static str) -> LimitedReplicas {
+    LimitedReplicas { replicas, reason, message }
 }
 
 /// `minReplicas` and `maxReplicas`.
@@ -52,14 +56,14 @@ pub(crate) struct Bounds {
 impl History {
     pub(crate) fn begin(&mut self, current: i32, now: Timestamp) {
         if self.recommended.is_empty() {
-            note(&mut self.recommended, now, current);
+            record_entry(&mut self.recommended, now, current);
         }
     }
 
-    pub(crate) fn resized(&mut self, from: i32, to: i32, now: Timestamp) {
+    pub(crate) fn record_resize(&mut self, from: i32, to: i32, now: Timestamp) {
         let (entries, change) =
             if to > from { (&mut self.added, to - from) } else { (&mut self.removed, from - to) };
-        note(entries, now, change);
+        record_entry(entries, now, change);
     }
 
     /// Stabilizes a recommendation: the highest of the window when scaling down and, if configured, the lowest when
@@ -71,15 +75,15 @@ impl History {
         wanted: i32,
         default_down_window: i64,
         now: Timestamp,
-    ) -> Limited {
+    ) -> LimitedReplicas {
         let seconds = |rules: Option<&HPAScalingRules>, default: i64| {
             rules.and_then(|rules| rules.stabilization_window_seconds).map_or(default, i64::from)
         };
         let down = seconds(rules.and_then(|rules| rules.scale_down.as_ref()), default_down_window);
         let up = seconds(rules.and_then(|rules| rules.scale_up.as_ref()), 0);
-        let highest = within(&self.recommended, down, now).fold(wanted, i32::max);
-        let lowest = within(&self.recommended, up, now).fold(wanted, i32::min);
-        note(&mut self.recommended, now, wanted);
+        let highest = entries_within(&self.recommended, down, now).fold(wanted, i32::max);
+        let lowest = entries_within(&self.recommended, up, now).fold(wanted, i32::min);
+        record_entry(&mut self.recommended, now, wanted);
         let replicas = if rules.is_some() { current.clamp(lowest, highest) } else { highest };
         if replicas == wanted {
             return limited(replicas, "ReadyForNewScale", "recommended size matches current size");
@@ -101,13 +105,13 @@ impl History {
         wanted: i32,
         bounds: Bounds,
         now: Timestamp,
-    ) -> Limited {
+    ) -> LimitedReplicas {
         let (lowest, highest) = match rules {
             // Without `behavior`, upstream lets a target grow to twice its size or to four replicas in one step.
             None => (i32::MIN, current.saturating_mul(2).max(4)),
             Some(rules) => {
-                let down = |rules| self.lowest(rules, current, now).min(current);
-                let up = |rules| self.highest(rules, current, now).max(current);
+                let down = |rules| self.scale_down_limit(rules, current, now).min(current);
+                let up = |rules| self.scale_up_limit(rules, current, now).max(current);
                 (
                     rules.scale_down.as_ref().map_or(i32::MIN, down),
                     rules.scale_up.as_ref().map_or(i32::MAX, up),
@@ -134,14 +138,14 @@ impl History {
     }
 
     /// The size when the period of a policy began.
-    fn before(&self, period: i32, current: i32, now: Timestamp) -> i32 {
-        let sum = |entries| within(entries, i64::from(period), now).sum::<i32>();
+    fn replicas_at_period_start(&self, period: i32, current: i32, now: Timestamp) -> i32 {
+        let sum = |entries| entries_within(entries, i64::from(period), now).sum::<i32>();
         current - sum(&self.added) + sum(&self.removed)
     }
 
-    fn highest(&self, rules: &HPAScalingRules, current: i32, now: Timestamp) -> i32 {
+    fn scale_up_limit(&self, rules: &HPAScalingRules, current: i32, now: Timestamp) -> i32 {
         let proposals = rules.policies.iter().flatten().map(|policy| {
-            let before = self.before(policy.period_seconds, current, now);
+            let before = self.replicas_at_period_start(policy.period_seconds, current, now);
             match policy.type_.as_str() {
                 "Pods" => before.saturating_add(policy.value),
                 _ => (f64::from(before) * (1.0 + f64::from(policy.value) / 100.0)).ceil() as i32,
@@ -154,9 +158,9 @@ impl History {
         }
     }
 
-    fn lowest(&self, rules: &HPAScalingRules, current: i32, now: Timestamp) -> i32 {
+    fn scale_down_limit(&self, rules: &HPAScalingRules, current: i32, now: Timestamp) -> i32 {
         let proposals = rules.policies.iter().flatten().map(|policy| {
-            let before = self.before(policy.period_seconds, current, now);
+            let before = self.replicas_at_period_start(policy.period_seconds, current, now);
             match policy.type_.as_str() {
                 "Pods" => before.saturating_sub(policy.value),
                 _ => (f64::from(before) * (1.0 - f64::from(policy.value) / 100.0)) as i32,

@@ -9,13 +9,13 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use super::plan::View;
-use super::replicas::{self, Counted, PodTarget, Readings, Tolerances};
+use super::plan::ScalingInputs;
+use super::replicas::{self, GroupedPods, PodTarget, Readings, Tolerances};
 use crate::go_format;
 
 /// A metric's value.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Measured {
+pub(crate) enum Measurement {
     Pods(Readings),
     /// A single value, in thousandths.
     Total(i64),
@@ -48,20 +48,21 @@ impl Failure {
 
 /// Evaluates one metric.
 pub(crate) fn propose(
-    view: &View<'_>,
+    view: &ScalingInputs<'_>,
     spec: &MetricSpec,
-    measured: &Result<Measured>,
+    measured: &Result<Measurement>,
     tolerances: Tolerances,
 ) -> Result<Proposal, Failure> {
     let evaluation = Evaluation { view, measured, tolerances };
     let kind = spec.type_.clone();
     if let Some(source) = &spec.resource {
         let name = source.name.as_str();
-        let estimate = evaluation.resource(&source.target, name, "", "resource").map_err(|error| {
-            let context = format!("failed to get {name} resource metric value");
-            Failure::new("FailedGetResourceMetric", &context, &error)
-        })?;
-        return Ok(estimate.with(|current| {
+        let estimate =
+            evaluation.evaluate_resource(&source.target, name, "", "resource").map_err(|error| {
+                let context = format!("failed to get {name} resource metric value");
+                Failure::new("FailedGetResourceMetric", &context, &error)
+            })?;
+        return Ok(estimate.with_status(|current| {
             let status = ResourceMetricStatus { current, name: name.to_owned() };
             MetricStatus { type_: kind, resource: Some(status), ..MetricStatus::default() }
         }));
@@ -69,12 +70,13 @@ pub(crate) fn propose(
     if let Some(source) = &spec.container_resource {
         let name = source.name.as_str();
         let container = source.container.as_str();
-        let estimate =
-            evaluation.resource(&source.target, name, container, "container resource").map_err(|error| {
+        let estimate = evaluation
+            .evaluate_resource(&source.target, name, container, "container resource")
+            .map_err(|error| {
                 let context = format!("failed to get {container} container metric value");
                 Failure::new("FailedGetContainerResourceMetric", &context, &error)
             })?;
-        return Ok(estimate.with(|current| {
+        return Ok(estimate.with_status(|current| {
             let name = name.to_owned();
             let container = container.to_owned();
             let status = ContainerResourceMetricStatus { container, current, name };
@@ -82,19 +84,19 @@ pub(crate) fn propose(
         }));
     }
     if let Some(source) = &spec.pods {
-        let estimate = evaluation.pods(&source.metric.name, &source.target).map_err(|error| {
+        let estimate = evaluation.evaluate_pods(&source.metric.name, &source.target).map_err(|error| {
             Failure::new("FailedGetPodsMetric", "failed to get pods metric value", &error)
         })?;
-        return Ok(estimate.with(|current| {
+        return Ok(estimate.with_status(|current| {
             let status = PodsMetricStatus { current, metric: source.metric.clone() };
             MetricStatus { type_: kind, pods: Some(status), ..MetricStatus::default() }
         }));
     }
     if let Some(source) = &spec.object {
-        return evaluation.object(source, kind);
+        return evaluation.evaluate_object(source, kind);
     }
     match &spec.external {
-        Some(source) => evaluation.external(source, kind),
+        Some(source) => evaluation.evaluate_external(source, kind),
         None => {
             let cause = format!("unknown metric source type {kind:?}");
             Err(Failure { reason: "InvalidMetricSourceType", detailed_message: cause.clone(), cause })
@@ -103,27 +105,27 @@ pub(crate) fn propose(
 }
 
 /// A proposal without its status entry.
-struct Found {
+struct PartialProposal {
     replicas: i32,
     name: String,
     current: MetricValueStatus,
 }
 
-impl Found {
-    fn with(self, status: impl FnOnce(MetricValueStatus) -> MetricStatus) -> Proposal {
+impl PartialProposal {
+    fn with_status(self, status: impl FnOnce(MetricValueStatus) -> MetricStatus) -> Proposal {
         Proposal { replicas: self.replicas, name: self.name, status: status(self.current) }
     }
 }
 
 struct Evaluation<'a> {
-    view: &'a View<'a>,
-    measured: &'a Result<Measured>,
+    view: &'a ScalingInputs<'a>,
+    measured: &'a Result<Measurement>,
     tolerances: Tolerances,
 }
 
 impl Evaluation<'_> {
     /// The metric's value. A read error is copied, because the view only lends it.
-    fn value(&self) -> Result<&Measured> {
+    fn value(&self) -> Result<&Measurement> {
         self.measured.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
@@ -141,25 +143,31 @@ impl Evaluation<'_> {
         }
     }
 
-    fn counted(&self, resource: &str) -> Result<Counted> {
-        let View { pods, settings, now, .. } = self.view;
-        Ok(Counted::of(pods, self.readings()?, resource, settings, *now)?)
+    fn group_pods(&self, resource: &str) -> Result<GroupedPods> {
+        let ScalingInputs { pods, settings, now, .. } = self.view;
+        Ok(GroupedPods::of(pods, self.readings()?, resource, settings, *now)?)
     }
 
-    fn resource(&self, target: &MetricTarget, resource: &str, container: &str, kind: &str) -> Result<Found> {
-        let current = self.view.current();
-        let counted = self.counted(resource).map_err(|error| match self.measured {
+    fn evaluate_resource(
+        &self,
+        target: &MetricTarget,
+        resource: &str,
+        container: &str,
+        kind: &str,
+    ) -> Result<PartialProposal> {
+        let current = self.view.spec_replicas();
+        let counted = self.group_pods(resource).map_err(|error| match self.measured {
             Ok(_) => error,
             Err(_) => error.context(format!("unable to get metrics for resource {resource}")),
         });
-        if let Some(target_value) = millis(target.average_value.as_ref()) {
+        if let Some(target_value) = parse_millis(target.average_value.as_ref()) {
             let estimate = counted.and_then(|pods| {
                 Ok(pods.replicas(current, &PodTarget::Usage(target_value), self.tolerances)?)
             });
             let (replicas, used) = estimate.with_context(|| format!("failed to get {resource} usage"))?;
-            let average_value = Some(amount(resource, used.average));
+            let average_value = Some(quantity_from_millis(resource, used.average));
             let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
-            return Ok(Found { replicas, name: format!("{resource} resource"), current });
+            return Ok(PartialProposal { replicas, name: format!("{resource} resource"), current });
         }
         let percent = target.average_utilization.context(
             "invalid resource metric source: neither an average utilization target nor an average value (usage) target was set",
@@ -171,49 +179,60 @@ impl Evaluation<'_> {
         let (replicas, used) = estimate.with_context(|| format!("failed to get {resource} utilization"))?;
         let current = MetricValueStatus {
             average_utilization: used.percent,
-            average_value: Some(amount(resource, used.average)),
+            average_value: Some(quantity_from_millis(resource, used.average)),
             value: None,
         };
-        Ok(Found {
+        Ok(PartialProposal {
             replicas,
             name: format!("{resource} {kind} utilization (percentage of request)"),
             current,
         })
     }
 
-    fn pods(&self, metric: &str, target: &MetricTarget) -> Result<Found> {
-        let counted = self.counted("").map_err(|error| match self.measured {
+    fn evaluate_pods(&self, metric: &str, target: &MetricTarget) -> Result<PartialProposal> {
+        let counted = self.group_pods("").map_err(|error| match self.measured {
             Ok(_) => error,
             Err(_) => error.context(format!("unable to get metric {metric}")),
         })?;
-        let target_value = PodTarget::Usage(millis(target.average_value.as_ref()).unwrap_or_default());
-        let (replicas, used) = counted.replicas(self.view.current(), &target_value, self.tolerances)?;
-        let average_value = Some(amount("", used.average));
+        let target_value = PodTarget::Usage(parse_millis(target.average_value.as_ref()).unwrap_or_default());
+        let (replicas, used) = counted.replicas(self.view.spec_replicas(), &target_value, self.tolerances)?;
+        let average_value = Some(quantity_from_millis("", used.average));
         let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
-        Ok(Found { replicas, name: format!("pods metric {metric}"), current })
+        Ok(PartialProposal { replicas, name: format!("pods metric {metric}"), current })
     }
 
     /// Evaluates a `Value` or `AverageValue` target.
-    fn shared(
+    fn evaluate_value_target(
         &self,
         target: &MetricTarget,
         is_average: bool,
         total: i64,
     ) -> Result<(i32, MetricValueStatus)> {
         if is_average {
-            let target_value = millis(target.average_value.as_ref()).unwrap_or_default();
+            let target_value = parse_millis(target.average_value.as_ref()).unwrap_or_default();
             let (replicas, share) =
-                replicas::for_share(self.view.reported(), total, target_value, self.tolerances);
-            let average_value = Some(amount("", share));
+                replicas::for_share(self.view.status_replicas(), total, target_value, self.tolerances);
+            let average_value = Some(quantity_from_millis("", share));
             return Ok((replicas, MetricValueStatus { average_value, ..MetricValueStatus::default() }));
         }
-        let target_value = millis(target.value.as_ref()).unwrap_or_default();
-        let replicas =
-            replicas::for_total(self.view.current(), total, target_value, self.view.pods, self.tolerances)?;
-        Ok((replicas, MetricValueStatus { value: Some(amount("", total)), ..MetricValueStatus::default() }))
+        let target_value = parse_millis(target.value.as_ref()).unwrap_or_default();
+        let replicas = replicas::for_total(
+            self.view.spec_replicas(),
+            total,
+            target_value,
+            self.view.pods,
+            self.tolerances,
+        )?;
+        Ok((
+            replicas,
+            MetricValueStatus {
+                value: Some(quantity_from_millis("", total)),
+                ..MetricValueStatus::default()
+            },
+        ))
     }
 
-    fn object(&self, source: &ObjectMetricSource, kind: String) -> Result<Proposal, Failure> {
+    fn evaluate_object(&self, source: &ObjectMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ObjectMetricSource { described_object: object, metric, target } = source;
         let is_average = target.type_ == "AverageValue" && target.average_value.is_some();
         let estimate = if is_average || (target.type_ == "Value" && target.value.is_some()) {
@@ -228,7 +247,7 @@ impl Evaluation<'_> {
                         object.kind
                     )
                 })
-                .and_then(|total| self.shared(target, is_average, total))
+                .and_then(|total| self.evaluate_value_target(target, is_average, total))
         } else {
             Err(anyhow!(
                 "invalid object metric source: neither a value target nor an average value target was set"
@@ -257,7 +276,7 @@ impl Evaluation<'_> {
         Ok(Proposal { replicas, name, status })
     }
 
-    fn external(&self, source: &ExternalMetricSource, kind: String) -> Result<Proposal, Failure> {
+    fn evaluate_external(&self, source: &ExternalMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ExternalMetricSource { metric, target } = source;
         let MetricIdentifier { name, selector } = metric;
         let selector = go_format::label_selector(selector.as_ref());
@@ -267,7 +286,7 @@ impl Evaluation<'_> {
                 .with_context(|| {
                     format!("unable to get external metric {}/{name}/{selector}", self.view.namespace())
                 })
-                .and_then(|total| self.shared(target, is_average, total))
+                .and_then(|total| self.evaluate_value_target(target, is_average, total))
         } else {
             Err(anyhow!(
                 "invalid external metric source: neither a value target nor an average value target was set"
@@ -288,12 +307,12 @@ impl Evaluation<'_> {
     }
 }
 
-fn millis(text: Option<&ApiQuantity>) -> Option<i64> {
+fn parse_millis(text: Option<&ApiQuantity>) -> Option<i64> {
     Quantity::parse(&text?.0).ok().map(Quantity::millis)
 }
 
 /// Thousandths as the API writes them; memory in powers of two, as metrics have it.
-fn amount(resource: &str, millis: i64) -> ApiQuantity {
+fn quantity_from_millis(resource: &str, millis: i64) -> ApiQuantity {
     let binary = (resource == "memory" && millis % 1000 == 0)
         .then(|| Quantity::from_units(millis / 1000, Notation::BinarySi));
     ApiQuantity(binary.unwrap_or_else(|| Quantity::from_millis(millis)).to_string())

@@ -37,7 +37,7 @@ use crate::scale::{ScaleError, ScaleTarget};
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, Resources, api_errors};
 use limits::History;
-use plan::{Pass, View};
+use plan::{Reconciliation, ScalingInputs};
 use readings::MetricsClient;
 
 /// The settings for all HPAs.
@@ -132,9 +132,9 @@ impl Controller {
         if !self.writes.are_writes_observed(key, self.autoscalers.revision()) {
             return Ok(next);
         }
-        let mut pass = Pass::new(&autoscaler, self.clock.now());
-        match self.target(&autoscaler).await {
-            Ok((target, scale)) => self.adjust(key, &autoscaler, &target, scale, &mut pass).await,
+        let mut pass = Reconciliation::new(&autoscaler, self.clock.now());
+        match self.read_target(&autoscaler).await {
+            Ok((target, scale)) => self.autoscale(key, &autoscaler, &target, scale, &mut pass).await,
             Err(error) => pass.no_scale(&error.to_string()),
         }
         let involved_object = reference(&*autoscaler);
@@ -158,7 +158,10 @@ impl Controller {
     }
 
     /// Resolves an HPA's target and reads its scale.
-    async fn target(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<(ScaleTarget, Scale), ScaleError> {
+    async fn read_target(
+        &self,
+        autoscaler: &HorizontalPodAutoscaler,
+    ) -> Result<(ScaleTarget, Scale), ScaleError> {
         let reference = &autoscaler.spec.scale_target_ref;
         let api_version = reference.api_version.as_deref().unwrap_or_default();
         let resource = self.metrics.find_resource(api_version, &reference.kind).await?;
@@ -168,17 +171,17 @@ impl Controller {
         Ok((target, scale))
     }
 
-    async fn adjust(
+    async fn autoscale(
         &self,
         key: &ObjectKey,
         autoscaler: &HorizontalPodAutoscaler,
         target: &ScaleTarget,
         scale: Scale,
-        pass: &mut Pass<'_>,
+        pass: &mut Reconciliation<'_>,
     ) {
         let selector = plan::measured_pods(autoscaler, &scale);
         let pods = selector.as_ref().map_or_else(Vec::new, |selector| self.pods_of(&key.namespace, selector));
-        let overlapping = self.overlapping(key, selector.as_ref(), &pods);
+        let overlapping = self.overlapping_hpas(key, selector.as_ref(), &pods);
         let measured = match selector.filter(|_| overlapping.len() < 2) {
             Some(selector) => {
                 let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
@@ -187,7 +190,7 @@ impl Controller {
             }
             None => Vec::new(),
         };
-        let view = View {
+        let view = ScalingInputs {
             autoscaler,
             scale: &scale,
             pods: &pods,
@@ -200,20 +203,20 @@ impl Controller {
         let mut history = self.states().entry(key.clone()).or_default().history.clone();
         if let Some(resize) = pass.decide(&view, &mut history) {
             let result = target.resize(scale.clone(), resize.to).await;
-            pass.resized(&resize, result, &mut history);
+            pass.record_resize(&resize, result, &mut history);
         }
         self.states().entry(key.clone()).or_default().history = history;
     }
 
     fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PartialPod>> {
-        let candidates = self.pods_by_label.selectable(namespace, selector);
+        let candidates = self.pods_by_label.candidates_for_selector(namespace, selector);
         let mut pods = candidates.unwrap_or_else(|| self.pods.in_namespace(namespace));
         pods.retain(|pod| labels::matches(selector, pod.metadata.labels.as_ref()));
         pods
     }
 
     /// Records this HPA's selector, and returns all HPAs that select any of these pods.
-    fn overlapping(
+    fn overlapping_hpas(
         &self,
         key: &ObjectKey,
         selector: Option<&LabelSelector>,

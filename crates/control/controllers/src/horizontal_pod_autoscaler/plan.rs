@@ -17,31 +17,31 @@ use pod_rules::partial::PartialPod;
 
 use super::Settings;
 use super::limits::{Bounds, History};
-use super::metric::{self, Measured};
+use super::metric::{self, Measurement};
 use super::replicas::Tolerances;
 use crate::api_errors;
 
 /// The inputs of a decision.
-pub(crate) struct View<'a> {
+pub(crate) struct ScalingInputs<'a> {
     pub autoscaler: &'a HorizontalPodAutoscaler,
     pub scale: &'a Scale,
     pub pods: &'a [Arc<PartialPod>],
     /// The HPAs, including this one, that select any of these pods.
     pub overlapping: &'a [ObjectKey],
     /// The value of each metric; empty if none were read.
-    pub measured: &'a [anyhow::Result<Measured>],
+    pub measured: &'a [anyhow::Result<Measurement>],
     pub settings: &'a Settings,
     pub now: Timestamp,
 }
 
-impl View<'_> {
+impl ScalingInputs<'_> {
     /// The target's `spec.replicas`.
-    pub(crate) fn current(&self) -> i32 {
-        current(self.scale)
+    pub(crate) fn spec_replicas(&self) -> i32 {
+        replicas_of(self.scale)
     }
 
     /// The target's `status.replicas`.
-    pub(crate) fn reported(&self) -> i32 {
+    pub(crate) fn status_replicas(&self) -> i32 {
         self.scale.status.as_ref().map_or(0, |status| status.replicas)
     }
 
@@ -50,7 +50,7 @@ impl View<'_> {
     }
 }
 
-fn current(scale: &Scale) -> i32 {
+fn replicas_of(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct Resize {
 
 /// One reconcile: it starts from the HPA's status, which is written at the end.
 #[derive(Debug)]
-pub(crate) struct Pass<'a> {
+pub(crate) struct Reconciliation<'a> {
     autoscaler: &'a HorizontalPodAutoscaler,
     now: Timestamp,
     pub status: HorizontalPodAutoscalerStatus,
@@ -80,7 +80,7 @@ pub(crate) struct Pass<'a> {
 
 /// The decision that the current replica count alone determines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Case {
+enum ReplicaCase {
     /// A user scaled the target to zero.
     Disabled,
     OutOfBounds {
@@ -114,8 +114,8 @@ fn scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
     conditions.any(|condition| condition.type_ == "ScaledToZero" && condition.status == "True")
 }
 
-fn case(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Case {
-    let current = current(scale);
+fn classify_replicas(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> ReplicaCase {
+    let current = replicas_of(scale);
     let bounds = bounds(autoscaler);
     if current == 0 {
         let may_scale_from_zero =
@@ -134,7 +134,7 @@ fn case(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Case {
 
 /// The selector of the pods to measure; `None` if metrics are not needed or the selector is invalid.
 pub(crate) fn measured_pods(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Option<LabelSelector> {
-    selector(scale).ok().filter(|_| case(autoscaler, scale) == Case::Measured)
+    selector(scale).ok().filter(|_| classify_replicas(autoscaler, scale) == Case::Measured)
 }
 
 /// Why the target's pods cannot be selected. The messages are those of events.
@@ -167,7 +167,7 @@ fn selector(scale: &Scale) -> Result<LabelSelector, UnusableSelector> {
     LabelSelector::parse(text).map_err(UnusableSelector::Invalid)
 }
 
-impl<'a> Pass<'a> {
+impl<'a> Reconciliation<'a> {
     pub(crate) fn new(autoscaler: &'a HorizontalPodAutoscaler, now: Timestamp) -> Self {
         let status = autoscaler.status.clone().unwrap_or_default();
         Self { autoscaler, now, status, events: Vec::new() }
@@ -177,27 +177,27 @@ impl<'a> Pass<'a> {
     pub(crate) fn no_scale(&mut self, message: &str) {
         self.warn("FailedGetScale", message.to_owned());
         let message = format!("the HPA controller was unable to get the target's current scale: {message}");
-        self.set("AbleToScale", false, "FailedGetScale", &message);
+        self.set_condition("AbleToScale", false, "FailedGetScale", &message);
     }
 
     /// Computes a new replica count, or the reason why there is none.
-    pub(crate) fn decide(&mut self, view: &View<'_>, history: &mut History) -> Option<Resize> {
-        let from = view.current();
+    pub(crate) fn decide(&mut self, view: &ScalingInputs<'_>, history: &mut History) -> Option<Resize> {
+        let from = view.spec_replicas();
         let bounds = bounds(self.autoscaler);
         let message = "the HPA controller was able to get the target's current scale";
-        self.set("AbleToScale", true, "SucceededGetScale", message);
+        self.set_condition("AbleToScale", true, "SucceededGetScale", message);
         history.begin(from, self.now);
-        let case = case(self.autoscaler, view.scale);
+        let case = classify_replicas(self.autoscaler, view.scale);
         let (to, message) = match case {
             Case::Disabled => {
                 let message = "scaling is disabled since the replica count of the target is zero";
-                self.set("ScalingActive", false, "ScalingDisabled", message);
+                self.set_condition("ScalingActive", false, "ScalingDisabled", message);
                 (from, String::new())
             }
             Case::OutOfBounds { nearest_bound, message } => (nearest_bound, message.to_owned()),
             Case::Measured => {
-                let (wanted, metric) = self.measured(view)?;
-                let limited = self.limited(view, history, wanted, bounds);
+                let (wanted, metric) = self.largest_proposal(view)?;
+                let limited = self.apply_limits(view, history, wanted, bounds);
                 let needs_minimum = from == 0 && limited < bounds.min_replicas;
                 let message = match wanted {
                     _ if wanted > from => format!("{metric} above target"),
@@ -221,8 +221,8 @@ impl<'a> Pass<'a> {
     }
 
     /// The largest proposed size, and its metric's name.
-    fn measured(&mut self, view: &View<'_>) -> Option<(i32, String)> {
-        if let Err(error) = self.selected(view) {
+    fn largest_proposal(&mut self, view: &ScalingInputs<'_>) -> Option<(i32, String)> {
+        if let Err(error) = self.validate_selector(view) {
             let message = error.to_string();
             self.warn(error.event_reason(), message.clone());
             let (reason, condition_message) = match error {
@@ -231,7 +231,7 @@ impl<'a> Pass<'a> {
                 }
                 _ => (error.event_reason(), message.as_str()),
             };
-            self.set("ScalingActive", false, reason, condition_message);
+            self.set_condition("ScalingActive", false, reason, condition_message);
             self.gives_up(view, Vec::new(), message);
             return None;
         }
@@ -261,18 +261,18 @@ impl<'a> Pass<'a> {
             }
         }
         // While a metric is unavailable, the others may scale up but not down.
-        let known = best.filter(|(replicas, _)| failed == 0 || *replicas >= view.current());
+        let known = best.filter(|(replicas, _)| failed == 0 || *replicas >= view.spec_replicas());
         match (known, first_failure) {
             (Some((replicas, name)), _) => {
                 let message =
                     format!("the HPA was able to successfully calculate a replica count from {name}");
-                self.set("ScalingActive", true, "ValidMetricFound", &message);
+                self.set_condition("ScalingActive", true, "ValidMetricFound", &message);
                 self.status.current_metrics = Some(statuses);
                 Some((replicas, name))
             }
             (None, Some(failure)) => {
                 let message = format!("the HPA was unable to compute the replica count: {}", failure.cause);
-                self.set("ScalingActive", false, failure.reason, &message);
+                self.set_condition("ScalingActive", false, failure.reason, &message);
                 let all = specs.len();
                 let detailed_message = failure.detailed_message;
                 let event = format!(
@@ -286,7 +286,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the selector is valid and overlaps with no other HPA's.
-    fn selected(&self, view: &View<'_>) -> Result<(), UnusableSelector> {
+    fn validate_selector(&self, view: &ScalingInputs<'_>) -> Result<(), UnusableSelector> {
         selector(view.scale)?;
         if view.overlapping.len() < 2 {
             return Ok(());
@@ -298,47 +298,63 @@ impl<'a> Pass<'a> {
         })
     }
 
-    fn gives_up(&mut self, view: &View<'_>, statuses: Vec<MetricStatus>, event: String) {
+    fn gives_up(&mut self, view: &ScalingInputs<'_>, statuses: Vec<MetricStatus>, event: String) {
         self.warn("FailedComputeMetricsReplicas", event);
-        self.status.current_replicas = Some(view.current()).filter(|replicas| *replicas != 0);
+        self.status.current_replicas = Some(view.spec_replicas()).filter(|replicas| *replicas != 0);
         self.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
         self.status.observed_generation = self.autoscaler.metadata.generation;
     }
 
-    fn limited(&mut self, view: &View<'_>, history: &mut History, wanted: i32, bounds: Bounds) -> i32 {
-        let from = view.current();
+    fn apply_limits(
+        &mut self,
+        view: &ScalingInputs<'_>,
+        history: &mut History,
+        wanted: i32,
+        bounds: Bounds,
+    ) -> i32 {
+        let from = view.spec_replicas();
         let now = self.now;
         let rules = self.autoscaler.spec.behavior.as_ref();
         let window = view.settings.downscale_stabilization.as_secs();
         let stable = history.stabilize(rules, from, wanted, window, now);
-        self.set("AbleToScale", true, stable.reason, stable.message);
+        self.set_condition("AbleToScale", true, stable.reason, stable.message);
         let limited = history.limit(rules, from, stable.replicas, bounds, now);
-        self.set("ScalingLimited", limited.replicas != stable.replicas, limited.reason, limited.message);
+        self.set_condition(
+            "ScalingLimited",
+            limited.replicas != stable.replicas,
+            limited.reason,
+            limited.message,
+        );
         limited.replicas
     }
 
     /// Records the result of writing the scale.
-    pub(crate) fn resized(&mut self, resize: &Resize, result: kube::Result<()>, history: &mut History) {
+    pub(crate) fn record_resize(&mut self, resize: &Resize, result: kube::Result<()>, history: &mut History) {
         let Resize { from, to, message } = resize;
         if let Err(error) = result {
             let error = api_errors::message(&error);
             self.warn("FailedRescale", format!("New size: {to}; reason: {message}; error: {error}"));
             let message = format!("the HPA controller was unable to update the target scale: {error}");
-            return self.set("AbleToScale", false, "FailedUpdateScale", &message);
+            return self.set_condition("AbleToScale", false, "FailedUpdateScale", &message);
         }
         let done = format!("the HPA controller was able to update the target scale to {to}");
-        self.set("AbleToScale", true, "SucceededRescale", &done);
+        self.set_condition("AbleToScale", true, "SucceededRescale", &done);
         self.events.push(Event {
             kind: EventType::Normal,
             reason: "SuccessfulRescale",
             message: format!("New size: {to}; reason: {message}"),
         });
-        history.resized(*from, *to, self.now);
+        history.record_resize(*from, *to, self.now);
         if *to == 0 && knows_without_pods(self.autoscaler) {
-            self.set("ScaledToZero", true, "ScaledToZero", "the HPA controller scaled the workload to zero");
+            self.set_condition(
+                "ScaledToZero",
+                true,
+                "ScaledToZero",
+                "the HPA controller scaled the workload to zero",
+            );
         } else {
             let message = "the HPA controller did not scale the workload to zero";
-            self.set("ScaledToZero", false, "NotScaledToZero", message);
+            self.set_condition("ScaledToZero", false, "NotScaledToZero", message);
         }
         self.status.desired_replicas = *to;
         self.status.last_scale_time = Some(Time(self.now));
@@ -348,7 +364,7 @@ impl<'a> Pass<'a> {
         self.events.push(Event { kind: EventType::Warning, reason, message });
     }
 
-    fn set(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
+    fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
         let conditions = self.status.conditions.get_or_insert_default();
         let index = conditions.iter().position(|condition| condition.type_ == kind).unwrap_or_else(|| {
             conditions

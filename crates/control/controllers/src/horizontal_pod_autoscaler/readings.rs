@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::metric::Measured;
+use super::metric::Measurement;
 use super::replicas::{Reading, Readings};
 use crate::scale::{self, ScaleError, ServedResource};
 use crate::{Resources, api_errors};
@@ -71,12 +71,12 @@ pub(super) struct MetricsClient {
     pub resources: Resources,
 }
 
-fn encoded(text: &str) -> String {
+fn url_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
 /// A quantity, which JSON may hold as a string or a number, in thousandths.
-fn millis(quantity: &Value) -> Result<i64> {
+fn quantity_millis(quantity: &Value) -> Result<i64> {
     let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
     Quantity::parse(&text).map(Quantity::millis).map_err(|error| anyhow!("{error}"))
 }
@@ -94,7 +94,7 @@ fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> 
         let used: Option<Vec<&Value>> =
             measured.map(|metrics| metrics.usage.as_ref()?.get(resource)).collect();
         let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
-        let value = used.into_iter().map(millis).sum::<Result<i64>>()?;
+        let value = used.into_iter().map(quantity_millis).sum::<Result<i64>>()?;
         let window = duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
         readings.insert(pod.metadata.name, Reading { at: measured_at(pod.timestamp), window, value });
     }
@@ -122,12 +122,15 @@ impl MetricsClient {
         namespace: &str,
         spec: &MetricSpec,
         pods: &LabelSelector,
-    ) -> Result<Measured> {
+    ) -> Result<Measurement> {
         if let Some(source) = &spec.resource {
-            return self.resource(namespace, pods, &source.name, "").await.map(Measured::Pods);
+            return self.read_resource(namespace, pods, &source.name, "").await.map(Measured::Pods);
         }
         if let Some(source) = &spec.container_resource {
-            return self.resource(namespace, pods, &source.name, &source.container).await.map(Measured::Pods);
+            return self
+                .read_resource(namespace, pods, &source.name, &source.container)
+                .await
+                .map(Measured::Pods);
         }
         if let Some(source) = &spec.pods {
             return self.of_pods(namespace, pods, &source.metric).await.map(Measured::Pods);
@@ -137,7 +140,7 @@ impl MetricsClient {
             return total.await.map(Measured::Total);
         }
         match &spec.external {
-            Some(source) => self.external(namespace, &source.metric).await.map(Measured::Total),
+            Some(source) => self.read_external(namespace, &source.metric).await.map(Measured::Total),
             None => Err(anyhow!("unknown metric source type {:?}", spec.type_)),
         }
     }
@@ -147,14 +150,14 @@ impl MetricsClient {
         Ok(list.map_err(|error| anyhow!(api_errors::message(&error)))?.items.unwrap_or_default())
     }
 
-    async fn resource(
+    async fn read_resource(
         &self,
         namespace: &str,
         pods: &LabelSelector,
         resource: &str,
         container: &str,
     ) -> Result<Readings> {
-        let selector = encoded(&pods.to_string());
+        let selector = url_encode(&pods.to_string());
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={selector}");
         let items: Vec<PodMetrics> =
@@ -166,7 +169,7 @@ impl MetricsClient {
     }
 
     /// Values of the custom metrics API at a path below the namespace.
-    async fn custom(
+    async fn read_custom(
         &self,
         namespace: &str,
         path: &str,
@@ -181,7 +184,7 @@ impl MetricsClient {
         let selector = match &metric.selector {
             Some(selector) => {
                 let selector = labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?;
-                format!("{separator}metricLabelSelector={}", encoded(&selector.to_string()))
+                format!("{separator}metricLabelSelector={}", url_encode(&selector.to_string()))
             }
             None => String::new(),
         };
@@ -195,15 +198,17 @@ impl MetricsClient {
         pods: &LabelSelector,
         metric: &MetricIdentifier,
     ) -> Result<Readings> {
-        let path = format!("pods/*/{}?labelSelector={}", encoded(&metric.name), encoded(&pods.to_string()));
-        let values = self.custom(namespace, &path, metric).await?;
+        let path =
+            format!("pods/*/{}?labelSelector={}", url_encode(&metric.name), url_encode(&pods.to_string()));
+        let values = self.read_custom(namespace, &path, metric).await?;
         if values.is_empty() {
             bail!("no metrics returned from custom metrics API");
         }
         let mut readings = Readings::new();
         for value in values {
             let window = value.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
-            let reading = Reading { at: measured_at(value.timestamp), window, value: millis(&value.value)? };
+            let reading =
+                Reading { at: measured_at(value.timestamp), window, value: quantity_millis(&value.value)? };
             readings.insert(value.described_object.map(|object| object.name).unwrap_or_default(), reading);
         }
         Ok(readings)
@@ -216,7 +221,7 @@ impl MetricsClient {
         metric: &MetricIdentifier,
     ) -> Result<i64> {
         let api_version = object.api_version.as_deref().unwrap_or_default();
-        let name = encoded(&metric.name);
+        let name = url_encode(&metric.name);
         let path = if object.kind == "Namespace" && !api_version.contains('/') {
             // Always the autoscaler's own.
             format!("metrics/{name}")
@@ -225,8 +230,8 @@ impl MetricsClient {
             let resource = resource.map_err(|error| anyhow!("{CUSTOM_FETCH_FAILED}: {error}"))?;
             format!("{}/{}/{name}", resource.qualified_name(), object.name)
         };
-        match self.custom(namespace, &path, metric).await?.as_slice() {
-            [value] => millis(&value.value),
+        match self.read_custom(namespace, &path, metric).await?.as_slice() {
+            [value] => quantity_millis(&value.value),
             values => Err(anyhow!(
                 "unable to fetch metrics from custom metrics API: the custom metrics API server returned {} results when we asked for exactly one",
                 values.len()
@@ -234,13 +239,13 @@ impl MetricsClient {
         }
     }
 
-    async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64> {
+    async fn read_external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64> {
         let selector = match &metric.selector {
             Some(selector) => labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?,
             None => LabelSelector::everything(),
         };
-        let name = encoded(&metric.name);
-        let selector = encoded(&selector.to_string());
+        let name = url_encode(&metric.name);
+        let selector = url_encode(&selector.to_string());
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );
@@ -249,7 +254,7 @@ impl MetricsClient {
         if items.is_empty() {
             bail!("no metrics returned from external metrics API");
         }
-        items.iter().try_fold(0_i64, |sum, value| Ok(sum.saturating_add(millis(&value.value)?)))
+        items.iter().try_fold(0_i64, |sum, value| Ok(sum.saturating_add(quantity_millis(&value.value)?)))
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) struct Tolerances {
 }
 
 impl Tolerances {
-    fn hold(self, ratio: f64) -> bool {
+    fn tolerate(self, ratio: f64) -> bool {
         (1.0 - self.down..=1.0 + self.up).contains(&ratio)
     }
 }
@@ -83,7 +83,7 @@ impl PodTarget {
         match self {
             Self::Usage(target) => {
                 let total: i128 = values.values().copied().map(i128::from).sum();
-                let average = narrow(total / values.len().max(1) as i128);
+                let average = saturate_to_i64(total / values.len().max(1) as i128);
                 Ok(CurrentUsage { ratio: average as f64 / *target as f64, percent: None, average })
             }
             Self::Utilization { percent: target, requests } => {
@@ -101,13 +101,13 @@ impl PodTarget {
                 }
                 let percent = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
                 let ratio = f64::from(percent) / f64::from(*target);
-                Ok(CurrentUsage { ratio, percent: Some(percent), average: narrow(used / count) })
+                Ok(CurrentUsage { ratio, percent: Some(percent), average: saturate_to_i64(used / count) })
             }
         }
     }
 
     /// The usage assumed for a pod without metrics when scaling down.
-    fn busy(&self, pod: &str) -> i64 {
+    fn fallback_usage(&self, pod: &str) -> i64 {
         match self {
             Self::Usage(target) => *target,
             Self::Utilization { percent: target, requests } => {
@@ -117,25 +117,25 @@ impl PodTarget {
     }
 }
 
-fn narrow(value: i128) -> i64 {
+fn saturate_to_i64(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 /// Rounds up, saturating.
-fn whole(replicas: f64) -> i32 {
+fn ceil_replicas(replicas: f64) -> i32 {
     replicas.ceil() as i32
 }
 
 /// The pods of a metric, grouped by readiness and availability of metrics.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Counted {
+pub(crate) struct GroupedPods {
     values: BTreeMap<String, i64>,
     ready: usize,
     unready: Vec<String>,
     missing: Vec<String>,
 }
 
-impl Counted {
+impl GroupedPods {
     /// Groups the pods. `resource` is empty for custom metrics.
     pub(crate) fn of(
         pods: &[Arc<PartialPod>],
@@ -185,12 +185,12 @@ impl Counted {
         let usage = target.compare(&self.values)?;
         let growing = usage.ratio > 1.0;
         if self.missing.is_empty() && (!growing || self.unready.is_empty()) {
-            let same = tolerances.hold(usage.ratio);
-            return Ok((if same { current } else { whole(usage.ratio * self.ready as f64) }, usage));
+            let same = tolerances.tolerate(usage.ratio);
+            return Ok((if same { current } else { ceil_replicas(usage.ratio * self.ready as f64) }, usage));
         }
         for pod in self.missing {
             if usage.ratio < 1.0 {
-                self.values.insert(pod.clone(), target.busy(&pod));
+                self.values.insert(pod.clone(), target.fallback_usage(&pod));
             } else if growing {
                 self.values.insert(pod, 0);
             }
@@ -199,11 +199,11 @@ impl Counted {
             self.values.extend(self.unready.into_iter().map(|pod| (pod, 0)));
         }
         let ratio = target.compare(&self.values)?.ratio;
-        let replicas = whole(ratio * self.values.len() as f64);
+        let replicas = ceil_replicas(ratio * self.values.len() as f64);
         // Pods without metrics may reduce a change but never reverse it.
         let ratio_reversed = (usage.ratio < 1.0 && ratio > 1.0) || (growing && ratio < 1.0);
         let contradicts_ratio = (ratio < 1.0 && replicas > current) || (ratio > 1.0 && replicas < current);
-        let stays = tolerances.hold(ratio) || ratio_reversed || contradicts_ratio;
+        let stays = tolerances.tolerate(ratio) || ratio_reversed || contradicts_ratio;
         Ok((if stays { current } else { replicas }, usage))
     }
 }
@@ -232,25 +232,26 @@ pub(crate) fn for_total(
 ) -> Result<i32, CalculationError> {
     let ratio = total as f64 / target as f64;
     if current == 0 {
-        return Ok(whole(ratio));
+        return Ok(ceil_replicas(ratio));
     }
-    if tolerances.hold(ratio) {
+    if tolerances.tolerate(ratio) {
         return Ok(current);
     }
     if pods.is_empty() {
         return Err(CalculationError::NoPodsForValueTarget);
     }
     let ready = pods.iter().filter(|pod| status::phase(pod) == "Running" && status::is_ready(pod)).count();
-    Ok(whole(ratio * ready as f64))
+    Ok(ceil_replicas(ratio * ready as f64))
 }
 
 /// The replicas for an `AverageValue` target, and the current average.
 pub(crate) fn for_share(current: i32, total: i64, target: i64, tolerances: Tolerances) -> (i32, i64) {
     if current == 0 {
-        return (whole(total as f64 / target as f64), total);
+        return (ceil_replicas(total as f64 / target as f64), total);
     }
     let ratio = total as f64 / (target as f64 * f64::from(current));
-    let replicas = if tolerances.hold(ratio) { current } else { whole(total as f64 / target as f64) };
+    let replicas =
+        if tolerances.tolerate(ratio) { current } else { ceil_replicas(total as f64 / target as f64) };
     (replicas, (total as f64 / f64::from(current)).ceil() as i64)
 }
 
@@ -262,30 +263,30 @@ pub(crate) fn requests(
 ) -> Result<BTreeMap<String, i64>, CalculationError> {
     let mut all = BTreeMap::new();
     for pod in pods {
-        all.insert(pod.metadata.name.clone().unwrap_or_default(), requested(pod, container, resource)?);
+        all.insert(pod.metadata.name.clone().unwrap_or_default(), pod_request(pod, container, resource)?);
     }
     Ok(all)
 }
 
-fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, CalculationError> {
+fn pod_request(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, CalculationError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let Some(spec) = &pod.spec else { return Ok(0) };
     let containers = || pod.containers().filter(|container| container.role != ContainerRole::Init);
-    let request_of = |candidate: ContainerView<'_>| millis(candidate.requests, resource);
+    let request_of = |candidate: ContainerView<'_>| request_millis(candidate.requests, resource);
     if !container.is_empty() {
         let candidate = containers().find(|candidate| candidate.name == container);
         let candidate = candidate.ok_or_else(|| CalculationError::ContainerNotFound {
             container: container.to_owned(),
             pod: name.to_owned(),
         })?;
-        return request_of(candidate).ok_or_else(|| missing(resource, container, name));
+        return request_of(candidate).ok_or_else(|| missing_request(resource, container, name));
     }
     let pod_level_requests = spec.resources.as_ref().and_then(|all| all.requests.as_ref());
     if pod_level_requests.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
         let parts: Vec<i64> = containers().filter_map(request_of).collect();
         let sum = (!parts.is_empty()).then(|| parts.iter().sum());
-        let overhead = millis(spec.overhead.as_ref(), resource).unwrap_or(0);
-        return millis(pod_level_requests, resource)
+        let overhead = request_millis(spec.overhead.as_ref(), resource).unwrap_or(0);
+        return request_millis(pod_level_requests, resource)
             .or(sum)
             .map(|request| request.saturating_add(overhead))
             .ok_or_else(|| CalculationError::MissingPodLevelRequest {
@@ -294,11 +295,11 @@ fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, C
             });
     }
     containers()
-        .map(|candidate| request_of(candidate).ok_or_else(|| missing(resource, candidate.name, name)))
+        .map(|candidate| request_of(candidate).ok_or_else(|| missing_request(resource, candidate.name, name)))
         .sum()
 }
 
-fn missing(resource: &str, container: &str, pod: &str) -> CalculationError {
+fn missing_request(resource: &str, container: &str, pod: &str) -> CalculationError {
     CalculationError::MissingRequest {
         resource: resource.to_owned(),
         container: container.to_owned(),
@@ -306,6 +307,6 @@ fn missing(resource: &str, container: &str, pod: &str) -> CalculationError {
     }
 }
 
-fn millis(requests: Option<&List>, resource: &str) -> Option<i64> {
+fn request_millis(requests: Option<&List>, resource: &str) -> Option<i64> {
     Quantity::parse(&requests?.get(resource)?.0).ok().map(Quantity::millis)
 }

@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use super::Settings;
 use super::limits::History;
-use super::metric::Measured;
-use super::plan::{Pass, View};
-use super::replicas::{self, Counted, PodTarget, Reading, Readings, Tolerances};
+use super::metric::Measurement;
+use super::plan::{Reconciliation, ScalingInputs};
+use super::replicas::{self, GroupedPods, PodTarget, Reading, Readings, Tolerances};
 
 const TOLERANCES: Tolerances = Tolerances { down: 0.1, up: 0.1 };
 
@@ -78,7 +78,7 @@ fn pod_usage_determines_replicas() {
         let requests = replicas::requests(&pods, "", "cpu").expect("all have some");
         for aim in [PodTarget::Utilization { percent: 50, requests: requests.clone() }, PodTarget::Usage(500)]
         {
-            let counted = Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).expect(text);
+            let counted = GroupedPods::of(&pods, &readings, "cpu", &Settings::default(), at(0)).expect(text);
             let (replicas, _) = counted.replicas(current, &aim, TOLERANCES).expect(text);
             // A pod that is assumed to be busy counts with its full request, or with the target value.
             let spared = matches!(aim, PodTarget::Usage(_)) && text.contains("=0 d?");
@@ -91,7 +91,7 @@ fn pod_usage_determines_replicas() {
 fn calculation_errors_are_reported() {
     let counted = |text: &str| {
         let (pods, readings) = pods(text);
-        Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0))
+        GroupedPods::of(&pods, &readings, "cpu", &Settings::default(), at(0))
             .map(drop)
             .map_err(|error| error.to_string())
     };
@@ -133,7 +133,7 @@ fn cpu_of_starting_pods_is_ignored() {
         let pods = [Arc::new(pod), pods[1].clone()];
         let wanted = |resource| {
             let counted =
-                Counted::of(&pods, &readings, resource, &Settings::default(), at(0)).expect("one counts");
+                GroupedPods::of(&pods, &readings, resource, &Settings::default(), at(0)).expect("one counts");
             counted.replicas(2, &PodTarget::Usage(500), TOLERANCES).expect("numbers").0
         };
         assert_eq!(wanted("cpu"), if counts { 4 } else { 2 }, "{started} {ready} {since} {measured}");
@@ -178,7 +178,7 @@ fn pass(
         .collect();
     let scale = scale(size);
     let settings = Settings::default();
-    let view = View {
+    let view = ScalingInputs {
         autoscaler: &before,
         scale: &scale,
         pods: &pods,
@@ -187,10 +187,10 @@ fn pass(
         settings: &settings,
         now,
     };
-    let mut pass = Pass::new(&before, now);
+    let mut pass = Reconciliation::new(&before, now);
     let resize = pass.decide(&view, history);
     if let Some(resize) = &resize {
-        pass.resized(resize, Ok(()), history);
+        pass.record_resize(resize, Ok(()), history);
     }
     let notes = pass.events.iter().map(|note| format!("{}: {}", note.reason, note.message)).collect();
     autoscaler.status = Some(pass.status);
@@ -351,7 +351,7 @@ fn pods_have_one_autoscaler() {
     let scale = scale(3);
     let settings = Settings::default();
     let overlapping = ["a", "web"].map(|name| ObjectKey::new("n", name));
-    let view = View {
+    let view = ScalingInputs {
         autoscaler: &autoscaler,
         scale: &scale,
         pods: &[],
@@ -360,7 +360,7 @@ fn pods_have_one_autoscaler() {
         settings: &settings,
         now: at(0),
     };
-    let mut pass = Pass::new(&autoscaler, at(0));
+    let mut pass = Reconciliation::new(&autoscaler, at(0));
     assert_eq!(pass.decide(&view, &mut History::default()), None);
     let why = "pods by selector app=web are controlled by more than one HPA (e.g. [n/a n/web])";
     assert_eq!((pass.events[0].reason, pass.events[0].message.as_str()), ("AmbiguousSelector", why));

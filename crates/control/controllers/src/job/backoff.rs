@@ -45,7 +45,7 @@ impl FailureBackoff {
     }
 
     /// When the next pod may be created; `None` without a failure.
-    pub(crate) fn until(&self) -> Option<Timestamp> {
+    pub(crate) fn ends_at(&self) -> Option<Timestamp> {
         Some(end_of_backoff(self.last_failure?, self.failures))
     }
 }

@@ -22,12 +22,12 @@ impl Outcome {
     }
 
     /// The interim and the terminal condition type.
-    pub(crate) fn conditions(&self) -> (&'static str, &'static str) {
+    pub(crate) fn condition_types(&self) -> (&'static str, &'static str) {
         if self.success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
     }
 
     /// An outcome that is already recorded, which is final.
-    pub(crate) fn decided(conditions: &[JobCondition]) -> Option<Self> {
+    pub(crate) fn from_conditions(conditions: &[JobCondition]) -> Option<Self> {
         let condition = conditions.iter().find(|condition| {
             is_true(condition, "FailureTarget") || is_true(condition, "SuccessCriteriaMet")
         })?;
@@ -60,7 +60,7 @@ pub(crate) fn has_too_many_successes(job: &Job) -> bool {
 }
 
 /// Sets a condition. A false one is not added if it is absent.
-pub(crate) fn report(
+pub(crate) fn set(
     conditions: &mut Vec<JobCondition>,
     kind: &str,
     status: &str,

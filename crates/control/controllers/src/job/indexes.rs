@@ -17,7 +17,7 @@ pub(crate) fn parse(text: &str, completions: i32) -> Indexes {
 }
 
 /// The shortest text: two neighbours are a list, three a range.
-pub(crate) fn print(indexes: &Indexes) -> String {
+pub(crate) fn to_text(indexes: &Indexes) -> String {
     let mut runs: Vec<(i32, i32)> = Vec::new();
     for index in indexes {
         match runs.last_mut() {

@@ -52,7 +52,7 @@ fn completion_mode(job: &Job) -> &'static str {
 }
 
 /// The `action` of a reconcile that carries out `plan`.
-pub(super) fn action(plan: &Plan) -> &'static str {
+pub(super) fn action_label(plan: &Plan) -> &'static str {
     if !plan.create.is_empty() {
         "pods_created"
     } else if plan.discard.is_empty() && plan.delete.is_empty() {

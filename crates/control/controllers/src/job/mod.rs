@@ -95,7 +95,7 @@ pub fn start(context: &Context, informers: &Informers) {
         jobs: informers.jobs.clone(),
         pods: informers.pods.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
-        tracked: tracked(&informers.pods),
+        tracked: index_tracked_pods(&informers.pods),
         control: PodControl::new(context, COMPONENT),
         job_writes: Expectations::default(),
         backoffs: Mutex::default(),
@@ -108,7 +108,7 @@ pub fn start(context: &Context, informers: &Informers) {
     orphans::start(context, informers);
 }
 
-fn tracked(pods: &Informer<PartialPod>) -> Index<PartialPod> {
+fn index_tracked_pods(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
         let owner = controller_ref::controller_of(&pod.metadata);
         let job = owner
@@ -140,7 +140,7 @@ impl Controller {
         if conditions::finished(&job).is_some() {
             self.backoffs().remove(key);
             let uid = job.metadata.uid.as_deref().unwrap_or_default();
-            let pods = self.pods_by_owner.controlled(&key.namespace, uid);
+            let pods = self.pods_by_owner.controlled_by(&key.namespace, uid);
             self.remove_finalizers(key, &pods).await?;
             return Ok(Next::Done);
         }
@@ -160,34 +160,37 @@ impl Controller {
         };
         let api = self.pods_api(key);
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
-        self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
+        self.control.writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&job.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
         let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        if !self.control.writes.met(key, cache_revision, is_alive)
+        if !self.control.writes.are_satisfied(key, cache_revision, is_alive)
             || !self.job_writes.are_writes_observed(key, self.jobs.revision())
         {
             *action = metrics::RECONCILING;
             return Ok(AWAIT_CACHE);
         }
-        let claims = controller_ref::sort(&job.metadata, &selector, &pods);
-        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
+        let claims = controller_ref::group_by_ownership(&job.metadata, &selector, &pods);
+        let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
-        let owned = controller_ref::settle_with(&jobs, job, &api, claims, finalizer, wrote).await?;
+        let owned =
+            controller_ref::adopt_and_release_with(&jobs, job, &api, claims, finalizer, wrote).await?;
         let now = self.clock.now();
         let plan = self.plan_with_backoff(key, job, spec, &owned, now);
         if job.status.as_ref() != Some(&plan.status) {
             self.write_status(key, &jobs, job, plan.status).await?;
             return Ok(Next::Done);
         }
-        *action = metrics::action(&plan);
+        *action = metrics::action_label(&plan);
         let wait = plan.requeue_at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         let next = wait.map_or(Next::Done, Next::After);
-        self.act(key, job, &plan).await.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        self.apply_plan(key, job, &plan)
+            .await
+            .inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         Ok(next)
     }
 
@@ -242,7 +245,7 @@ impl Controller {
                 "uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [pod::FINALIZER],
             }});
             match api.patch(name, &PatchParams::default(), &Patch::Strategic(body)).await {
-                Ok(pod) => self.control.writes.wrote(key, &pod),
+                Ok(pod) => self.control.writes.expect_write(key, &pod),
                 // Deleted or replaced: the watch will show it.
                 Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {}
                 Err(error) => return Err(error),
@@ -252,7 +255,7 @@ impl Controller {
         join_all(patches).await.into_iter().collect()
     }
 
-    async fn act(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
+    async fn apply_plan(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
         let involved_object = reference(job);
         // A pod that cannot lose its finalizer stays uncounted, but keeps no other from starting or stopping.
         let released = self.remove_finalizers(key, &plan.release).await;
@@ -275,12 +278,12 @@ impl Controller {
         let changed = Job { status: Some(status), ..job.clone() };
         if self.job_writes.write_status(key, jobs, &changed).await? {
             metrics::record_status(job, &changed);
-            self.report(job, &changed);
+            self.report_status_change(job, &changed);
         }
         Ok(())
     }
 
-    fn report(&self, before: &Job, after: &Job) {
+    fn report_status_change(&self, before: &Job, after: &Job) {
         let conditions =
             |job: &Job| job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         let known = conditions(before);

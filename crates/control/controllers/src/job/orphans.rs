@@ -51,6 +51,6 @@ impl Controller {
             "$deleteFromPrimitiveList/finalizers": [pod::FINALIZER],
         }}));
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        finalizers::written(api.patch(&key.name, &PatchParams::default(), &patch).await)
+        finalizers::next_after_write(api.patch(&key.name, &PatchParams::default(), &patch).await)
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    fn wake_by(&mut self, time: Timestamp) {
+    fn requeue_by(&mut self, time: Timestamp) {
         self.requeue_at = Some(self.requeue_at.map_or(time, |known| known.min(time)));
     }
 }
@@ -69,14 +69,14 @@ pub(crate) fn plan(
     let tracked: Vec<_> = pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
     let tally = Tally::of(job, &tracked);
     backoff.observe(&tally.finished);
-    Snapshot { job, spec, active, terminating, tracked, tally, backoff_until: backoff.until(), now }.plan()
+    Snapshot { job, spec, active, terminating, tracked, tally, backoff_until: backoff.ends_at(), now }.plan()
 }
 
 impl Snapshot<'_> {
     fn plan(mut self) -> Plan {
         let job = self.job;
         let reported = job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        let outcome = Outcome::decided(&reported).or_else(|| self.outcome());
+        let outcome = Outcome::from_conditions(&reported).or_else(|| self.outcome());
         let last_failures = self.last_failures();
         let mut plan = Plan::default();
         if outcome.is_some() {
@@ -85,7 +85,7 @@ impl Snapshot<'_> {
             self.scale(&last_failures, &mut plan);
         }
         if let Some(deadline) = self.deadline().filter(|at| outcome.is_none() && *at > self.now) {
-            plan.wake_by(deadline);
+            plan.requeue_by(deadline);
         }
         let releasable = if outcome.is_some() || self.is_deleting() {
             self.tracked.clone()
@@ -146,7 +146,7 @@ impl Snapshot<'_> {
         if failed > 0 && failed + saturating_count(completed_indexes.len()) >= completions {
             return Some(Outcome::failure("FailedIndexes", "Job has failed indexes"));
         }
-        let rule = policy::success(self.job, completed_indexes, completions)?;
+        let rule = policy::matching_success_rule(self.job, completed_indexes, completions)?;
         Some(Outcome::success("SuccessPolicy", format!("Matched rules at index {rule}")))
     }
 
@@ -205,7 +205,7 @@ impl Snapshot<'_> {
         let missing = wanted.saturating_sub(self.active.len() + awaited.len()).min(BURST);
         let backoff_until = self.backoff_until.filter(|until| *until > self.now);
         if let Some(until) = backoff_until.filter(|_| !self.limits_failures_per_index()) {
-            return plan.wake_by(until);
+            return plan.requeue_by(until);
         }
         let Some(completions) = tally::index_count(self.job) else {
             plan.create = vec![NewPod::default(); missing];
@@ -222,7 +222,7 @@ impl Snapshot<'_> {
                 end_of_backoff(pod::finished_at(last), Failures::of(last).all().saturating_add(1))
             });
             if let Some(until) = until.filter(|until| *until > self.now) {
-                plan.wake_by(until);
+                plan.requeue_by(until);
                 continue;
             }
             let failures = last_failure.map_or_else(Failures::default, |last| self.failures_after(last));
@@ -285,10 +285,10 @@ impl Snapshot<'_> {
         let mut start_time = before.start_time.or_else(|| (!self.is_suspended()).then_some(Time(now)));
         let mut completion_time = before.completion_time;
         if let Some(outcome) = &outcome {
-            let (interim, terminal) = outcome.conditions();
-            conditions::report(&mut reported, interim, "True", &outcome.reason, &outcome.message, now);
+            let (interim, terminal) = outcome.condition_types();
+            conditions::set(&mut reported, interim, "True", &outcome.reason, &outcome.message, now);
             if self.tracked.is_empty() && self.active.is_empty() && self.terminating.is_empty() {
-                conditions::report(&mut reported, terminal, "True", &outcome.reason, &outcome.message, now);
+                conditions::set(&mut reported, terminal, "True", &outcome.reason, &outcome.message, now);
                 completion_time = completion_time.or_else(|| outcome.success.then_some(Time(now)));
             }
         } else if self.is_deleting() {
@@ -296,10 +296,10 @@ impl Snapshot<'_> {
         } else if self.is_suspended() {
             // Such a Job is not suspended, but complete, once its other pods have stopped.
             if !self.has_emptied_work_queue() {
-                conditions::report(&mut reported, "Suspended", "True", "JobSuspended", "Job suspended", now);
+                conditions::set(&mut reported, "Suspended", "True", "JobSuspended", "Job suspended", now);
             }
         } else if conditions::has(&reported, "Suspended") {
-            conditions::report(&mut reported, "Suspended", "False", "JobResumed", "Job resumed", now);
+            conditions::set(&mut reported, "Suspended", "False", "JobResumed", "Job resumed", now);
             start_time = Some(Time(now));
         }
         let nonzero = |count: i32| (count > 0).then_some(count);
@@ -310,8 +310,8 @@ impl Snapshot<'_> {
             terminating: Some(saturating_count(self.terminating.len())),
             succeeded: nonzero(succeeded.counted),
             failed: nonzero(failed.counted),
-            completed_indexes: (!completed_indexes.is_empty()).then(|| indexes::print(completed_indexes)),
-            failed_indexes: self.limits_failures_per_index().then(|| indexes::print(failed_indexes)),
+            completed_indexes: (!completed_indexes.is_empty()).then(|| indexes::to_text(completed_indexes)),
+            failed_indexes: self.limits_failures_per_index().then(|| indexes::to_text(failed_indexes)),
             conditions: (!reported.is_empty()).then_some(reported),
             start_time,
             completion_time,

@@ -23,7 +23,7 @@ pub(crate) enum Verdict {
 pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
     for (number, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
-        let codes = rule.on_exit_codes.as_ref().and_then(|codes| exited(failed, codes));
+        let codes = rule.on_exit_codes.as_ref().and_then(|codes| match_exit_code(failed, codes));
         let conditions = rule.on_pod_conditions.as_deref().unwrap_or_default();
         let Some(what) = codes.or_else(|| has_condition(failed, conditions)) else { continue };
         return match rule.action.as_str() {
@@ -37,7 +37,7 @@ pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
 }
 
 /// A container whose exit code matches the rule. Exit code 0 never matches.
-fn exited(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
+fn match_exit_code(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
     let wanted = |name: &str| rule.container_name.as_deref().is_none_or(|wanted| wanted == name);
     let (name, code) =
         pod::containers(pod).filter(|container| wanted(&container.name)).find_map(|container| {
@@ -60,12 +60,12 @@ fn has_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPa
 }
 
 /// Which rule of the success policy the succeeded indexes meet, if any.
-pub(crate) fn success(job: &Job, succeeded: &Indexes, completions: i32) -> Option<usize> {
+pub(crate) fn matching_success_rule(job: &Job, succeeded: &Indexes, completions: i32) -> Option<usize> {
     let policy = job.spec.as_ref()?.success_policy.as_ref()?;
-    policy.rules.iter().position(|rule| meets(rule, succeeded, completions))
+    policy.rules.iter().position(|rule| meets_success_rule(rule, succeeded, completions))
 }
 
-fn meets(rule: &SuccessPolicyRule, succeeded: &Indexes, completions: i32) -> bool {
+fn meets_success_rule(rule: &SuccessPolicyRule, succeeded: &Indexes, completions: i32) -> bool {
     let reaches_count = |done: usize| {
         rule.succeeded_count.and_then(|count| usize::try_from(count).ok()).is_some_and(|count| done >= count)
     };

@@ -388,7 +388,7 @@ fn indexes_are_read_and_written() {
         ("0-4", 3, "0-2"),
         ("3-1,x,,2", 5, "2"),
     ] {
-        assert_eq!(indexes::print(&indexes::parse(text, completions)), printed, "{text}");
+        assert_eq!(indexes::to_text(&indexes::parse(text, completions)), printed, "{text}");
     }
 }
 

@@ -63,7 +63,7 @@ impl Cleaner {
         let Some(secret) = self.secrets.get(key).filter(|secret| plan::holds_legacy_token(secret)) else {
             return Ok(Next::Done);
         };
-        let account_name = crate::service_account_token::account(&secret).unwrap_or_default();
+        let account_name = crate::service_account_token::account_name(&secret).unwrap_or_default();
         let account = self.accounts.get(&ObjectKey::new(&key.namespace, account_name));
         let now = self.clock.now();
         let cutoff = now.checked_sub(self.period).unwrap_or(Timestamp::MIN);
@@ -85,7 +85,7 @@ impl Cleaner {
                 api.delete(&key.name, &DeleteParams::default().preconditions(unchanged)).await
             }
         };
-        finalizers::written(written)
+        finalizers::next_after_write(written)
     }
 
     /// Before the API server recorded the use of tokens, a missing label proves nothing.

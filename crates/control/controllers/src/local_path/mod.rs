@@ -63,7 +63,7 @@ struct Provisioner {
 /// Starts the provisioner.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    wake(&queue, informers);
+    register_handlers(&queue, informers);
     let provisioner = Arc::new(Provisioner {
         client: context.client.clone(),
         claims: informers.persistent_volume_claims.clone(),
@@ -81,13 +81,13 @@ pub fn start(context: &Context, informers: &Informers) {
     let workers = Workers { name: "local-path", queue, count: WORKERS };
     wiring::run(context, workers, &caches, provisioner, |provisioner, key| async move {
         match key {
-            Key::Claim(key) => provisioner.claim(&key).await,
-            Key::Volume(key) => provisioner.volume(&key).await,
+            Key::Claim(key) => provisioner.reconcile_claim(&key).await,
+            Key::Volume(key) => provisioner.reconcile_volume(&key).await,
         }
     });
 }
 
-fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
+fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         if let Some(claim) = change.new {
@@ -105,9 +105,9 @@ fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
             keys.add(Key::Claim(claim));
         }
     });
-    let reclaimed_by_node = informers
-        .persistent_volumes
-        .index(|volume: &PersistentVolume| plan::leaves(volume).map(str::to_owned).into_iter().collect());
+    let reclaimed_by_node = informers.persistent_volumes.index(|volume: &PersistentVolume| {
+        plan::reclaiming_node(volume).map(str::to_owned).into_iter().collect()
+    });
     let pending_by_node = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
         let node = annotation(&claim.metadata, volumes::SELECTED_NODE);
         node.filter(|_| !volumes::is_bound(claim)).map(str::to_owned).into_iter().collect()
@@ -144,7 +144,7 @@ impl Provisioner {
         self.nodes.get(&ObjectKey::new("", name?))
     }
 
-    async fn claim(&self, key: &ObjectKey) -> kube::Result<Next> {
+    async fn reconcile_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(claim) = self.claims.get(key) else { return Ok(Next::Done) };
         let class = self.classes.get(&ObjectKey::new("", volumes::class_of_claim(&claim)));
         let volume =
@@ -154,7 +154,7 @@ impl Provisioner {
         let volumes_api: Api<PersistentVolume> = Api::all(self.client.clone());
         let parameters = PostParams::default();
         let report = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
-        match plan::claim(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
+        match plan::claim_step(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
             ClaimStep::Nothing => {}
             ClaimStep::Provision(volume) => {
                 let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -200,17 +200,21 @@ impl Provisioner {
         Ok(Next::Done)
     }
 
-    async fn volume(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(volume) = self.volumes.get(key) else { return self.forget(&key.name).await };
-        if plan::leaves(&volume).is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node))) {
+    async fn reconcile_volume(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(volume) = self.volumes.get(key) else {
+            return self.remove_node_annotations(&key.name).await;
+        };
+        if plan::reclaiming_node(&volume)
+            .is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node)))
+        {
             return Ok(Next::After(api_client::informer::UNREADABLE_RECHECK));
         }
-        let node = self.node(plan::leaves(&volume));
+        let node = self.node(plan::reclaiming_node(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
-        let result = match plan::volume(&volume, node.as_deref()) {
+        let result = match plan::volume_step(&volume, node.as_deref()) {
             VolumeStep::Nothing => Ok(()),
             VolumeStep::RequestRemoval(node) => {
-                self.annotate(&node, &key.name, Value::from(Removal::Wanted.as_str())).await
+                self.annotate_node(&node, &key.name, Value::from(Removal::Wanted.as_str())).await
             }
             VolumeStep::Delete => {
                 let preconditions =
@@ -230,11 +234,11 @@ impl Provisioner {
     }
 
     /// Removes the Node annotations of a deleted PV.
-    async fn forget(&self, volume: &str) -> kube::Result<Next> {
+    async fn remove_node_annotations(&self, volume: &str) -> kube::Result<Next> {
         for node in self.nodes.list() {
             if removals(&node).any(|known| known == (volume, Removal::Done)) {
                 let name = node.metadata.name.as_deref().unwrap_or_default();
-                match self.annotate(name, volume, Value::Null).await {
+                match self.annotate_node(name, volume, Value::Null).await {
                     Err(error) if !is_not_found(&error) => return Err(error),
                     Ok(()) | Err(_) => {}
                 }
@@ -243,7 +247,7 @@ impl Provisioner {
         Ok(Next::Done)
     }
 
-    async fn annotate(&self, node: &str, volume: &str, value: Value) -> kube::Result<()> {
+    async fn annotate_node(&self, node: &str, volume: &str, value: Value) -> kube::Result<()> {
         let patch = json!({"metadata": {"annotations": {removal_key(volume): value}}});
         let api: Api<Node> = Api::all(self.client.clone());
         api.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)

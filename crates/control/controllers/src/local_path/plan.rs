@@ -48,7 +48,7 @@ pub(super) enum VolumeStep {
 }
 
 /// The next step for a PVC. `volume` is its bound PV, and `node` its selected node.
-pub(super) fn claim(
+pub(super) fn claim_step(
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,
     volume: Option<&PersistentVolume>,
@@ -58,7 +58,7 @@ pub(super) fn claim(
         return ClaimStep::Nothing;
     }
     if volumes::is_bound(claim) {
-        return volume.map_or(ClaimStep::Nothing, |volume| grow(claim, volume));
+        return volume.map_or(ClaimStep::Nothing, |volume| expansion_step(claim, volume));
     }
     let Some(class) = class.filter(|class| class.provisioner == PROVISIONER) else {
         return ClaimStep::Nothing;
@@ -159,7 +159,7 @@ fn new_volume(
     serde_json::from_value(volume).expect("it is written as volumes are")
 }
 
-fn grow(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {
+fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {
     if !is_ours(volume) {
         return ClaimStep::Nothing;
     }
@@ -193,7 +193,7 @@ fn is_ours(volume: &PersistentVolume) -> bool {
 }
 
 /// The node of a PV that is being reclaimed.
-pub(super) fn leaves(volume: &PersistentVolume) -> Option<&str> {
+pub(super) fn reclaiming_node(volume: &PersistentVolume) -> Option<&str> {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let deleting = volume.metadata.deletion_timestamp.is_some();
     let is_reclaimed =
@@ -206,8 +206,8 @@ fn is_deleted_after_use(volume: &PersistentVolume) -> bool {
 }
 
 /// The next step for a PV. `node` is its node, if that still exists.
-pub(super) fn volume(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
-    let Some(node_name) = leaves(volume) else { return VolumeStep::Nothing };
+pub(super) fn volume_step(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
+    let Some(node_name) = reclaiming_node(volume) else { return VolumeStep::Nothing };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     // The directory is kept if the reclaim policy says so, and is lost with its node.
     if let Some(node) = node.filter(|_| is_deleted_after_use(volume)) {

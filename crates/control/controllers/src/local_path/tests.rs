@@ -41,7 +41,7 @@ fn a_pvc_gets_a_directory_on_the_selected_node() {
     let class = super::default_class();
     let ready = node(json!({"local-path.skiff.dev/folder": "/d/storage"}));
     let step = |spec: Value, annotations: Value, node: Option<&Node>| {
-        plan::claim(&claim(&spec, &annotations), Some(&class), None, node)
+        plan::claim_step(&claim(&spec, &annotations), Some(&class), None, node)
     };
     let ClaimStep::Provision(volume) = step(json!({}), json!({}), Some(&ready)) else { panic!("a volume") };
     let volume = json!(volume);
@@ -85,7 +85,7 @@ fn node_path_chooses_the_base_directory_and_other_parameters_are_reported() {
         ("/mnt/../etc", None),
     ] {
         class.parameters = Some(parsed(json!({"nodePath": node_path})));
-        let path = match plan::claim(&claim(&json!({}), &json!({})), Some(&class), None, Some(&ready)) {
+        let path = match plan::claim_step(&claim(&json!({}), &json!({})), Some(&class), None, Some(&ready)) {
             ClaimStep::Provision(volume) => json!(volume)["spec"]["hostPath"]["path"].clone(),
             ClaimStep::Refuse(_) => Value::Null,
             other => panic!("{other:?}"),
@@ -107,7 +107,7 @@ fn a_resize_only_updates_the_objects() {
         let volume: PersistentVolume = parsed(
             json!({"metadata": {"name": "v", "annotations": made}, "spec": {"capacity": {"storage": has}}}),
         );
-        match plan::claim(&claim, None, Some(&volume), None) {
+        match plan::claim_step(&claim, None, Some(&volume), None) {
             ClaimStep::ExpandVolume(volume) => {
                 format!("volume {}", json!(volume)["spec"]["capacity"]["storage"])
             }
@@ -152,6 +152,6 @@ fn a_pv_is_deleted_after_its_directory() {
                 "pv.kubernetes.io/provisioned-by": "rancher.io/local-path", "local.path.provisioner/selected-node": "n1"}},
             "spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase},
         }));
-        assert_eq!(plan::volume(&volume, node), want, "{phase} {policy} {since} {node:?}");
+        assert_eq!(plan::volume_step(&volume, node), want, "{phase} {policy} {since} {node:?}");
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::api_errors::{is_method_not_allowed, is_not_found, message};
 use crate::informers::Informers;
 use crate::live;
-use crate::resources::{Discovered, Resources, discover};
+use crate::resources::{DiscoveredKind, Resources, discover};
 use crate::wiring::{self, Cache, Workers};
 use plan::Content;
 
@@ -115,7 +115,12 @@ impl Controller {
             return Ok(Next::After(earliest_finalization - now));
         }
         match api
-            .replace_subresource("finalize", name, &PostParams::default(), &plan::finalized(&namespace))
+            .replace_subresource(
+                "finalize",
+                name,
+                &PostParams::default(),
+                &plan::without_finalizer(&namespace),
+            )
             .await
         {
             Ok(_) => Ok(Next::Done),
@@ -148,13 +153,16 @@ impl Controller {
         };
         content.discovery_failure = plan::describe_stale_discovery(&found.missing);
         let kinds = found.kinds.iter().filter(|kind| kind.namespaced && kind.supports(&["delete"]));
-        let (first, others): (Vec<&Discovered>, Vec<&Discovered>) =
+        let (first, others): (Vec<&DiscoveredKind>, Vec<&DiscoveredKind>) =
             kinds.partition(|kind| kind.name() == plan::DELETED_FIRST);
         for kinds in [first, others] {
             for kind in kinds {
                 match self.delete_kind(namespace, kind).await {
                     Ok(remaining) => {
-                        content.remains(&format!("{}.{}", kind.api.plural, kind.api.group), remaining.iter());
+                        content.record_remaining(
+                            &format!("{}.{}", kind.api.plural, kind.api.group),
+                            remaining.iter(),
+                        );
                     }
                     Err(error) => content.failures.push(message(&error)),
                 }
@@ -167,7 +175,7 @@ impl Controller {
     }
 
     /// Deletes the objects of one kind, and returns those that remain.
-    async fn delete_kind(&self, namespace: &str, kind: &Discovered) -> kube::Result<Vec<ObjectMeta>> {
+    async fn delete_kind(&self, namespace: &str, kind: &DiscoveredKind) -> kube::Result<Vec<ObjectMeta>> {
         let api = kind.metadata_api(&self.context.client, namespace);
         let Some(objects) = self.list(&api, kind).await? else {
             delete_all(&api, kind, &[]).await?;
@@ -181,7 +189,7 @@ impl Controller {
     }
 
     /// Lists a kind; `None` if it cannot be listed by design. Some aggregated API servers advertise verbs that they lack.
-    async fn list(&self, api: &MetadataApi, kind: &Discovered) -> kube::Result<Option<Vec<ObjectMeta>>> {
+    async fn list(&self, api: &MetadataApi, kind: &DiscoveredKind) -> kube::Result<Option<Vec<ObjectMeta>>> {
         if !kind.supports(&["list"]) {
             return Ok(None);
         }
@@ -200,7 +208,7 @@ impl Controller {
 }
 
 /// Deletes the collection or, where that is not supported, each of the listed objects.
-async fn delete_all(api: &MetadataApi, kind: &Discovered, listed: &[ObjectMeta]) -> kube::Result<()> {
+async fn delete_all(api: &MetadataApi, kind: &DiscoveredKind, listed: &[ObjectMeta]) -> kube::Result<()> {
     if kind.supports(&["deletecollection"]) {
         match api.delete_collection(&DeleteParams::background(), &ListParams::default()).await {
             Err(error) if is_method_not_allowed(&error) || is_not_found(&error) => {}

@@ -28,7 +28,7 @@ pub struct Content {
 
 impl Content {
     /// Notes the objects of a kind that are left.
-    pub fn remains<'a>(&mut self, kind: &str, objects: impl Iterator<Item = &'a ObjectMeta>) {
+    pub fn record_remaining<'a>(&mut self, kind: &str, objects: impl Iterator<Item = &'a ObjectMeta>) {
         let mut count = 0;
         for object in objects {
             count += 1;
@@ -84,7 +84,7 @@ pub fn finalizers(namespace: &Namespace) -> &[String] {
 }
 
 /// The namespace without our finalizer.
-pub fn finalized(namespace: &Namespace) -> Namespace {
+pub fn without_finalizer(namespace: &Namespace) -> Namespace {
     let mut finalized = namespace.clone();
     let spec = finalized.spec.get_or_insert_default();
     spec.finalizers.get_or_insert_default().retain(|name| name != FINALIZER);

@@ -33,16 +33,16 @@ fn only_a_terminating_namespace_with_the_finalizer_is_processed() {
         assert_eq!(plan::is_ours(&namespace(value.clone())), expected, "{value}");
     }
     let both = namespace(json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes", "x/y"]}}));
-    assert_eq!(plan::finalizers(&plan::finalized(&both)), ["x/y"], "those of others stay");
+    assert_eq!(plan::finalizers(&plan::without_finalizer(&both)), ["x/y"], "those of others stay");
 }
 
 #[test]
 fn conditions_report_remaining_content() {
     let held = ObjectMeta { finalizers: Some(vec!["x/y".to_owned()]), ..ObjectMeta::default() };
     let mut left = Content::default();
-    left.remains("pods.", [&ObjectMeta::default(), &held].into_iter());
-    left.remains("deployments.apps", [&held].into_iter());
-    left.remains("secrets.", [].into_iter());
+    left.record_remaining("pods.", [&ObjectMeta::default(), &held].into_iter());
+    left.record_remaining("deployments.apps", [&held].into_iter());
+    left.record_remaining("secrets.", [].into_iter());
     let undiscovered = Content {
         discovery_failure: plan::describe_stale_discovery(&["b/v1".to_owned()]),
         ..Content::default()
@@ -107,9 +107,9 @@ fn unchanged_conditions_are_not_written() {
     let first = time("2026-01-01T00:00:00Z");
     let later = time("2026-01-01T00:01:00Z");
     let mut one = Content::default();
-    one.remains("pods.", [&ObjectMeta::default()].into_iter());
+    one.record_remaining("pods.", [&ObjectMeta::default()].into_iter());
     let mut two = Content::default();
-    two.remains("pods.", [&ObjectMeta::default(), &ObjectMeta::default()].into_iter());
+    two.record_remaining("pods.", [&ObjectMeta::default(), &ObjectMeta::default()].into_iter());
     let actual = plan::conditions(&namespace(json!({"metadata": {}})), &two, first).unwrap();
     let reported =
         namespace(json!({"metadata": {}, "status": {"phase": "Terminating", "conditions": actual}}));

@@ -24,8 +24,8 @@ use serde_json::json;
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache, Workers};
-pub use plan::{Allocations, MaskSizes, RangesError, check_apart};
-use plan::{Decision, ranges};
+pub use plan::{Allocations, MaskSizes, RangesError, validate_disjoint};
+use plan::{Decision, pod_cidrs};
 
 /// A single worker, so that no CIDR is assigned twice.
 const WORKERS: usize = 1;
@@ -33,7 +33,7 @@ const WORKERS: usize = 1;
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upstream's default node mask sizes for IPv4 and IPv6.
-pub const NODE_PREFIXES: MaskSizes = MaskSizes { ipv4: 24, ipv6: 64 };
+pub const DEFAULT_MASK_SIZES: MaskSizes = MaskSizes { ipv4: 24, ipv6: 64 };
 
 #[derive(Clone)]
 struct Allocator {
@@ -50,14 +50,14 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
     let allocator = Allocator {
         client: context.client.clone(),
         nodes: informers.nodes.clone(),
-        waiting: informers.nodes.index(|node| Vec::from_iter(ranges(node).is_empty().then(String::new))),
+        waiting: informers.nodes.index(|node| Vec::from_iter(pod_cidrs(node).is_empty().then(String::new))),
         recorder: Recorder::new(context, "cidrAllocator", None),
         allocations: Arc::new(Mutex::new(allocations)),
     };
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     let follower = allocator.clone();
-    informers.nodes.on_change(move |change| follower.changed(&change, &keys));
+    informers.nodes.on_change(move |change| follower.node_changed(&change, &keys));
     let caches: [&dyn Cache; 1] = [&informers.nodes];
     let workers = Workers { name: "node-ipam", queue, count: WORKERS };
     wiring::run(context, workers, &caches, allocator, wiring::call!(reconcile));
@@ -68,18 +68,18 @@ impl Allocator {
         self.allocations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<String>) {
+    fn node_changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<String>) {
         let name = ObjectKey::of(&**change.latest()).name;
         match change.new {
             Some(node) => {
-                self.allocations().see(&name, node);
-                let before = change.old.map(|node| ranges(node));
-                if before.is_none_or(|before| before.is_empty() || before != ranges(node)) {
+                self.allocations().observe_node(&name, node);
+                let before = change.old.map(|node| pod_cidrs(node));
+                if before.is_none_or(|before| before.is_empty() || before != pod_cidrs(node)) {
                     queue.add(name);
                 }
             }
             None => {
-                self.allocations().forget(&name);
+                self.allocations().release(&name);
                 // Another node may be waiting for the released CIDR.
                 for node in self.waiting.get("") {
                     queue.add(ObjectKey::of(&*node).name);
@@ -110,11 +110,11 @@ impl Allocator {
                 self.warn(&node, "CIDRNotAvailable", format!("Node {name} status is now: CIDRNotAvailable"));
                 Ok(Next::After(RETRY_INTERVAL))
             }
-            Decision::Assign(given) => self.write(name, &node, &given).await,
+            Decision::Assign(given) => self.write_pod_cidrs(name, &node, &given).await,
         }
     }
 
-    async fn write(&self, name: &str, node: &Node, given: &[Range]) -> kube::Result<Next> {
+    async fn write_pod_cidrs(&self, name: &str, node: &Node, given: &[Range]) -> kube::Result<Next> {
         let texts: Vec<String> = given.iter().map(ToString::to_string).collect();
         // The preconditions exclude a later node of the same name.
         let patch = json!({

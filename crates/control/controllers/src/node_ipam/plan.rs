@@ -17,7 +17,7 @@ struct Pool {
 }
 
 impl Pool {
-    fn take(&mut self) -> Option<Range> {
+    fn allocate(&mut self) -> Option<Range> {
         let parts = self.whole.parts(self.prefix);
         let free = |from: u128, to: u128| (from..to).find(|part| !self.taken.contains_key(part));
         let part = free(self.next, parts).or_else(|| free(0, self.next.min(parts)))?;
@@ -26,7 +26,7 @@ impl Pool {
         self.whole.part(self.prefix, part)
     }
 
-    fn mark(&mut self, range: &Range, taken: bool) {
+    fn set_allocated(&mut self, range: &Range, taken: bool) {
         let Some((first, last)) = self.whole.parts_within(self.prefix, range) else { return };
         // A range that a node cannot have is looked at no further than the pool's own end.
         for part in first..=last {
@@ -67,7 +67,7 @@ pub enum RangesError {
 }
 
 /// Checks that pods and Services have nothing in common.
-pub fn check_apart(cluster: &Range, services: &Range) -> Result<(), RangesError> {
+pub fn validate_disjoint(cluster: &Range, services: &Range) -> Result<(), RangesError> {
     if cluster.overlaps(services) { Err(RangesError::Services(*cluster, *services)) } else { Ok(()) }
 }
 
@@ -124,28 +124,28 @@ impl Allocations {
     }
 
     /// Records the pod CIDRs that a node already has.
-    pub fn see(&mut self, name: &str, node: &Node) {
-        let ranges = ranges(node);
+    pub fn observe_node(&mut self, name: &str, node: &Node) {
+        let ranges = pod_cidrs(node);
         if !ranges.is_empty() && self.held.get(name) != Some(&ranges) {
-            self.forget(name);
-            self.mark(&ranges, true);
+            self.release(name);
+            self.set_allocated(&ranges, true);
             self.held.insert(name.to_owned(), ranges);
         }
     }
 
     /// Releases the CIDRs of a deleted node.
-    pub fn forget(&mut self, name: &str) {
+    pub fn release(&mut self, name: &str) {
         if let Some(ranges) = self.held.remove(name) {
-            self.mark(&ranges, false);
+            self.set_allocated(&ranges, false);
         }
     }
 
     /// Decides for a node. What was decided and perhaps not written is decided again.
     pub fn decide(&mut self, name: &str, node: &Node) -> Decision {
-        let assigned = ranges(node);
+        let assigned = pod_cidrs(node);
         if !assigned.is_empty() {
-            self.see(name, node);
-            return match self.sharer(name, &assigned) {
+            self.observe_node(name, node);
+            return match self.conflicting_node(name, &assigned) {
                 Some(other) => Decision::Overlap(other.to_owned()),
                 None => Decision::Settled,
             };
@@ -155,33 +155,33 @@ impl Allocations {
         }
         let mut allocated = Vec::new();
         for pool in &mut self.pools {
-            allocated.extend(pool.take());
+            allocated.extend(pool.allocate());
         }
         if allocated.len() < self.pools.len() {
-            self.mark(&allocated, false);
+            self.set_allocated(&allocated, false);
             return Decision::Exhausted;
         }
         self.held.insert(name.to_owned(), allocated.clone());
         Decision::Assign(allocated)
     }
 
-    fn sharer(&self, name: &str, ranges: &[Range]) -> Option<&str> {
+    fn conflicting_node(&self, name: &str, ranges: &[Range]) -> Option<&str> {
         let shares = |held: &[Range]| held.iter().any(|one| ranges.iter().any(|other| one.overlaps(other)));
         let mut others = self.held.iter().filter(|(other, held)| *other != name && shares(held));
         others.next().map(|(other, _)| other.as_str())
     }
 
-    fn mark(&mut self, ranges: &[Range], taken: bool) {
+    fn set_allocated(&mut self, ranges: &[Range], taken: bool) {
         for pool in &mut self.pools {
             for range in ranges.iter() {
-                pool.mark(range, taken);
+                pool.set_allocated(range, taken);
             }
         }
     }
 }
 
 /// The ranges that a node has, the main one first. What cannot be read is none.
-pub fn ranges(node: &Node) -> Vec<Range> {
+pub fn pod_cidrs(node: &Node) -> Vec<Range> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {
         Some(all) if !all.is_empty() => all.iter().collect(),

@@ -4,7 +4,7 @@ use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{Allocations, Decision, MaskSizes, RangesError, check_apart};
+use super::plan::{Allocations, Decision, MaskSizes, RangesError, validate_disjoint};
 
 fn range(text: &str) -> Range {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
@@ -94,13 +94,13 @@ fn every_node_gets_a_distinct_stable_cidr() {
 #[test]
 fn existing_cidrs_are_not_reassigned() {
     let mut pool = pool(&["10.42.0.0/22"]);
-    pool.see("old", &node(&["10.42.0.0/24"]));
-    pool.see("far", &node(&["10.42.3.0/24"]));
-    pool.see("large", &node(&["10.42.2.0/25"]));
+    pool.observe_node("old", &node(&["10.42.0.0/24"]));
+    pool.observe_node("far", &node(&["10.42.3.0/24"]));
+    pool.observe_node("large", &node(&["10.42.2.0/25"]));
     assert_eq!(given(&pool.decide("new", &Node::default())), ["10.42.1.0/24"]);
     assert_eq!(pool.decide("late", &Node::default()), Decision::Exhausted);
     assert_eq!(pool.decide("late", &Node::default()), Decision::Exhausted, "nothing was taken by trying");
-    pool.forget("old");
+    pool.release("old");
     assert_eq!(given(&pool.decide("late", &Node::default())), ["10.42.0.0/24"]);
 }
 
@@ -108,19 +108,19 @@ fn existing_cidrs_are_not_reassigned() {
 fn a_released_cidr_is_not_reused_at_once() {
     let mut pool = pool(&["10.42.0.0/22"]);
     pool.decide("a", &Node::default());
-    pool.forget("a");
+    pool.release("a");
     assert_eq!(given(&pool.decide("b", &Node::default())), ["10.42.1.0/24"]);
 }
 
 #[test]
 fn ranges_that_two_nodes_have_are_reported_and_stay_taken_until_both_are_gone() {
     let mut pool = pool(&["10.42.0.0/24"]);
-    pool.see("a", &node(&["10.42.0.0/24"]));
+    pool.observe_node("a", &node(&["10.42.0.0/24"]));
     assert_eq!(pool.decide("b", &node(&["10.42.0.0/24"])), Decision::Overlap("a".to_owned()));
-    pool.forget("a");
+    pool.release("a");
     assert_eq!(pool.decide("c", &Node::default()), Decision::Exhausted);
     assert_eq!(pool.decide("b", &node(&["10.42.0.0/24"])), Decision::Settled);
-    pool.forget("b");
+    pool.release("b");
     assert_eq!(given(&pool.decide("c", &Node::default())), ["10.42.0.0/24"]);
 }
 
@@ -129,7 +129,7 @@ fn dual_stack_allocation_is_all_or_nothing() {
     let mut pool = pool(&["10.42.0.0/23", "fd00::/64"]);
     pool.decide("a", &Node::default());
     assert_eq!(pool.decide("b", &Node::default()), Decision::Exhausted);
-    pool.forget("a");
+    pool.release("a");
     assert_eq!(given(&pool.decide("b", &Node::default())), ["10.42.0.0/24", "fd00::/64"]);
 }
 
@@ -143,8 +143,8 @@ fn invalid_configurations_are_rejected() {
     assert!(matches!(refused(&["10.0.0.0/25"]), RangesError::TooSmall { .. }));
     assert!(matches!(refused(&["10.0.0.0/7"]), RangesError::TooLarge { .. }));
     for (cluster, services) in [("10.42.0.0/16", "10.42.7.0/24"), ("10.43.7.0/24", "10.43.0.0/16")] {
-        let words = check_apart(&range(cluster), &range(services)).expect_err("refused").to_string();
+        let words = validate_disjoint(&range(cluster), &range(services)).expect_err("refused").to_string();
         assert!(words.starts_with(&format!("cluster CIDR {cluster} overlaps with service CIDR {services};")));
     }
-    assert_eq!(check_apart(&range("10.42.0.0/16"), &range("10.43.0.0/16")), Ok(()));
+    assert_eq!(validate_disjoint(&range("10.42.0.0/16"), &range("10.43.0.0/16")), Ok(()));
 }

@@ -22,7 +22,7 @@ use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::Informers;
 
 /// An eviction that is scheduled.
-struct Pending {
+struct PendingEviction {
     pod_uid: Option<String>,
     at: Timestamp,
 }
@@ -33,7 +33,7 @@ pub struct Evictor {
     context: Context,
     nodes: Informer<Node>,
     pods: Informer<PartialPod>,
-    pending: Arc<Mutex<BTreeMap<ObjectKey, Pending>>>,
+    pending: Arc<Mutex<BTreeMap<ObjectKey, PendingEviction>>>,
     recorder: Recorder,
 }
 
@@ -49,7 +49,7 @@ impl Evictor {
         }
     }
 
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Pending>> {
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, PendingEviction>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -72,7 +72,8 @@ impl Evictor {
             self.cancel(key, &pod);
             return Ok(Next::Done);
         };
-        self.pending().insert(key.clone(), Pending { pod_uid: pod.metadata.uid.clone(), at: deadline });
+        self.pending()
+            .insert(key.clone(), PendingEviction { pod_uid: pod.metadata.uid.clone(), at: deadline });
         if deadline > now {
             return Ok(Next::After(deadline.duration_since(now).unsigned_abs()));
         }

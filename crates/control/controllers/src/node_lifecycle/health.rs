@@ -24,7 +24,7 @@ use serde_json::json;
 use small_code::CollectBTree;
 use tokio::time::Instant;
 
-use super::plan::{self, Health, Permission};
+use super::plan::{self, EvictionPermission, Health};
 use super::policy::Policy;
 use super::zones::{MISSED_AFTER, Mode, Zones, zone_key};
 use crate::api_errors::{is_conflict, is_not_found};
@@ -43,7 +43,7 @@ static EVICTIONS: Counter<1> = Counter::new(
 );
 
 /// The evictions in a node's zone.
-fn evictions(node: &Node) -> CounterSeries {
+fn eviction_counter(node: &Node) -> CounterSeries {
     EVICTIONS.with([&zone_key(node)])
 }
 
@@ -103,7 +103,7 @@ impl Monitor {
     }
 
     /// Records a node's Lease.
-    pub fn see_lease(&self, name: &str, lease: Option<&Lease>) {
+    pub fn observe_lease(&self, name: &str, lease: Option<&Lease>) {
         let Some(renewed) =
             lease.and_then(|lease| lease.spec.as_ref()).and_then(|spec| spec.renew_time.clone())
         else {
@@ -123,14 +123,14 @@ impl Monitor {
     }
 
     /// Records a node's status.
-    pub fn see_node(&self, name: &str, node: Option<&Node>) {
+    pub fn observe_node(&self, name: &str, node: Option<&Node>) {
         match node {
             None => {
                 self.heartbeats().remove(name);
             }
             Some(node) => {
                 // Creates the zone's series, so that it is exported before the first eviction.
-                evictions(node).add(0);
+                eviction_counter(node).add(0);
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
                 let mut heartbeats = self.heartbeats();
@@ -145,7 +145,7 @@ impl Monitor {
                 }
             }
         }
-        self.see_zone(name, node);
+        self.observe_zone(name, node);
     }
 
     /// Records upstream's events for a node that joins or leaves.
@@ -169,20 +169,20 @@ impl Monitor {
     }
 
     /// Eviction from a node depends on all other nodes: when a zone's mode changes, all are requeued.
-    fn see_zone(&self, name: &str, node: Option<&Node>) {
-        if self.zones().see(name, node, Instant::now()) {
+    fn observe_zone(&self, name: &str, node: Option<&Node>) {
+        if self.zones().observe_node(name, node, Instant::now()) {
             for node in self.nodes.list() {
                 self.queue.add(ObjectKey::of(&*node).name);
             }
         }
     }
 
-    fn silence(&self, name: &str) -> Duration {
+    fn time_since_heartbeat(&self, name: &str) -> Duration {
         let now = Instant::now();
         self.heartbeats().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
     }
 
-    fn silent(&self) -> BTreeSet<String> {
+    fn silent_nodes(&self) -> BTreeSet<String> {
         let now = Instant::now();
         let heartbeats = self.heartbeats();
         let silent = heartbeats.iter().filter(|(_, beat)| now - beat.observed_at >= MISSED_AFTER);
@@ -203,12 +203,12 @@ impl Monitor {
         }
         let api: Api<Node> = Api::all(self.context.client.clone());
         let now = self.context.clock.now();
-        let mut health = plan::health(&node, self.silence(name), &self.policy, now);
+        let mut health = plan::health(&node, self.time_since_heartbeat(name), &self.policy, now);
         if matches!(health, Health::Lost(_)) {
             if !self.read_lease(name).await? {
                 return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
             }
-            health = plan::health(&node, self.silence(name), &self.policy, now);
+            health = plan::health(&node, self.time_since_heartbeat(name), &self.policy, now);
         }
         let mut next = Next::Done;
         let mut current = node.clone();
@@ -226,7 +226,7 @@ impl Monitor {
                     Err(error) => return Err(error),
                 };
                 self.written.note(name.to_owned(), current.metadata.resource_version.as_deref());
-                self.see_zone(name, Some(&*current));
+                self.observe_zone(name, Some(&*current));
             }
         }
         if plan::is_ready(&node) && !plan::is_ready(&current) {
@@ -246,7 +246,7 @@ impl Monitor {
     async fn read_lease(&self, name: &str) -> kube::Result<bool> {
         let responded = match crate::live::get(&self.leases, name).await {
             Ok(lease) => {
-                self.see_lease(name, lease.as_ref());
+                self.observe_lease(name, lease.as_ref());
                 true
             }
             // An unreadable Lease says nothing about its node, and nothing about the API server or other nodes.
@@ -281,7 +281,7 @@ impl Monitor {
             match zones.mode(name) {
                 Mode::Lifted => Permission::Revoked,
                 _ if !plan::begins_eviction(node) => Permission::Granted,
-                _ => match zones.take(name, &self.silent(), Instant::now()) {
+                _ => match zones.take_eviction_token(name, &self.silent_nodes(), Instant::now()) {
                     Ok(()) => Permission::Granted,
                     Err(wait) => {
                         next = wait.map_or(Next::Done, Next::After);
@@ -305,7 +305,8 @@ impl Monitor {
         }
         match api.patch(name, &PatchParams::default(), &Patch::Merge(body)).await {
             Ok(patched) => {
-                evictions(node).add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
+                eviction_counter(node)
+                    .add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
                 self.written.note(name.to_owned(), patched.metadata.resource_version.as_deref());
                 Ok(next)
             }

@@ -41,7 +41,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let monitor = Monitor::new(context, informers, &queue, policy);
-    wake_monitor(informers, &monitor, &queue);
+    register_monitor_handlers(informers, &monitor, &queue);
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
     let workers = Workers { name: "node-lifecycle", queue, count: WORKERS };
     wiring::run(context, workers, &caches, monitor, wiring::call!(reconcile));
@@ -50,19 +50,19 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
 /// Starts the taint eviction controller.
 pub fn start_taint_eviction(context: &Context, informers: &Informers) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
-    wake_evictor(informers, &queue);
+    register_evictor_handlers(informers, &queue);
     let evictor = Evictor::new(context, informers);
     let caches: [&dyn Cache; 2] = [&informers.nodes, &informers.pods];
     let workers = Workers { name: "taint-eviction", queue, count: WORKERS };
     wiring::run(context, workers, &caches, evictor, wiring::call!(reconcile));
 }
 
-fn wake_monitor(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<String>) {
+fn register_monitor_handlers(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<String>) {
     let keys = queue.clone();
     let observer = monitor.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let name = ObjectKey::of(&**change.latest()).name;
-        observer.see_node(&name, change.new.map(|node| &**node));
+        observer.observe_node(&name, change.new.map(|node| &**node));
         observer.report_membership(&change);
         keys.add(name);
     });
@@ -72,7 +72,7 @@ fn wake_monitor(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<Stri
         let name = ObjectKey::of(&**change.latest()).name;
         // A renewal only moves the node's deadline, which is noticed when it is reached. The first Lease queues the
         // node.
-        observer.see_lease(&name, change.new.map(|lease| &**lease));
+        observer.observe_lease(&name, change.new.map(|lease| &**lease));
         if change.old.is_none() {
             keys.add(name);
         }
@@ -91,11 +91,12 @@ fn wake_monitor(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<Stri
     });
 }
 
-fn wake_evictor(informers: &Informers, queue: &WorkQueue<ObjectKey>) {
+fn register_evictor_handlers(informers: &Informers, queue: &WorkQueue<ObjectKey>) {
     let keys = queue.clone();
     let pods_by_node = informers.pods_by_node.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let evicting = |node: Option<&Arc<Node>>| node.map(|node| plan::evicting(node)).unwrap_or_default();
+        let evicting =
+            |node: Option<&Arc<Node>>| node.map(|node| plan::no_execute_taints(node)).unwrap_or_default();
         if evicting(change.old) != evicting(change.new) {
             for pod in pods_by_node.get(&ObjectKey::of(&**change.latest()).name) {
                 keys.add(ObjectKey::of(&*pod));
@@ -113,7 +114,7 @@ fn wake_evictor(informers: &Informers, queue: &WorkQueue<ObjectKey>) {
         let is_tainted = |pod: &Arc<PartialPod>| {
             nodes
                 .get(&ObjectKey::new("", node_name(pod)))
-                .is_some_and(|node| !plan::evicting(&node).is_empty())
+                .is_some_and(|node| !plan::no_execute_taints(&node).is_empty())
         };
         if change.old.and_then(eviction_inputs) != change.new.and_then(eviction_inputs)
             && [change.old, change.new].into_iter().flatten().any(is_tainted)

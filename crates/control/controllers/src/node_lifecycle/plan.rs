@@ -48,7 +48,7 @@ pub fn taints(node: &Node) -> &[Taint] {
 }
 
 /// The taints that evict.
-pub fn evicting(node: &Node) -> Vec<Taint> {
+pub fn no_execute_taints(node: &Node) -> Vec<Taint> {
     taints(node).iter().filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
 }
 
@@ -96,7 +96,7 @@ pub fn health(node: &Node, silence: Duration, policy: &Policy, now: Timestamp) -
 
 /// Whether pods may be evicted from a node just now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Permission {
+pub enum EvictionPermission {
     /// They may.
     Granted,
     /// Not yet; those that are tainted already stay so.
@@ -124,7 +124,7 @@ pub fn begins_eviction(node: &Node) -> bool {
 }
 
 /// The taints that the node should have; `None` if it has them. Those of others stay as they are, in their places.
-pub fn wanted_taints(node: &Node, permission: Permission, now: Timestamp) -> Option<Vec<Taint>> {
+pub fn wanted_taints(node: &Node, permission: EvictionPermission, now: Timestamp) -> Option<Vec<Taint>> {
     let mut wanted: Vec<(&str, &str)> =
         scheduling_keys(node).into_iter().map(|key| (key, NO_SCHEDULE)).collect();
     let evicting = evicting_key(node).filter(|_| match permission {

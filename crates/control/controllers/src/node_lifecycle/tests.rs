@@ -11,7 +11,7 @@ use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::plan::{self, Health, Permission};
+use super::plan::{self, EvictionPermission, Health};
 use super::policy::{Policy, interval};
 use super::zones::{Mode, Zones};
 
@@ -244,7 +244,7 @@ fn zones(words: &str) -> Zones {
         for (state, count) in [("Ready=True", ready), ("Ready=Unknown", failed)] {
             for number in 0..count.parse().unwrap() {
                 let node = zoned(zone, state);
-                zones.see(&format!("{zone}-{state}-{number}"), Some(&node), Instant::now());
+                zones.observe_node(&format!("{zone}-{state}-{number}"), Some(&node), Instant::now());
             }
         }
     }
@@ -274,15 +274,21 @@ fn nodes_of_a_zone_are_evicted_one_at_a_time() {
     let mut zones = zones("a:9+3 b:9+1");
     let start = Instant::now();
     let wait = |seconds| Err(Some(Duration::from_secs(seconds)));
-    assert_eq!(zones.take("a-Ready=Unknown-0", &BTreeSet::new(), start), Ok(()));
-    assert_eq!(zones.take("a-Ready=Unknown-1", &BTreeSet::new(), start), wait(10));
+    assert_eq!(zones.take_eviction_token("a-Ready=Unknown-0", &BTreeSet::new(), start), Ok(()));
+    assert_eq!(zones.take_eviction_token("a-Ready=Unknown-1", &BTreeSet::new(), start), wait(10));
     assert_eq!(
-        zones.take("b-Ready=Unknown-0", &BTreeSet::new(), start),
+        zones.take_eviction_token("b-Ready=Unknown-0", &BTreeSet::new(), start),
         Ok(()),
         "another zone has its own pace"
     );
-    assert_eq!(zones.take("a-Ready=Unknown-1", &BTreeSet::new(), start + Duration::from_secs(4)), wait(6));
-    assert_eq!(zones.take("a-Ready=Unknown-1", &BTreeSet::new(), start + Duration::from_secs(10)), Ok(()));
+    assert_eq!(
+        zones.take_eviction_token("a-Ready=Unknown-1", &BTreeSet::new(), start + Duration::from_secs(4)),
+        wait(6)
+    );
+    assert_eq!(
+        zones.take_eviction_token("a-Ready=Unknown-1", &BTreeSet::new(), start + Duration::from_secs(10)),
+        Ok(())
+    );
 }
 
 #[test]
@@ -296,7 +302,11 @@ fn missed_renewals_count_before_a_node_is_lost() {
         ("a:3+1 b:0+1", Err(Some(Duration::from_secs(10)))),
     ];
     for (state, expected) in cases {
-        assert_eq!(zones(state).take("a-Ready=Unknown-0", &silent, Instant::now()), expected, "{state}");
+        assert_eq!(
+            zones(state).take_eviction_token("a-Ready=Unknown-0", &silent, Instant::now()),
+            expected,
+            "{state}"
+        );
     }
 }
 
@@ -308,9 +318,10 @@ fn after_a_pause_each_node_gets_its_grace_period() {
     for (state, back, at_once) in [("a:2+3", 1, false), ("a:0+2", 1, false), ("a:3+3", 2, true)] {
         let mut zones = zones(state);
         for number in 1..=back {
-            zones.see(&format!("a-Ready=Unknown-{number}"), Some(&zoned("a", "Ready=True")), start);
+            zones.observe_node(&format!("a-Ready=Unknown-{number}"), Some(&zoned("a", "Ready=True")), start);
         }
-        let mut send_request = |seconds| zones.take("a-Ready=Unknown-0", &BTreeSet::new(), later(seconds));
+        let mut send_request =
+            |seconds| zones.take_eviction_token("a-Ready=Unknown-0", &BTreeSet::new(), later(seconds));
         let expected = if at_once { Ok(()) } else { Err(Some(Duration::from_secs(20))) };
         assert_eq!(send_request(30), expected, "{state}");
         assert_eq!(send_request(50), Ok(()), "{state}");
@@ -321,12 +332,12 @@ fn after_a_pause_each_node_gets_its_grace_period() {
 fn only_mode_changes_are_reported() {
     let mut zones = Zones::default();
     let now = Instant::now();
-    assert!(zones.see("x", Some(&node("Ready=True")), now));
-    assert!(!zones.see("x", Some(&node("Ready=True")), now));
-    assert!(!zones.see("y", Some(&node("Ready=Unknown")), now));
-    assert!(zones.see("x", Some(&node("Ready=False")), now), "the last one that was ready");
-    assert!(!zones.see("y", None, now));
-    assert!(zones.see("x", None, now));
+    assert!(zones.observe_node("x", Some(&node("Ready=True")), now));
+    assert!(!zones.observe_node("x", Some(&node("Ready=True")), now));
+    assert!(!zones.observe_node("y", Some(&node("Ready=Unknown")), now));
+    assert!(zones.observe_node("x", Some(&node("Ready=False")), now), "the last one that was ready");
+    assert!(!zones.observe_node("y", None, now));
+    assert!(zones.observe_node("x", None, now));
 }
 
 #[test]
@@ -338,14 +349,14 @@ fn evictions_follow_the_configured_rate() {
     );
     let mut zones = Zones::new(Policy { eviction_rate: 2.0, ..Policy::default() });
     let now = Instant::now();
-    zones.see("a", Some(&node("Ready=False")), now);
-    zones.see("b", Some(&node("Ready=True")), now);
-    assert_eq!(zones.take("a", &BTreeSet::new(), now), Ok(()));
-    assert_eq!(zones.take("a", &BTreeSet::new(), now), Err(Some(Duration::from_millis(500))));
+    zones.observe_node("a", Some(&node("Ready=False")), now);
+    zones.observe_node("b", Some(&node("Ready=True")), now);
+    assert_eq!(zones.take_eviction_token("a", &BTreeSet::new(), now), Ok(()));
+    assert_eq!(zones.take_eviction_token("a", &BTreeSet::new(), now), Err(Some(Duration::from_millis(500))));
     let mut never = Zones::new(Policy { eviction_rate: 0.0, ..Policy::default() });
-    never.see("a", Some(&node("Ready=False")), now);
-    never.see("b", Some(&node("Ready=True")), now);
-    assert_eq!(never.take("a", &BTreeSet::new(), now), Err(None));
+    never.observe_node("a", Some(&node("Ready=False")), now);
+    never.observe_node("b", Some(&node("Ready=True")), now);
+    assert_eq!(never.take_eviction_token("a", &BTreeSet::new(), now), Err(None));
     let patient = Policy { grace: Duration::from_secs(70), ..Policy::default() };
     let reported = node("Ready=True");
     let health = plan::health(&reported, Duration::from_secs(60), &patient, at(20));
@@ -388,7 +399,7 @@ fn excluded_nodes_do_not_count_towards_the_health_of_a_zone() {
         ("a:0+2", excluded("b", "Ready=Unknown"), Mode::Normal),
     ] {
         let mut zones = zones(others);
-        zones.see("excluded", Some(&node), Instant::now());
+        zones.observe_node("excluded", Some(&node), Instant::now());
         assert_eq!(zones.mode("excluded"), expected, "{others}");
     }
 }
@@ -397,7 +408,7 @@ fn excluded_nodes_do_not_count_towards_the_health_of_a_zone() {
 fn the_deprecated_zone_label_counts() {
     let mut zones = zones("a:2+3");
     let node = labelled("Ready=Unknown", json!({"failure-domain.beta.kubernetes.io/zone": "a"}));
-    zones.see("old", Some(&node), Instant::now());
+    zones.observe_node("old", Some(&node), Instant::now());
     assert_eq!(zones.mode("old"), Mode::Halted);
 }
 

@@ -91,7 +91,7 @@ impl Zones {
 
     /// Records a node's state, and returns whether any zone's mode changed. When a returning node ends a halt, the
     /// others may be about to return.
-    pub fn see(&mut self, name: &str, node: Option<&Node>, now: Instant) -> bool {
+    pub fn observe_node(&mut self, name: &str, node: Option<&Node>, now: Instant) -> bool {
         let member = node.map(|node| Member {
             zone: zone_key(node),
             is_ready: is_ready(node),
@@ -174,7 +174,7 @@ impl Zones {
 
     /// Takes a token to start evicting from a node; `silent` nodes have missed renewals. Without one, returns how long
     /// to wait, or `None` to wait for a mode change.
-    pub fn take(
+    pub fn take_eviction_token(
         &mut self,
         name: &str,
         silent: &BTreeSet<String>,

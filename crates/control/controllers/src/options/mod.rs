@@ -19,7 +19,7 @@ use field_support::flags::Program;
 pub use self::settings::ControllerSettings;
 use crate::certificates::signer::Authorities;
 use crate::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
-use crate::node_ipam::{Allocations, check_apart};
+use crate::node_ipam::{Allocations, validate_disjoint};
 use crate::service_account_token::Signer;
 
 /// The name of the component and of its Lease.
@@ -179,7 +179,7 @@ impl KubeControllerManagerFlags {
             let certificate = read_text(&flag, &files[0])?;
             let key = read_keys(&format!("{prefix}-key-file"), &files[1])?;
             let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
-            anyhow::Ok(Arc::new(authority.context(flag)?.with_longest(longest)))
+            anyhow::Ok(Arc::new(authority.context(flag)?.with_max_duration(longest)))
         });
         signer.map(Some)
     }
@@ -196,7 +196,7 @@ impl KubeControllerManagerFlags {
     fn node_ranges(&self) -> Result<Option<Allocations>> {
         for cluster in &self.cluster_cidr {
             let apart =
-                self.service_cluster_ip_range.iter().try_for_each(|range| check_apart(cluster, range));
+                self.service_cluster_ip_range.iter().try_for_each(|range| validate_disjoint(cluster, range));
             apart.context("--cluster-cidr")?;
         }
         if !self.allocate_node_cidrs {
@@ -270,7 +270,9 @@ mod tests {
         );
         let tuned = tuned.expect("flags");
         assert_eq!((tuned.tuning.terminated_pods, tuned.tuning.endpoints_per_slice), (usize::MAX, 7));
-        assert!(!tuned.node_lifecycle.evicts && !tuned.controllers.has("garbage-collector-controller"));
+        assert!(
+            !tuned.node_lifecycle.evicts && !tuned.controllers.is_enabled("garbage-collector-controller")
+        );
         let words =
             config("--allocate-node-cidrs --cluster-cidr 10.42.0.0/16,fd00:42::/56 --node-cidr-mask-size 24");
         assert!(words.expect_err("two families").contains("--node-cidr-mask-size-ipv4"));

@@ -8,7 +8,7 @@ use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
 
-use crate::node_ipam::{Allocations, MaskSizes, NODE_PREFIXES};
+use crate::node_ipam::{Allocations, DEFAULT_MASK_SIZES, MaskSizes};
 use crate::tuning::Tuning;
 
 /// The controller manager's flags that name neither addresses nor credentials.
@@ -95,8 +95,8 @@ impl ControllerSettings {
             own.or(self.node_cidr_mask_size).filter(|size| *size > 0).unwrap_or(usual)
         };
         let prefixes = MaskSizes {
-            ipv4: size(self.node_cidr_mask_size_ipv4, NODE_PREFIXES.ipv4),
-            ipv6: size(self.node_cidr_mask_size_ipv6, NODE_PREFIXES.ipv6),
+            ipv4: size(self.node_cidr_mask_size_ipv4, DEFAULT_MASK_SIZES.ipv4),
+            ipv6: size(self.node_cidr_mask_size_ipv6, DEFAULT_MASK_SIZES.ipv6),
         };
         ensure!(
             prefixes.ipv4 <= 32 || !cluster.iter().any(|range| range.is_v4()),

@@ -79,7 +79,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let offers = informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]);
-    wake(&queue, informers, &offers);
+    register_handlers(&queue, informers, &offers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -121,7 +121,7 @@ fn claim_key(claim_ref: &ObjectReference) -> ObjectKey {
     )
 }
 
-fn wake(queue: &WorkQueue<Key>, informers: &Informers, offers: &Index<PersistentVolume>) {
+fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers, offers: &Index<PersistentVolume>) {
     let claims = &informers.persistent_volume_claims;
     let pending_by_class = claims.index(|claim| {
         let is_complete = volumes::annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some();
@@ -219,7 +219,7 @@ impl Controller {
         let offers = volumes::offers_for(claim);
         let candidates: Vec<_> = offers.iter().flat_map(|offer| self.offers.get(offer)).collect();
         let classes = self.classes.list();
-        let waiting = if volumes::is_bound(claim) { Vec::new() } else { self.waiting(key) };
+        let waiting = if volumes::is_bound(claim) { Vec::new() } else { self.unscheduled_pods_using(key) };
         let related = ClaimContext {
             named: named.as_deref(),
             candidates: &candidates,
@@ -230,11 +230,11 @@ impl Controller {
             default_class: plan::default_class(&classes),
             waiting: &waiting,
         };
-        Ok(plan::claim(claim, &related))
+        Ok(plan::claim_step(claim, &related))
     }
 
     /// Pods that use a claim and have no node yet.
-    fn waiting(&self, claim: &ObjectKey) -> Vec<String> {
+    fn unscheduled_pods_using(&self, claim: &ObjectKey) -> Vec<String> {
         let pods = self.waiting_pods.get(&claim.to_string());
         pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect()
     }
@@ -242,7 +242,7 @@ impl Controller {
     async fn volume_step(&self, volume: &PersistentVolume) -> kube::Result<Step> {
         let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         let Some(claim_ref) = claim_ref.filter(|_| plan::claim_uid(volume).is_some()) else {
-            return Ok(plan::volume(volume, None));
+            return Ok(plan::volume_step(volume, None));
         };
         let key = claim_key(claim_ref);
         let has_uid = |claim: &PersistentVolumeClaim| claim.metadata.uid == claim_ref.uid;
@@ -255,7 +255,7 @@ impl Controller {
                 api.get_opt(&key.name).await?.filter(has_uid).map(Arc::new)
             }
         };
-        let mut step = plan::volume(volume, claim.as_deref());
+        let mut step = plan::volume_step(volume, claim.as_deref());
         if let Some((claim, event)) = claim.zip(step.claim_event.take()) {
             self.events.event(&reference(&*claim), event.kind, event.reason, event.message);
         }
@@ -270,15 +270,19 @@ impl Controller {
         };
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
         match write {
-            Write::Claim(claim) => put(&claims(&claim), &*claim, Part::Spec, &self.claim_written).await,
-            Write::ClaimStatus(claim) => {
-                put(&claims(&claim), &*claim, Part::Status, &self.claim_written).await
+            Write::Claim(claim) => {
+                replace_object(&claims(&claim), &*claim, Part::Spec, &self.claim_written).await
             }
-            Write::Volume(volume) => put(&volumes, &*volume, Part::Spec, &self.volume_written).await,
+            Write::ClaimStatus(claim) => {
+                replace_object(&claims(&claim), &*claim, Part::Status, &self.claim_written).await
+            }
+            Write::Volume(volume) => {
+                replace_object(&volumes, &*volume, Part::Spec, &self.volume_written).await
+            }
             Write::VolumeStatus(mut volume) => {
                 let now = Some(Time(self.clock.now()));
                 volume.status.get_or_insert_default().last_phase_transition_time = now;
-                put(&volumes, &*volume, Part::Status, &self.volume_written).await
+                replace_object(&volumes, &*volume, Part::Status, &self.volume_written).await
             }
         }
     }
@@ -290,7 +294,12 @@ enum Part {
     Status,
 }
 
-async fn put<K>(api: &Api<K>, object: &K, part: Part, last_written: &AtomicU64) -> kube::Result<bool>
+async fn replace_object<K>(
+    api: &Api<K>,
+    object: &K,
+    part: Part,
+    last_written: &AtomicU64,
+) -> kube::Result<bool>
 where
     K: Object + serde::Serialize,
 {

@@ -92,13 +92,13 @@ pub(super) fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
 }
 
 /// The next step for a PVC.
-pub(super) fn claim(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
+pub(super) fn claim_step(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
     if annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some() {
-        return bound(claim, related.named);
+        return bound_claim_step(claim, related.named);
     }
     let mut step = match volumes::volume_name(claim) {
-        Some(name) => requested(claim, name, related.named),
-        None => unbound(claim, related),
+        Some(name) => prebound_claim_step(claim, name, related.named),
+        None => unbound_claim_step(claim, related),
     };
     // Removing the annotation is how users make a lost claim wait for a volume again.
     if step.write.is_none() && phase_of(claim) != "Pending" {
@@ -108,24 +108,24 @@ pub(super) fn claim(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -
 }
 
 /// A claim that was bound stays with its volume, or has lost it.
-fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Step {
+fn bound_claim_step(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Step {
     if volumes::volume_name(claim).is_none() {
         let message = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
-        return lost(claim, "ClaimLost", message);
+        return mark_lost(claim, "ClaimLost", message);
     }
     let Some(volume) = volume else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
-        return lost(claim, "ClaimLost", message);
+        return mark_lost(claim, "ClaimLost", message);
     };
     // A completed binding is by UID: a `claimRef` without one reserves the volume for a future claim of that name.
     if is_unclaimed(volume) || claim_uid(volume) == claim.metadata.uid.as_deref() {
         return bind(claim, volume);
     }
     let message = "Two claims are bound to the same volume, this one is bound incorrectly";
-    lost(claim, "ClaimMisbound", message)
+    mark_lost(claim, "ClaimMisbound", message)
 }
 
-fn lost(claim: &PersistentVolumeClaim, reason: &'static str, message: &str) -> Step {
+fn mark_lost(claim: &PersistentVolumeClaim, reason: &'static str, message: &str) -> Step {
     if phase_of(claim) == "Lost" {
         return Step::default();
     }
@@ -145,7 +145,7 @@ fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> Write {
 }
 
 /// A claim whose user chose the volume.
-fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&PersistentVolume>) -> Step {
+fn prebound_claim_step(claim: &PersistentVolumeClaim, name: &str, volume: Option<&PersistentVolume>) -> Step {
     // The volume may still be created.
     let Some(volume) = volume else { return Step::default() };
     if volumes::is_promised(volume, claim) {
@@ -183,7 +183,7 @@ fn best_volume<'a>(
     by_mode_count.into_values().find_map(|group| volumes::best_match(claim, group, None, waits_for_consumer))
 }
 
-fn unbound(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
+fn unbound_claim_step(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
     let waits = related.class.is_some_and(volumes::waits_for_consumer);
     if let Some(volume) = best_volume(claim, related.candidates, waits) {
         return bind(claim, volume);
@@ -292,21 +292,21 @@ fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Per
 }
 
 /// The next step for a PV. `claim` is the PVC in its `claimRef`, if that still exists with the same UID.
-pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
+pub(super) fn volume_step(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
     if claim_uid(volume).is_none() {
-        return phase(volume, "Available");
+        return set_phase(volume, "Available");
     }
-    let Some(claim) = claim else { return released(volume) };
+    let Some(claim) = claim else { return released_volume_step(volume) };
     match volumes::volume_name(claim) {
         None if !volumes::has_volume_mode(claim, volume) => volume_mode_mismatch(claim, volume),
         // The PVC's own reconcile completes the binding.
         None => Step::default(),
-        Some(name) if Some(name) == volume.metadata.name.as_deref() => phase(volume, "Bound"),
+        Some(name) if Some(name) == volume.metadata.name.as_deref() => set_phase(volume, "Bound"),
         Some(_)
             if annotation(&volume.metadata, volumes::PROVISIONED_BY).is_some()
-                && policy(volume) == "Delete" =>
+                && reclaim_policy(volume) == "Delete" =>
         {
-            released(volume)
+            released_volume_step(volume)
         }
         Some(_) => Step::write(Write::Volume(Box::new(unbound_volume(volume)))),
     }
@@ -340,7 +340,7 @@ fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
 }
 
 /// The PVC was deleted: the PV is retained, or deleted by its provisioner.
-fn released(volume: &PersistentVolume) -> Step {
+fn released_volume_step(volume: &PersistentVolume) -> Step {
     let phase = phase_of_volume(volume);
     if phase != "Released" && phase != "Failed" {
         return Step::write(in_phase(volume, "Released", None));
@@ -350,7 +350,7 @@ fn released(volume: &PersistentVolume) -> Step {
     let has_deleter =
         is_annotated(volumes::PROVISIONED_BY) || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    let (reason, message) = match policy(volume) {
+    let (reason, message) = match reclaim_policy(volume) {
         _ if phase == "Failed" || is_annotated(MIGRATED_TO) => return Step::default(),
         "Delete" if !has_deleter => {
             let what = "no deletable volume plugin matched";
@@ -365,7 +365,7 @@ fn released(volume: &PersistentVolume) -> Step {
     }
 }
 
-fn phase(volume: &PersistentVolume, phase: &str) -> Step {
+fn set_phase(volume: &PersistentVolume, phase: &str) -> Step {
     if phase_of_volume(volume) == phase {
         Step::default()
     } else {
@@ -387,7 +387,7 @@ fn is_unclaimed(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none())
 }
 
-fn policy(volume: &PersistentVolume) -> &str {
+fn reclaim_policy(volume: &PersistentVolume) -> &str {
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     policy.unwrap_or("Retain")
 }

@@ -108,7 +108,7 @@ fn a_claim_that_no_volume_fits() {
             waiting: &waiting,
             ..ClaimContext::default()
         };
-        assert_eq!(shown(&plan::claim(&claim(over), &related)), want, "{over} {class:?}");
+        assert_eq!(shown(&plan::claim_step(&claim(over), &related)), want, "{over} {class:?}");
     }
 }
 
@@ -144,7 +144,7 @@ fn a_claim_that_names_a_volume() {
     for (over, found, want) in table {
         let found = found.map(|over| volume(&over));
         let related = ClaimContext { named: found.as_ref(), ..ClaimContext::default() };
-        assert_eq!(shown(&plan::claim(&claim(over), &related)), want, "{over} {found:?}");
+        assert_eq!(shown(&plan::claim_step(&claim(over), &related)), want, "{over} {found:?}");
     }
 }
 
@@ -181,9 +181,9 @@ fn a_volume_follows_its_claim() {
             merge(&mut over, more);
         }
         let held_by = held_by.map(|over| claim(&over));
-        assert_eq!(shown(&plan::volume(&volume(&over), held_by.as_ref())), want, "{over} {held_by:?}");
+        assert_eq!(shown(&plan::volume_step(&volume(&over), held_by.as_ref())), want, "{over} {held_by:?}");
     }
-    assert_eq!(shown(&plan::volume(&volume(&phase("Pending")), None)), ("volume status", ""));
+    assert_eq!(shown(&plan::volume_step(&volume(&phase("Pending")), None)), ("volume status", ""));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn binding_resumes_after_any_write() {
         let candidates = [Arc::new(volume.clone())];
         let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()).map(|_| &volume);
         let related = ClaimContext { named, candidates: &candidates, ..ClaimContext::default() };
-        let step = plan::claim(&claim, &related);
+        let step = plan::claim_step(&claim, &related);
         steps.push(shown(&step).0);
         match step.write {
             Some(Write::Claim(changed) | Write::ClaimStatus(changed)) => claim = *changed,
@@ -247,7 +247,7 @@ fn a_claim_takes_the_volume_with_the_fewest_access_modes() {
     ];
     for (offered, expected) in [(4, Some("single")), (2, Some("shared")), (1, None)] {
         let related = ClaimContext { candidates: &candidates[..offered], ..ClaimContext::default() };
-        let chosen = match plan::claim(&claim(&json!({})), &related).write {
+        let chosen = match plan::claim_step(&claim(&json!({})), &related).write {
             Some(Write::Volume(volume)) => volume.metadata.name,
             _ => None,
         };
@@ -276,7 +276,7 @@ fn the_status_of_a_bound_claim() {
         let metadata = json!({"annotations": {"pv.kubernetes.io/bind-completed": "yes"}});
         let claim = claim(&json!({"metadata": metadata, "spec": {"volumeName": "v"}, "status": before}));
         let related = ClaimContext { named: Some(&volume), ..ClaimContext::default() };
-        let written = match plan::claim(&claim, &related).write {
+        let written = match plan::claim_step(&claim, &related).write {
             Some(Write::ClaimStatus(claim)) => json!(claim.status),
             _ => Value::Null,
         };

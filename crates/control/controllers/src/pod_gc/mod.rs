@@ -63,7 +63,7 @@ struct Collector {
     pods: Informer<PartialPod>,
     nodes: Informer<Node>,
     by_node: Index<PartialPod>,
-    ended: Arc<Mutex<BTreeSet<plan::Ended>>>,
+    ended: Arc<Mutex<BTreeSet<plan::TerminalPod>>>,
     missing_since: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
@@ -92,8 +92,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
 
 impl Collector {
     fn pod_changed(&self, change: &Change<'_, PartialPod>, queue: &WorkQueue<Key>) {
-        let before = change.old.and_then(|pod| plan::ended(pod));
-        let after = change.new.and_then(|pod| plan::ended(pod));
+        let before = change.old.and_then(|pod| plan::as_terminal(pod));
+        let after = change.new.and_then(|pod| plan::as_terminal(pod));
         if before != after {
             let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(before) = before {
@@ -135,23 +135,23 @@ impl Collector {
 
     async fn reconcile(&self, key: &Key) -> kube::Result<Next> {
         match key {
-            Key::Ended => self.thin_out().await,
-            Key::Node(name) => self.node(name).await,
-            Key::Pod(key) => self.pod(key).await,
+            Key::Ended => self.delete_excess_terminal_pods().await,
+            Key::Node(name) => self.delete_orphaned_pods(name).await,
+            Key::Pod(key) => self.force_delete_if_stuck(key).await,
         }
     }
 
     /// Deletes the terminal pods beyond the threshold.
-    async fn thin_out(&self) -> kube::Result<Next> {
+    async fn delete_excess_terminal_pods(&self) -> kube::Result<Next> {
         let too_many = {
             let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-            plan::too_many(&ended, self.threshold)
+            plan::beyond_threshold(&ended, self.threshold)
         };
         // A pod whose deletion is refused must not keep the others.
         let mut result = Ok(Next::Done);
         for key in too_many {
             // The cache will show the deletion of a pod that is already gone.
-            if let Some(pod) = self.pods.get(&key).filter(|pod| plan::ended(pod).is_some()) {
+            if let Some(pod) = self.pods.get(&key).filter(|pod| plan::as_terminal(pod).is_some()) {
                 result = self.remove(&key, &pod, None).await.and(result);
             }
         }
@@ -159,7 +159,7 @@ impl Collector {
     }
 
     /// Deletes the pods of a node that no longer exists.
-    async fn node(&self, name: &str) -> kube::Result<Next> {
+    async fn delete_orphaned_pods(&self, name: &str) -> kube::Result<Next> {
         let pods = self.by_node.get(name);
         if self.nodes.get(&ObjectKey::new("", name)).is_some() || pods.is_empty() {
             self.missing_since.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
@@ -191,15 +191,15 @@ impl Collector {
     }
 
     /// Force-deletes a terminating pod that no kubelet will finalize.
-    async fn pod(&self, key: &ObjectKey) -> kube::Result<Next> {
+    async fn force_delete_if_stuck(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(pod) = self.pods.get(key) else { return Ok(Next::Done) };
         let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
-        match plan::forced(&pod, node.as_deref()) {
+        match plan::force_delete_reason(&pod, node.as_deref()) {
             None => Ok(Next::Done),
             Some(plan::Forced::OutOfService) => {
                 let nodes: Api<Node> = Api::all(self.context.client.clone());
                 let live = nodes.get_opt(node_name(&pod)).await?;
-                if plan::forced(&pod, live.as_ref()).is_some() {
+                if plan::force_delete_reason(&pod, live.as_ref()).is_some() {
                     self.remove(key, &pod, None).await?;
                 }
                 Ok(Next::Done)

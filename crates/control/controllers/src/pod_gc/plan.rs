@@ -12,31 +12,31 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A terminal pod, in deletion order: evicted ones first, then by age.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ended {
+pub struct TerminalPod {
     not_evicted: bool,
     created: Timestamp,
     key: ObjectKey,
 }
 
 /// A pod's position in that order; `None` if it is not terminal, or already terminating.
-pub fn ended(pod: &PartialPod) -> Option<Ended> {
+pub fn as_terminal(pod: &PartialPod) -> Option<TerminalPod> {
     if !is_terminal(pod) || is_deleting(pod) {
         return None;
     }
     let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
     let not_evicted = !(phase(pod) == "Failed" && reason == Some("Evicted"));
     let created = pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
-    Some(Ended { not_evicted, created, key: ObjectKey::of(pod) })
+    Some(TerminalPod { not_evicted, created, key: ObjectKey::of(pod) })
 }
 
 /// The pods beyond the threshold.
-pub fn too_many(ended: &BTreeSet<Ended>, threshold: usize) -> Vec<ObjectKey> {
+pub fn beyond_threshold(ended: &BTreeSet<TerminalPod>, threshold: usize) -> Vec<ObjectKey> {
     ended.iter().take(ended.len().saturating_sub(threshold)).map(|pod| pod.key.clone()).collect()
 }
 
 /// Why a terminating pod is force-deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forced {
+pub enum ForceDeleteReason {
     /// It was never scheduled.
     Unscheduled,
     /// Its node is declared to be out of service, and is not ready.
@@ -44,7 +44,7 @@ pub enum Forced {
 }
 
 /// Evaluates a terminating pod and its node, if that exists.
-pub fn forced(pod: &PartialPod, node: Option<&Node>) -> Option<Forced> {
+pub fn force_delete_reason(pod: &PartialPod, node: Option<&Node>) -> Option<ForceDeleteReason> {
     if !is_deleting(pod) {
         return None;
     }

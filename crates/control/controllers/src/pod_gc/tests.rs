@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
-use super::plan::{self, Forced};
+use super::plan::{self, ForceDeleteReason};
 
 fn pod(name: &str, value: Value) -> PartialPod {
     let mut pod = json!({"metadata": {"namespace": "x", "name": name}, "spec": {"containers": []}});
@@ -34,7 +34,7 @@ fn evicted_pods_are_deleted_first_and_then_the_oldest() {
             json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"phase": "Failed"}}),
         ),
     ];
-    let ended: BTreeSet<plan::Ended> = pods.iter().filter_map(plan::ended).collect();
+    let ended: BTreeSet<plan::TerminalPod> = pods.iter().filter_map(plan::as_terminal).collect();
     let order = ["evicted", "old", "failed", "new"];
     for threshold in 0..=5 {
         let gone: Vec<ObjectKey> = order
@@ -42,7 +42,7 @@ fn evicted_pods_are_deleted_first_and_then_the_oldest() {
             .take(4_usize.saturating_sub(threshold))
             .map(|name| ObjectKey::new("x", *name))
             .collect();
-        assert_eq!(plan::too_many(&ended, threshold), gone, "{threshold}");
+        assert_eq!(plan::beyond_threshold(&ended, threshold), gone, "{threshold}");
     }
 }
 
@@ -70,6 +70,6 @@ fn pods_are_force_deleted_only_without_a_working_kubelet() {
     ];
     for (metadata, spec, node, expected) in cases {
         let pod = pod("a", json!({"metadata": metadata, "spec": spec}));
-        assert_eq!(plan::forced(&pod, node.as_ref()), expected, "{metadata} {spec} {node:?}");
+        assert_eq!(plan::force_delete_reason(&pod, node.as_ref()), expected, "{metadata} {spec} {node:?}");
     }
 }

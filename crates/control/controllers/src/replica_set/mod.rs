@@ -103,7 +103,7 @@ impl<K: Set> Controller<K> {
         let selector = labels::compile(Some(&set.spec.selector))?;
         let pods_api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
-        self.control.writes.resolve(key, &pods_api, &selector.to_string(), uid).await?;
+        self.control.writes.resolve_unknown_writes(key, &pods_api, &selector.to_string(), uid).await?;
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
@@ -111,18 +111,18 @@ impl<K: Set> Controller<K> {
             pods.iter()
                 .any(|pod| pod.metadata.uid.as_deref() == Some(uid) && pod_rules::status::is_active(pod))
         };
-        if !self.control.writes.met(key, cache_revision, is_alive)
+        if !self.control.writes.are_satisfied(key, cache_revision, is_alive)
             || !self.set_writes.are_writes_observed(key, self.sets.revision())
         {
             return Ok(AWAIT_CACHE);
         }
-        let claims = plan::claims(&set, &selector, &pods);
+        let claims = plan::group_pods(&set, &selector, &pods);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
-        let owned = controller_ref::settle(&sets, &*stored, &pods_api, claims, wrote).await?;
-        let scale = plan::scale(&set, owned.clone(), || self.related(&set), self.clock.now());
+        let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
+        let owned = controller_ref::adopt_and_release(&sets, &*stored, &pods_api, claims, wrote).await?;
+        let scale = plan::scale(&set, owned.clone(), || self.related_pods(&set), self.clock.now());
         let scaled = self.scale(key, &stored, scale).await;
-        let terminating = plan::terminating(&set, &selector, &pods);
+        let terminating = plan::count_terminating(&set, &selector, &pods);
         let now = self.clock.now();
         let mut status = plan::status_of(&set, &owned, terminating, scaled.as_ref().err(), now);
         if !K::COUNTS_TERMINATING {
@@ -137,12 +137,12 @@ impl<K: Set> Controller<K> {
 
     /// The pods of every set that has the same controller, this one's included. As upstream, a set without a controller
     /// has none, and so does not rank its pods by node.
-    fn related(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
+    fn related_pods(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
         let Some(owner) = controller_ref::controller_of(&set.metadata) else { return Vec::new() };
         let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
-        let siblings = self.sets_by_owner.controlled(namespace, &owner.uid);
+        let siblings = self.sets_by_owner.controlled_by(namespace, &owner.uid);
         let uids = siblings.iter().filter_map(|sibling| sibling.meta().uid.as_deref());
-        uids.flat_map(|uid| self.pods_by_owner.controlled(namespace, uid)).collect()
+        uids.flat_map(|uid| self.pods_by_owner.controlled_by(namespace, uid)).collect()
     }
 
     async fn scale(&self, key: &ObjectKey, set: &K, scale: Scale) -> Result<(), Failure> {
@@ -166,11 +166,11 @@ impl<K: Set> Controller<K> {
         failed: bool,
     ) -> Result<Next, Error> {
         let view = set.view();
-        if !plan::differs(view.status.as_ref(), &status) {
+        if !plan::status_differs(view.status.as_ref(), &status) {
             self.statuses.forget(key);
             return Ok(Next::Done);
         }
-        if let Some(wait) = self.statuses.wait(key, failed || plan::is_urgent(&view, &status)) {
+        if let Some(wait) = self.statuses.remaining_delay(key, failed || plan::is_urgent(&view, &status)) {
             return Ok(Next::After(wait));
         }
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);

@@ -14,7 +14,7 @@ use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
 use small_code::StableSort;
 
-use crate::controller_ref::{self, Claims};
+use crate::controller_ref::{self, OwnershipGroups};
 use crate::pod_control::Failure;
 
 /// The most pods created or deleted in one reconcile.
@@ -25,17 +25,21 @@ const MAX_NAME_LENGTH: usize = 253;
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
 /// Groups pods by ownership. Terminal and terminating pods are neither counted, adopted nor released.
-pub(crate) fn claims(
+pub(crate) fn group_pods(
     set: &ReplicaSet,
     selector: &LabelSelector,
     pods: &[Arc<PartialPod>],
-) -> Claims<PartialPod> {
-    controller_ref::sort(&set.metadata, selector, pods.iter().filter(status::is_active))
+) -> OwnershipGroups<PartialPod> {
+    controller_ref::group_by_ownership(&set.metadata, selector, pods.iter().filter(status::is_active))
 }
 
-pub(crate) fn terminating(set: &ReplicaSet, selector: &LabelSelector, pods: &[Arc<PartialPod>]) -> usize {
+pub(crate) fn count_terminating(
+    set: &ReplicaSet,
+    selector: &LabelSelector,
+    pods: &[Arc<PartialPod>],
+) -> usize {
     let terminating = pods.iter().filter(|pod| status::is_deleting(pod) && !status::is_terminal(pod));
-    controller_ref::sort(&set.metadata, selector, terminating).owned.len()
+    controller_ref::group_by_ownership(&set.metadata, selector, terminating).owned.len()
 }
 
 /// The creations or deletions that bring a ReplicaSet to its size.
@@ -204,20 +208,20 @@ pub(crate) fn status_of(
         labels.into_iter().flatten().all(|(key, value)| own.and_then(|own| own.get(key)) == Some(value))
     };
     let count = |test: &dyn Fn(&Arc<PartialPod>) -> bool| {
-        number(owned.iter().filter(|pod| test(pod)).count()).filter(|n| *n > 0)
+        status_count(owned.iter().filter(|pod| test(pod)).count()).filter(|n| *n > 0)
     };
     ReplicaSetStatus {
-        replicas: number(owned.len()).unwrap_or(0),
+        replicas: status_count(owned.len()).unwrap_or(0),
         fully_labeled_replicas: count(&labeled),
         ready_replicas: count(&|pod| status::is_ready(pod)),
         available_replicas: count(&|pod| status::is_available(pod, wait, now)),
-        terminating_replicas: number(terminating),
+        terminating_replicas: status_count(terminating),
         observed_generation: set.metadata.generation,
         conditions: conditions(set, failure, now),
     }
 }
 
-fn number(count: usize) -> Option<i32> {
+fn status_count(count: usize) -> Option<i32> {
     Some(i32::try_from(count).unwrap_or(i32::MAX))
 }
 
@@ -248,7 +252,7 @@ fn conditions(
 }
 
 /// Whether the status needs a write. Zero and absent are equal.
-pub(crate) fn differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) -> bool {
+pub(crate) fn status_differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) -> bool {
     let numbers = |status: &ReplicaSetStatus| {
         [
             status.replicas,

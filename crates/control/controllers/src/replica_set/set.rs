@@ -71,7 +71,9 @@ impl Set for ReplicationController {
             },
             status: self.status.clone().map(|status| ReplicaSetStatus {
                 available_replicas: status.available_replicas,
-                conditions: status.conditions.map(|all| all.into_iter().map(newer).collect()),
+                conditions: status
+                    .conditions
+                    .map(|all| all.into_iter().map(to_replica_set_condition).collect()),
                 fully_labeled_replicas: status.fully_labeled_replicas,
                 observed_generation: status.observed_generation,
                 ready_replicas: status.ready_replicas,
@@ -84,7 +86,9 @@ impl Set for ReplicationController {
     fn with_status(&self, status: ReplicaSetStatus) -> Self {
         let status = ReplicationControllerStatus {
             available_replicas: status.available_replicas,
-            conditions: status.conditions.map(|all| all.into_iter().map(older).collect()),
+            conditions: status
+                .conditions
+                .map(|all| all.into_iter().map(to_replication_controller_condition).collect()),
             fully_labeled_replicas: status.fully_labeled_replicas,
             observed_generation: status.observed_generation,
             ready_replicas: status.ready_replicas,
@@ -94,7 +98,7 @@ impl Set for ReplicationController {
     }
 }
 
-fn newer(condition: ReplicationControllerCondition) -> ReplicaSetCondition {
+fn to_replica_set_condition(condition: ReplicationControllerCondition) -> ReplicaSetCondition {
     ReplicaSetCondition {
         last_transition_time: condition.last_transition_time,
         message: condition.message,
@@ -104,7 +108,7 @@ fn newer(condition: ReplicationControllerCondition) -> ReplicaSetCondition {
     }
 }
 
-fn older(condition: ReplicaSetCondition) -> ReplicationControllerCondition {
+fn to_replication_controller_condition(condition: ReplicaSetCondition) -> ReplicationControllerCondition {
     ReplicationControllerCondition {
         last_transition_time: condition.last_transition_time,
         message: condition.message,

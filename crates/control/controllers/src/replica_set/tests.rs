@@ -158,8 +158,8 @@ fn status_counts_and_waits() {
     assert_eq!(status, expected);
     assert_eq!(plan::until_available(&set, &pods, now()), Some(SignedDuration::from_secs(20)));
     assert_eq!(plan::until_available(&set, &pods[..1], now()), None);
-    assert!(plan::differs(None, &status));
-    assert!(!plan::differs(Some(&expected), &status));
+    assert!(plan::status_differs(None, &status));
+    assert!(!plan::status_differs(Some(&expected), &status));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_failure_is_reported_until_it_is_resolved() {
     assert_eq!(condition.message.as_deref(), Some("exceeded quota"));
     set.status = Some(first.clone());
     let again = plan::status_of(&set, &[], 0, Some(&failure), now() + SignedDuration::from_secs(9));
-    assert!(!plan::differs(Some(&first), &again), "no write for the same failure");
+    assert!(!plan::status_differs(Some(&first), &again), "no write for the same failure");
     assert_eq!(plan::status_of(&set, &[], 0, None, now()).conditions, None);
 }
 
@@ -192,14 +192,14 @@ fn pod_ownership() {
             json!({"metadata": {"deletionTimestamp": ago(1), "labels": {"app": "debug"}}}),
         ),
     ];
-    let claims = plan::claims(&set, &selector, &pods);
+    let claims = plan::group_pods(&set, &selector, &pods);
     let names = |pods: &[Arc<PartialPod>]| {
         pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(names(&claims.owned), ["owned"]);
     assert_eq!(names(&claims.adopt), ["orphan"]);
     assert_eq!(names(&claims.release), ["strayed"]);
-    assert_eq!(plan::terminating(&set, &selector, &pods), 1);
+    assert_eq!(plan::count_terminating(&set, &selector, &pods), 1);
 }
 
 #[test]

@@ -84,7 +84,7 @@ pub fn start(context: &Context, informers: &Informers) {
         client: context.client.clone(),
         pods: informers.pods.clone(),
         claims: informers.resource_claims.clone(),
-        claims_by_owner: ByOwner::of(&informers.resource_claims),
+        claims_by_owner: ByOwner::add_to(&informers.resource_claims),
         templates: informers.resource_claim_templates.clone(),
         events: Recorder::new(context, "resource_claim", None),
     });
@@ -94,7 +94,7 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_pod));
     let workers = Workers { name: "resourceclaim", queue: claim_queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, |controller, key| async move {
-        controller.sync_claim(&key).await.or_else(|error| finalizers::written::<()>(Err(error)))
+        controller.sync_claim(&key).await.or_else(|error| finalizers::next_after_write::<()>(Err(error)))
     });
 }
 
@@ -143,7 +143,7 @@ impl Controller {
                         resource_claim_name: Some(name),
                     }),
                 },
-                Err(Error::Create(error)) if api_errors::namespace_terminates(&error) => {
+                Err(Error::Create(error)) if api_errors::is_namespace_terminating(&error) => {
                     return Ok(Next::Done);
                 }
                 Err(error) => {
@@ -165,7 +165,7 @@ impl Controller {
                 "status": {"resourceClaimStatuses": statuses},
             }));
             let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-            return Ok(finalizers::written(
+            return Ok(finalizers::next_after_write(
                 api.patch_status(&key.name, &PatchParams::default(), &patch).await,
             )?);
         }
@@ -197,7 +197,7 @@ impl Controller {
             return Ok(None);
         }
         let owned =
-            self.claims_by_owner.controlled(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
+            self.claims_by_owner.controlled_by(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
         let is_ours = |claim: &ResourceClaim| plan::is_generated_for(claim, pod, &entry.name);
         if let Some(claim) = owned.iter().find(|claim| is_ours(claim)) {
             return Ok(claim.metadata.name.clone());
@@ -207,7 +207,7 @@ impl Controller {
             .get(&key_beside(pod, template))
             .ok_or_else(|| Error::NoTemplate(template.clone()))?;
         for collisions in 0..NAME_ATTEMPTS {
-            let wanted = plan::generate(pod, &entry.name, &template, collisions);
+            let wanted = plan::generate_claim(pod, &entry.name, &template, collisions);
             let name = ObjectKey::of(&wanted).name;
             match api.create(&PostParams::default(), &wanted).await {
                 Ok(_) => return Ok(Some(name)),
@@ -235,7 +235,9 @@ impl Controller {
                 let mut claim = ResourceClaim::clone(&claim);
                 resource_claims::reserve(&mut claim, pod);
                 let api = self.api(&key.namespace);
-                finalizers::written(api.replace_status(&key.name, &PostParams::default(), &claim).await)?;
+                finalizers::next_after_write(
+                    api.replace_status(&key.name, &PostParams::default(), &claim).await,
+                )?;
             }
         }
         Ok(())
@@ -273,7 +275,7 @@ impl Controller {
             claim = api.replace_status(&key.name, &parameters, &claim).await?;
         }
         if release.remove_finalizer {
-            claim.metadata = finalizers::changed(&claim.metadata, FINALIZER, Step::Remove);
+            claim.metadata = finalizers::apply_step(&claim.metadata, FINALIZER, Step::Remove);
             api.replace(&key.name, &parameters, &claim).await?;
         }
         if remaining.is_empty() && claim.metadata.deletion_timestamp.is_none() && self.owner_is_done(&claim) {

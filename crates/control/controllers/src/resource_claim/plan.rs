@@ -36,7 +36,7 @@ pub(super) fn is_generated_for(claim: &ResourceClaim, pod: &PartialPod, entry: &
 
 /// The claim for an entry of a pod. Its name depends only on the pod, the entry and the number of name collisions so far, so
 /// repeating a create whose response was lost cannot produce a second claim.
-pub(super) fn generate(
+pub(super) fn generate_claim(
     pod: &PartialPod,
     entry: &str,
     template: &ResourceClaimTemplate,
@@ -46,8 +46,8 @@ pub(super) fn generate(
     let from = template.metadata.unwrap_or_default();
     let mut annotations = from.annotations.unwrap_or_default();
     annotations.insert(POD_CLAIM_NAME.to_owned(), entry.to_owned());
-    let prefix = prefix(pod.metadata.name.as_deref().unwrap_or_default(), entry);
-    let suffix = suffix(pod.metadata.uid.as_deref().unwrap_or_default(), entry, collisions);
+    let prefix = name_prefix(pod.metadata.name.as_deref().unwrap_or_default(), entry);
+    let suffix = name_suffix(pod.metadata.uid.as_deref().unwrap_or_default(), entry, collisions);
     let metadata = ObjectMeta {
         name: Some(format!("{prefix}{suffix}")),
         generate_name: Some(prefix),
@@ -61,7 +61,7 @@ pub(super) fn generate(
 }
 
 /// `pod-entry-`, with both names shortened in proportion if that is too long.
-fn prefix(pod: &str, entry: &str) -> String {
+fn name_prefix(pod: &str, entry: &str) -> String {
     let length = (pod.len() + entry.len() + 1).max(MAX_PREFIX - 1);
     let shorten =
         |name: &str| name.chars().take((name.len() * (MAX_PREFIX - 1) / length).max(1)).collect::<String>();
@@ -69,7 +69,7 @@ fn prefix(pod: &str, entry: &str) -> String {
 }
 
 /// Five characters from an FNV-1a hash.
-fn suffix(uid: &str, entry: &str, collisions: u8) -> String {
+fn name_suffix(uid: &str, entry: &str, collisions: u8) -> String {
     let bytes = uid.bytes().chain(entry.bytes()).chain([collisions]);
     let mut hash = bytes
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -120,7 +120,7 @@ mod tests {
         {
             let pod: PartialPod = from_value(json!({"metadata": {"name": name, "uid": "u"}})).unwrap();
             let named = |collisions| {
-                generate(&pod, entry, &ResourceClaimTemplate::default(), collisions).metadata.name
+                generate_claim(&pod, entry, &ResourceClaimTemplate::default(), collisions).metadata.name
             };
             let generated = named(0).unwrap();
             assert!(
@@ -130,7 +130,7 @@ mod tests {
             assert_eq!(named(0), Some(generated.clone()));
             assert_ne!(named(1), Some(generated));
         }
-        assert_eq!(prefix("web", "gpu"), "web-gpu-");
+        assert_eq!(name_prefix("web", "gpu"), "web-gpu-");
     }
 
     #[test]

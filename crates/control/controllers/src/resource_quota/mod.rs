@@ -60,7 +60,7 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources, tuning: &Tuning) {
     let queue = WorkQueue::with_max_backoff(tuning.quota_resync);
-    wake(&queue, informers, resources);
+    register_handlers(&queue, informers, resources);
     let controller = Controller {
         context: context.clone(),
         pods: informers.pods.clone(),
@@ -82,7 +82,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {
+fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {
     let keys = queue.clone();
     informers.resource_quotas.on_change(move |change| {
         let spec_changed = change.old.map(|old| &old.spec) != change.new.map(|new| &new.spec);
@@ -169,7 +169,7 @@ fn kind_of(watched: &WatchedKind) -> Option<Kind> {
 }
 
 /// An object as JSON, which the quota rules read.
-fn wire(object: &impl Serialize) -> kube::Result<Value> {
+fn object_to_json(object: &impl Serialize) -> kube::Result<Value> {
     let text = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
     serde_json::from_slice(&text).map_err(kube::Error::SerdeError)
 }
@@ -182,10 +182,10 @@ impl Controller {
         let Some(quota) = live::get(&api, &key.name).await? else { return Ok(Next::Done) };
         let revision =
             quota.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
-        let parsed = Quota::of(&wire(&quota)?);
+        let parsed = Quota::of(&object_to_json(&quota)?);
         let now = self.context.clock.now();
-        let usage = self.count(&key.namespace, &parsed, revision, now).await?;
-        if let Some(status) = plan::status(&parsed, usage.amounts) {
+        let usage = self.count_usage(&key.namespace, &parsed, revision, now).await?;
+        if let Some(status) = plan::updated_status(&parsed, usage.amounts) {
             let changed = ResourceQuota { status: Some(status), ..quota };
             match api.replace_status(&key.name, &PostParams::default(), &changed).await {
                 Ok(_) => {}
@@ -201,7 +201,7 @@ impl Controller {
     }
 
     /// The namespace's usage.
-    async fn count(
+    async fn count_usage(
         &self,
         namespace: &str,
         quota: &Quota,
@@ -211,7 +211,9 @@ impl Controller {
         let wants = |kind: &Kind| quota.wanted.keys().any(|name| kind.counts(name));
         let mut usage = Usage::default();
         if wants(&Kind::Pod) {
-            let pods = self.objects(&self.pods, namespace, revision, |pod| wire(&pod.serializable())).await?;
+            let pods = self
+                .list_as_json(&self.pods, namespace, revision, |pod| object_to_json(&pod.serializable()))
+                .await?;
             let ends = pods.iter().filter_map(quota::given_up_at);
             let left = ends.filter_map(|at| Duration::try_from(at.duration_since(now)).ok());
             // From the first whole second after it.
@@ -219,16 +221,17 @@ impl Controller {
             usage.amounts.extend(quota.count(&Kind::Pod, pods.iter(), now));
         }
         if wants(&Kind::Service) {
-            let services = self.objects(&self.services, namespace, revision, wire).await?;
+            let services = self.list_as_json(&self.services, namespace, revision, object_to_json).await?;
             usage.amounts.extend(quota.count(&Kind::Service, services.iter(), now));
         }
         if wants(&Kind::Claim) {
-            let claims = self.objects(&self.claims, namespace, revision, wire).await?;
+            let claims = self.list_as_json(&self.claims, namespace, revision, object_to_json).await?;
             usage.amounts.extend(quota.count(&Kind::Claim, claims.iter(), now));
         }
         // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
         if wants(&Kind::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some() {
-            let claims = self.objects(&self.resource_claims, namespace, revision, wire).await?;
+            let claims =
+                self.list_as_json(&self.resource_claims, namespace, revision, object_to_json).await?;
             usage.amounts.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
         }
         for name in quota.wanted.keys() {
@@ -255,7 +258,7 @@ impl Controller {
     }
 
     /// A namespace's objects as JSON, at least as fresh as `revision`.
-    async fn objects<K>(
+    async fn list_as_json<K>(
         &self,
         cache: &Informer<K>,
         namespace: &str,

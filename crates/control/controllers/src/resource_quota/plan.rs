@@ -12,14 +12,14 @@ use small_code::CollectBTree;
 
 /// Whether the quota has never been counted as it is now: then nothing of it is enforced.
 pub fn is_new(quota: &ResourceQuota) -> bool {
-    let wanted = quota.spec.as_ref().and_then(|spec| amounts(&spec.hard));
+    let wanted = quota.spec.as_ref().and_then(|spec| non_empty(&spec.hard));
     let status = quota.status.as_ref();
-    status.and_then(|status| amounts(&status.hard)) != wanted
+    status.and_then(|status| non_empty(&status.hard)) != wanted
         || (wanted.is_some() && status.is_none_or(|status| status.used.is_none()))
 }
 
 /// An empty map is stored as none.
-fn amounts(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String, Quantity>> {
+fn non_empty(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String, Quantity>> {
     map.as_ref().filter(|map| !map.is_empty())
 }
 
@@ -52,7 +52,7 @@ fn container_statuses(pod: &PartialPod) -> impl Iterator<Item = &PartialContaine
 }
 
 /// The status that is missing. What could not be counted stays as it was last seen.
-pub fn status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
+pub fn updated_status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
     let mut used = parsed.used.clone();
     used.extend(counted);
     used.retain(|name, _| parsed.wanted.contains_key(name));

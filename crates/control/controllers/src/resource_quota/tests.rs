@@ -47,7 +47,7 @@ fn statuses() {
     ];
     for (hard, status, counted, want) in table {
         let (typed, parsed) = quota(hard, status);
-        let found = plan::status(&parsed, amounts::read(Some(&counted)));
+        let found = plan::updated_status(&parsed, amounts::read(Some(&counted)));
         assert_eq!(serde_json::to_value(found).expect("a status"), want, "{typed:?}");
     }
 }

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::PostParams;
 
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_namespace_terminating, is_not_found};
 use crate::informers::ROOT_CA;
 use crate::wiring::{self, Cache, Workers};
 use plan::Action;
@@ -71,7 +71,7 @@ impl Publisher {
         match written {
             Ok(_) => Ok(Next::Done),
             // The unobserved change requeues the key.
-            Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
+            Err(error) if is_conflict(&error) || is_not_found(&error) || is_namespace_terminating(&error) => {
                 Ok(Next::Done)
             }
             Err(error) => Err(error),

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use kube::api::PostParams;
 
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_namespace_terminating, is_not_found};
 use crate::wiring::{self, Cache, Workers};
 
 /// The number of concurrent reconciles.
@@ -61,7 +61,7 @@ impl Controller {
         match api.create(&PostParams::default(), &missing).await {
             Ok(_) => Ok(Next::Done),
             // A stale cache only causes a harmless extra request.
-            Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
+            Err(error) if is_conflict(&error) || is_not_found(&error) || is_namespace_terminating(&error) => {
                 Ok(Next::Done)
             }
             Err(error) => Err(error),

@@ -26,7 +26,7 @@ use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache, Workers};
 use plan::Action;
-pub(crate) use plan::{account, belongs_to};
+pub(crate) use plan::{account_name, belongs_to};
 pub(crate) use signer::LEGACY_ISSUER;
 pub use signer::{Signer, SignerError};
 
@@ -72,7 +72,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
     let tokens = secrets.clone();
     accounts.on_change(move |change| {
         let account = ObjectKey::of(&**change.latest());
-        let of_account = |secret: &Arc<Secret>| plan::account(secret) == Some(account.name.as_str());
+        let of_account = |secret: &Arc<Secret>| plan::account_name(secret) == Some(account.name.as_str());
         let secrets = tokens.in_namespace(&account.namespace).into_iter().filter(of_account);
         for secret in secrets {
             keys.add(ObjectKey::of(&*secret));
@@ -91,7 +91,7 @@ impl Issuer {
     /// Removes a deleted token from the `secrets` of its ServiceAccount.
     async fn remove_reference(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(secret) = self.deleted().get(key).cloned() else { return Ok(Next::Done) };
-        let account_key = ObjectKey::new(&*key.namespace, plan::account(&secret).unwrap_or_default());
+        let account_key = ObjectKey::new(&*key.namespace, plan::account_name(&secret).unwrap_or_default());
         if let Some(account) = self.accounts.get(&account_key)
             && let Some(remaining) = plan::references_without(&account, &secret)
         {
@@ -105,7 +105,7 @@ impl Issuer {
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(secret) = self.secrets.get(key) else { return self.remove_reference(key).await };
-        let Some(name) = plan::account(&secret) else { return Ok(Next::Done) };
+        let Some(name) = plan::account_name(&secret) else { return Ok(Next::Done) };
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &key.namespace);
         let account = match self.accounts.get(&ObjectKey::new(&*key.namespace, name)) {
             Some(account) if plan::belongs_to(&secret, &account) => Some(account),

@@ -26,7 +26,7 @@ pub enum Action {
 }
 
 /// The account that a Secret names.
-pub fn account(secret: &Secret) -> Option<&str> {
+pub fn account_name(secret: &Secret) -> Option<&str> {
     annotation(secret, ACCOUNT)
 }
 
@@ -72,12 +72,12 @@ pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) 
         data.insert(NAMESPACE.to_owned(), ByteString(namespace.into_bytes()));
     }
     if data.get(TOKEN).is_none_or(|token| token.0.is_empty()) {
-        return Action::Issue { secret: filled.into(), request: request(secret).into() };
+        return Action::Issue { secret: filled.into(), request: token_request(secret).into() };
     }
     if filled == *secret { Action::Nothing } else { Action::Write(filled.into()) }
 }
 
-fn request(secret: &Secret) -> TokenRequest {
+fn token_request(secret: &Secret) -> TokenRequest {
     let bound = BoundObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Secret".to_owned()),

@@ -19,7 +19,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
 
 use crate::Informers;
-use crate::finalizers::{self, Step, written};
+use crate::finalizers::{self, Step, next_after_write};
 use crate::resources::Resources;
 use crate::wiring::{self, Cache, Workers};
 
@@ -57,7 +57,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
             let controller = listener.clone();
             watched.objects.on_change(Box::new(move |change| {
                 if change.new.is_none() {
-                    controller.wake_leaving();
+                    controller.enqueue_terminating();
                 }
             }));
         }
@@ -69,7 +69,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
 
 impl Controller {
     /// Queues the terminating ServiceCIDRs.
-    fn wake_leaving(&self) {
+    fn enqueue_terminating(&self) {
         let ranges = self.ranges.list();
         let terminating = ranges.iter().filter(|range| range.metadata.deletion_timestamp.is_some());
         for range in terminating {
@@ -79,11 +79,11 @@ impl Controller {
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(range) = self.ranges.get(key) else { return Ok(Next::Done) };
-        let step = finalizers::step(&range.metadata, FINALIZER);
+        let step = finalizers::next_step(&range.metadata, FINALIZER);
         match &range.metadata.deletion_timestamp {
             None => {
                 // Other ServiceCIDRs may no longer be needed for the addresses that this one covers.
-                self.wake_leaving();
+                self.enqueue_terminating();
                 if step == Step::Nothing {
                     return self.set_state(&range, plan::READY).await;
                 }
@@ -106,9 +106,9 @@ impl Controller {
                 }
             }
         }
-        let metadata = finalizers::changed(&range.metadata, FINALIZER, step);
+        let metadata = finalizers::apply_step(&range.metadata, FINALIZER, step);
         let wanted = ServiceCIDR { metadata, ..(*range).clone() };
-        written(self.api().replace(&key.name, &PostParams::default(), &wanted).await)
+        next_after_write(self.api().replace(&key.name, &PostParams::default(), &wanted).await)
     }
 
     fn api(&self) -> Api<ServiceCIDR> {
@@ -126,6 +126,6 @@ impl Controller {
         };
         let wanted = ServiceCIDR { status: Some(status), ..range.clone() };
         let name = range.metadata.name.as_deref().unwrap_or_default();
-        written(self.api().replace_status(name, &PostParams::default(), &wanted).await)
+        next_after_write(self.api().replace_status(name, &PostParams::default(), &wanted).await)
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn revision(pod: &PartialPod) -> &str {
 }
 
 /// The pod with this number, from a revision's template.
-pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
+pub(crate) fn new_pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
     let from = template.metadata.clone().unwrap_or_default();
     let pod_name = pod_name(set, ordinal);
     let mut labels = from.labels.unwrap_or_default();
@@ -58,7 +58,7 @@ pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
     spec.hostname = Some(pod_name.clone());
     spec.subdomain = set.spec.service_name.clone().filter(|service| !service.is_empty());
     // The PVCs come first, and replace the template's volumes of the same names.
-    let mut volumes: Vec<Volume> = claims(set, ordinal).into_iter().map(Claim::into_volume).collect();
+    let mut volumes: Vec<Volume> = pvcs_of(set, ordinal).into_iter().map(PodPvc::into_volume).collect();
     let mut other_volumes = spec.volumes.take().unwrap_or_default();
     other_volumes.retain(|other| volumes.iter().all(|volume| volume.name != other.name));
     volumes.extend(other_volumes);
@@ -81,13 +81,13 @@ pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
 }
 
 /// A PVC of one pod.
-pub(crate) struct Claim {
+pub(crate) struct PodPvc {
     /// The name of its template, which is the name of the pod's volume.
     pub template: String,
     pub object: PersistentVolumeClaim,
 }
 
-impl Claim {
+impl PodPvc {
     fn into_volume(self) -> Volume {
         let claim_name = self.object.metadata.name.unwrap_or_default();
         let source = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
@@ -96,7 +96,7 @@ impl Claim {
 }
 
 /// The PVCs of one pod, with all the metadata of their templates: operators put owners and finalizers there.
-pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
+pub(crate) fn pvcs_of(set: &StatefulSet, ordinal: i32) -> Vec<PodPvc> {
     let templates = set.spec.volume_claim_templates.iter().flatten();
     templates
         .map(|from| {
@@ -109,7 +109,7 @@ pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
                 labels: Some(labels),
                 ..from.metadata.clone()
             };
-            Claim {
+            PodPvc {
                 template,
                 object: PersistentVolumeClaim { metadata, spec: from.spec.clone(), status: None },
             }

@@ -33,10 +33,10 @@ use serde_json::json;
 use small_code::CollectBTree;
 
 use crate::batching::{self, Batching, MAX_STATUS_DELAY};
-use crate::controller_ref::{self, CannotAdopt};
+use crate::controller_ref::{self, AdoptionError};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
-use crate::revisions::{self, History, RevisionStore, Synced};
+use crate::revisions::{self, History, RevisionStore, SyncOutcome};
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, api_errors};
 use plan::{Action, Revisions};
@@ -49,7 +49,7 @@ enum Error {
     #[error("{}", api_errors::message(.0))]
     Api(#[from] kube::Error),
     #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
+    Adopt(#[from] AdoptionError),
     #[error("spec.selector: {0}")]
     Selector(#[from] SelectorError),
     #[error("ControllerRevision {0} has no valid pod template")]
@@ -147,23 +147,26 @@ impl Controller {
         }
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
-        self.pod_writes.resolve(key, &api, &selector.to_string(), uid).await?;
+        self.pod_writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
         if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
-        let claims = plan::claims(&set, &selector, &pods);
-        let wrote = |pod: &PartialPod| self.pod_writes.wrote(key, pod);
-        let owned = controller_ref::settle(&self.sets_api(key), &*set, &api, claims, wrote).await?;
+        let claims = plan::group_pods(&set, &selector, &pods);
+        let wrote = |pod: &PartialPod| self.pod_writes.expect_write(key, pod);
+        let owned =
+            controller_ref::adopt_and_release(&self.sets_api(key), &*set, &api, claims, wrote).await?;
         if set.metadata.deletion_timestamp.is_some() {
             return self.report_terminating(key, &set, &owned).await;
         }
-        let Some((history, names)) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
+        let Some((history, names)) = self.sync_history(key, &set, &selector).await? else {
+            return Ok(Next::Done);
+        };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
         let done = self.act_in_order(key, &set, &history, plan.actions).await;
-        let delay = self.statuses.wait(key, done.is_err() || !plan::can_wait(&set, &plan.status));
+        let delay = self.statuses.remaining_delay(key, done.is_err() || !plan::can_wait(&set, &plan.status));
         if delay.is_none() {
             self.write_status(key, &set, plan.status).await?;
         }
@@ -177,7 +180,8 @@ impl Controller {
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         // Also after a failure: a set that is stuck, and edited again and again, must keep to its limit.
-        let truncated = self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await;
+        let truncated =
+            self.revisions.delete(key, &revisions::beyond_history_limit(&history.all, &used, limit)).await;
         done.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         truncated?;
         Ok(next)
@@ -198,7 +202,7 @@ impl Controller {
             if result.is_err() && (batch.is_none() || batch != failed_batch) {
                 break;
             }
-            if let Err(error) = self.act(key, set, history, action).await {
+            if let Err(error) = self.apply_action(key, set, history, action).await {
                 result = Err(error);
                 failed_batch = batch;
             }
@@ -230,14 +234,14 @@ impl Controller {
         let is_alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
-        self.pod_writes.met(key, cache_revision, is_alive)
+        self.pod_writes.are_satisfied(key, cache_revision, is_alive)
             && self.set_writes.are_writes_observed(key, self.sets.revision())
-            && self.revisions.met(key)
+            && self.revisions.are_writes_observed(key)
             && self.claim_writes.are_writes_observed(key, self.claims.revision())
     }
 
     /// Syncs the StatefulSet's revisions; `None` if that must be retried.
-    async fn history(
+    async fn sync_history(
         &self,
         key: &ObjectKey,
         set: &StatefulSet,
@@ -261,7 +265,7 @@ impl Controller {
         Ok(Some((history, Revisions { current, update, collisions })))
     }
 
-    async fn act(
+    async fn apply_action(
         &self,
         key: &ObjectKey,
         set: &StatefulSet,
@@ -319,10 +323,10 @@ impl Controller {
             stored.and_then(|stored| revisions::template(stored))
         };
         let template = template.ok_or_else(|| Error::Revision(revision.to_owned()))?;
-        let pod = identity::pod(set, &template, revision, ordinal);
+        let pod = identity::new_pod(set, &template, revision, ordinal);
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.create(key, &api, &pod).await {
-            Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
+            Err(error) if api_errors::is_namespace_terminating(&error) => Ok(()),
             // Usually the terminating pod of an earlier set of this name, which is no cause for a warning.
             Err(error) if api_errors::is_already_exists(&error) => Err(error.into()),
             created => {
@@ -354,32 +358,33 @@ impl Controller {
         let labels = json!({identity::POD_NAME: name, identity::POD_INDEX: ordinal.to_string()});
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}});
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        let patched = api.merge(&name, patch).await.map(|written| self.pod_writes.note(key, &written));
+        let patched =
+            api.merge(&name, patch).await.map(|written| self.pod_writes.expect_written(key, &written));
         self.record_pod_event(set, "Update", &name, patched.map_err(Error::from))
     }
 
     fn existing_pvcs(&self, replica: Replica<'_>) -> Vec<Arc<PersistentVolumeClaim>> {
-        let wanted = identity::claims(replica.set, replica.ordinal);
+        let wanted = identity::pvcs_of(replica.set, replica.ordinal);
         wanted.iter().filter_map(|claim| self.claims.get(&ObjectKey::of(&claim.object))).collect()
     }
 
     async fn create_missing_pvcs(&self, key: &ObjectKey, replica: Replica<'_>) -> Result<(), Error> {
         let Replica { set, ordinal, .. } = replica;
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-        for claim in identity::claims(set, ordinal) {
+        for claim in identity::pvcs_of(set, ordinal) {
             let mut pvc = claim.object;
             let pvc_key = ObjectKey::of(&pvc);
             if self.claims.get(&pvc_key).is_some() {
                 continue;
             }
-            if let Some(owners) = replica.owners(&pvc) {
+            if let Some(owners) = replica.desired_owners(&pvc) {
                 pvc.metadata.owner_references = Some(owners);
             }
             let name = pvc_key.name;
             let pod = format!("Pod {} in StatefulSet {}", identity::pod_name(set, ordinal), key.name);
             match api.create(&PostParams::default(), &pvc).await {
                 Ok(created) => {
-                    self.claim_writes.wrote(key, &created);
+                    self.claim_writes.expect_write(key, &created);
                     let note = format!("create Claim {name} {pod} success");
                     self.events.event(&reference(set), EventType::Normal, "SuccessfulCreate", note);
                 }
@@ -409,11 +414,11 @@ impl Controller {
                 );
                 self.events.event(&reference(replica.set), EventType::Warning, "ConflictingController", note);
             }
-            if let Some(owners) = replica.owners(&pvc) {
+            if let Some(owners) = replica.desired_owners(&pvc) {
                 let mut changed = (*pvc).clone();
                 changed.metadata.owner_references = Some(owners);
                 let written = api.replace(name, &PostParams::default(), &changed).await?;
-                self.claim_writes.wrote(key, &written);
+                self.claim_writes.expect_write(key, &written);
             }
         }
         Ok(())
@@ -452,7 +457,7 @@ impl Controller {
         set: &StatefulSet,
         status: StatefulSetStatus,
     ) -> Result<(), Error> {
-        if !plan::differs(set.status.as_ref(), &status) {
+        if !plan::status_differs(set.status.as_ref(), &status) {
             return Ok(());
         }
         let changed = StatefulSet { status: Some(status), ..set.clone() };

@@ -12,7 +12,7 @@ use pod_rules::status;
 use small_code::CollectBTree;
 
 use super::identity;
-use crate::controller_ref::{self, Claims};
+use crate::controller_ref::{self, OwnershipGroups};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Revisions {
@@ -75,13 +75,13 @@ struct Snapshot<'a> {
 }
 
 /// Groups pods by ownership. A pod belongs to a set only if its name does, too.
-pub(crate) fn claims(
+pub(crate) fn group_pods(
     set: &StatefulSet,
     selector: &LabelSelector,
     pods: &[Arc<PartialPod>],
-) -> Claims<PartialPod> {
+) -> OwnershipGroups<PartialPod> {
     let is_member = |pod: &Arc<PartialPod>| identity::ordinal_of(set, pod).is_some();
-    let mut claims = controller_ref::sort(&set.metadata, selector, pods);
+    let mut claims = controller_ref::group_by_ownership(&set.metadata, selector, pods);
     claims.adopt.retain(is_member);
     let misnamed: Vec<_> = claims.owned.extract_if(.., |pod| !is_member(pod)).collect();
     if set.metadata.deletion_timestamp.is_none() {
@@ -320,7 +320,7 @@ fn is_running_and_ready(pod: &PartialPod) -> bool {
 }
 
 /// Whether the status needs a write. Zero and absent are equal.
-pub(crate) fn differs(old: Option<&StatefulSetStatus>, new: &StatefulSetStatus) -> bool {
+pub(crate) fn status_differs(old: Option<&StatefulSetStatus>, new: &StatefulSetStatus) -> bool {
     let numbers = |status: &StatefulSetStatus| {
         let parts = [
             status.ready_replicas,
@@ -341,7 +341,7 @@ pub(crate) fn differs(old: Option<&StatefulSetStatus>, new: &StatefulSetStatus) 
 
 /// Whether a status changes only the counts of a set that is still on its way.
 pub(crate) fn can_wait(set: &StatefulSet, new: &StatefulSetStatus) -> bool {
-    let Some(old) = set.status.as_ref().filter(|old| differs(Some(old), new)) else { return false };
+    let Some(old) = set.status.as_ref().filter(|old| status_differs(Some(old), new)) else { return false };
     let wanted = set.spec.replicas.unwrap_or(1);
     (old.observed_generation, &old.current_revision, &old.update_revision)
         == (new.observed_generation, &new.current_revision, &new.update_revision)

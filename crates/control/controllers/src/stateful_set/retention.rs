@@ -27,8 +27,8 @@ struct Policy {
 
 impl Replica<'_> {
     /// The owner references that the PVC should have; `None` if it has them.
-    pub(crate) fn owners(&self, pvc: &PersistentVolumeClaim) -> Option<Vec<OwnerReference>> {
-        let current = references(pvc);
+    pub(crate) fn desired_owners(&self, pvc: &PersistentVolumeClaim) -> Option<Vec<OwnerReference>> {
+        let current = owner_references(pvc);
         // The PVC belongs to an earlier set or pod of the same name, and the garbage collector is about to delete it.
         if current.iter().any(|owner| self.is_stale(owner)) {
             return None;
@@ -53,7 +53,7 @@ impl Replica<'_> {
     /// Whether the PVC belongs to an earlier pod that was scaled away, so that the garbage collector is about to delete it.
     pub(crate) fn is_scaled_away(&self, pvc: &PersistentVolumeClaim) -> bool {
         let is_earlier_pod = |owner: &OwnerReference| self.names_pod(owner) && self.is_stale(owner);
-        self.policy().deletes_when_scaled && references(pvc).iter().any(is_earlier_pod)
+        self.policy().deletes_when_scaled && owner_references(pvc).iter().any(is_earlier_pod)
     }
 
     fn policy_owner(&self) -> Option<OwnerReference> {
@@ -91,6 +91,6 @@ impl Replica<'_> {
     }
 }
 
-fn references(pvc: &PersistentVolumeClaim) -> &[OwnerReference] {
+fn owner_references(pvc: &PersistentVolumeClaim) -> &[OwnerReference] {
     pvc.metadata.owner_references.as_deref().unwrap_or_default()
 }

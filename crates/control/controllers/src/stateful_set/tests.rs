@@ -169,7 +169,7 @@ fn a_pod_with_a_foreign_name_is_released_and_never_adopted() {
     };
     let owned = json!([crate::controller_ref::owner_reference(&set)]);
     let pods = [pod("db-0", owned.clone()), pod("copy", owned), pod("db--1", json!([]))];
-    let claims = super::plan::claims(&set, &selector, &pods);
+    let claims = super::plan::group_pods(&set, &selector, &pods);
     assert_eq!(claims.owned, pods[..1]);
     assert_eq!(claims.release, pods[1..2]);
     assert_eq!(claims.adopt, []);
@@ -201,7 +201,7 @@ fn the_status_is_reported() {
 #[test]
 fn a_pod_has_its_name_and_its_claims() {
     let set = set(&json!({}));
-    let pod = identity::pod(&set, &set.spec.template, "new", 1);
+    let pod = identity::new_pod(&set, &set.spec.template, "new", 1);
     let spec = pod.spec.as_ref().expect("a spec");
     assert_eq!((spec.hostname.as_deref(), spec.subdomain.as_deref()), (Some("db-1"), Some("db")));
     let volumes: Vec<_> = spec.volumes.iter().flatten().collect();
@@ -236,19 +236,19 @@ fn pvc_owners_follow_the_retention_policy() {
     for (deleted, scaled, leaving, expected) in table {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
         let set = set(&json!({"persistentVolumeClaimRetentionPolicy": policy}));
-        let claim = identity::claims(&set, 2).remove(0).object;
+        let claim = identity::pvcs_of(&set, 2).remove(0).object;
         let mut pod =
-            PartialPod::try_from(&identity::pod(&set, &set.spec.template, "new", 2)).expect("a pod");
+            PartialPod::try_from(&identity::new_pod(&set, &set.spec.template, "new", 2)).expect("a pod");
         pod.metadata.uid = Some("pod".to_owned());
         let replica = Replica { set: &set, ordinal: 2, pod: Some(&pod), condemned: leaving };
-        let owners = replica.owners(&claim);
+        let owners = replica.desired_owners(&claim);
         let kind = owners.as_ref().and_then(|owners| owners.first()).map(|owner| owner.kind.as_str());
         assert_eq!(kind, expected, "{deleted} {scaled} {leaving}");
         if let Some(owners) = owners {
             assert_eq!(owners[0].controller, Some(true));
             let mut reported = claim.clone();
             reported.metadata.owner_references = Some(owners);
-            assert_eq!(replica.owners(&reported), None, "once is enough");
+            assert_eq!(replica.desired_owners(&reported), None, "once is enough");
         }
     }
 }
@@ -267,10 +267,10 @@ fn a_pvc_with_another_controller_is_left_alone() {
     let set = deleting_set();
     let replica = Replica { set: &set, ordinal: 2, pod: None, condemned: false };
     let other = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "c", "uid": "c", "controller": true});
-    assert_eq!(replica.owners(&pvc(&[&other])), None);
+    assert_eq!(replica.desired_owners(&pvc(&[&other])), None);
     let ours = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set"});
-    assert_eq!(replica.owners(&pvc(&[&other, &ours])), pvc(&[&other]).metadata.owner_references);
-    let upgraded = replica.owners(&pvc(&[&ours])).expect("earlier releases did not set `controller`");
+    assert_eq!(replica.desired_owners(&pvc(&[&other, &ours])), pvc(&[&other]).metadata.owner_references);
+    let upgraded = replica.desired_owners(&pvc(&[&ours])).expect("earlier releases did not set `controller`");
     assert_eq!(upgraded.iter().map(|owner| owner.controller).collect::<Vec<_>>(), [Some(true)]);
 }
 
@@ -280,7 +280,7 @@ fn a_new_pod_waits_for_the_pvc_of_its_scaled_away_predecessor() {
     let replica = Replica { set: &set, ordinal: 2, pod: None, condemned: false };
     let doomed = pvc(&[&json!({"apiVersion": "v1", "kind": "Pod", "name": "db-2", "uid": "gone"})]);
     assert!(replica.is_scaled_away(&doomed));
-    assert_eq!(replica.owners(&doomed), None);
+    assert_eq!(replica.desired_owners(&doomed), None);
     assert!(!replica.is_scaled_away(&pvc(&[])));
     assert_eq!(identity::possible_sets("pg-data-my-db-2").collect::<Vec<_>>(), ["data-my-db", "my-db", "db"]);
 }

@@ -18,14 +18,14 @@ use kube::core::DynamicObject;
 use serde_json::{Value, json};
 
 use crate::api_errors::{is_conflict, is_not_found, is_object_not_found, message};
-use crate::resources::{Discovered, Resources, discover};
+use crate::resources::{DiscoveredKind, Resources, discover};
 use crate::wiring::{self, Cache, Workers};
 use plan::{Outcome, Phase};
 
 /// The number of concurrent migrations.
 const WORKERS: usize = 2;
 const PAGE_SIZE: u32 = 500;
-/// The migrations, as [`Discovered::name`] has them.
+/// The migrations, as [`DiscoveredKind::name`] has them.
 const MIGRATIONS: &str = "storageversionmigrations.storagemigration.k8s.io";
 const MANAGER: &str = "storage-version-migrator-controller";
 
@@ -57,7 +57,7 @@ impl Controller {
             return Ok(Next::Done);
         }
         let discovery = discover(&self.context.client).await?;
-        let (group, plural) = plan::wanted(&migration);
+        let (group, plural) = plan::target_resource(&migration);
         let wanted = discovery.kinds.iter().find(|kind| kind.api.group == group && kind.api.plural == plural);
         let outcome = match wanted {
             Some(kind) if kind.supports(&["list", "patch"]) => self.migrate(&migration, kind).await?,
@@ -106,7 +106,7 @@ impl Controller {
     }
 
     /// Rewrites every object that exists at the start. Later ones are stored in the new version anyway.
-    async fn migrate(&self, migration: &DynamicObject, kind: &Discovered) -> kube::Result<Outcome> {
+    async fn migrate(&self, migration: &DynamicObject, kind: &DiscoveredKind) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
         let all = MetadataApi::from(Api::all_with(self.context.client.clone(), &kind.api));
         let mut parameters = ListParams::default().limit(PAGE_SIZE);
@@ -133,7 +133,7 @@ impl Controller {
         Ok(if same { Outcome::Complete } else { Outcome::Gone })
     }
 
-    async fn rewrite(&self, kind: &Discovered, object: &kube::core::ObjectMeta) -> kube::Result<()> {
+    async fn rewrite(&self, kind: &DiscoveredKind, object: &kube::core::ObjectMeta) -> kube::Result<()> {
         let api = kind.metadata_api(&self.context.client, object.namespace.as_deref().unwrap_or_default());
         // The UID and resourceVersion preconditions reject any other object or revision.
         let body = json!({"metadata": {"uid": object.uid, "resourceVersion": object.resource_version}});

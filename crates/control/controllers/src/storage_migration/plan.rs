@@ -40,7 +40,7 @@ pub fn is_done(migration: &DynamicObject) -> bool {
 }
 
 /// The group and the plural of what is to be written.
-pub fn wanted(migration: &DynamicObject) -> (&str, &str) {
+pub fn target_resource(migration: &DynamicObject) -> (&str, &str) {
     let resource = &migration.data["spec"]["resource"];
     (resource.str_field("group"), resource.str_field("resource"))
 }

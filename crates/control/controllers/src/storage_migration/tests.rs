@@ -18,7 +18,7 @@ fn time(text: &str) -> Timestamp {
 fn a_migration_runs_and_ends_once() {
     let mut object =
         migration(json!({"metadata": {"name": "m"}, "spec": {"resource": {"group": "a", "resource": "bs"}}}));
-    assert_eq!(plan::wanted(&object), ("a", "bs"));
+    assert_eq!(plan::target_resource(&object), ("a", "bs"));
     let summary = |object: &DynamicObject, phase: &Phase, now: &str| {
         let conditions = plan::conditions(object, phase, time(now));
         let words = ["type", "status", "message", "lastTransitionTime"];

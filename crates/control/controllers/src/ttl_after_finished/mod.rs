@@ -43,7 +43,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// When a Job is to be deleted; `None` if it is not over, stays, or is being deleted already.
-fn due(job: &Job) -> Option<Timestamp> {
+fn expires_at(job: &Job) -> Option<Timestamp> {
     if job.metadata.deletion_timestamp.is_some() {
         return None;
     }
@@ -55,7 +55,7 @@ fn due(job: &Job) -> Option<Timestamp> {
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(job) = self.jobs.get(key) else { return Ok(Next::Done) };
-        let Some(due) = due(&job) else { return Ok(Next::Done) };
+        let Some(due) = expires_at(&job) else { return Ok(Next::Done) };
         if let Ok(wait) = Duration::try_from(due.duration_since(self.clock.now()))
             && !wait.is_zero()
         {

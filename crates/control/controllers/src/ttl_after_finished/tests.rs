@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
 
-use super::due;
+use super::expires_at;
 
 #[test]
 fn only_finished_jobs_with_a_ttl_are_deleted() {
@@ -22,6 +22,6 @@ fn only_finished_jobs_with_a_ttl_are_deleted() {
         let job = json!({"metadata": metadata, "status": {"conditions": conditions},
             "spec": {"ttlSecondsAfterFinished": ttl, "template": {}}});
         let job: Job = serde_json::from_value(job).expect("a job");
-        assert_eq!(due(&job).map(|at| at.to_string()).as_deref(), expected, "{ttl} {conditions}");
+        assert_eq!(expires_at(&job).map(|at| at.to_string()).as_deref(), expected, "{ttl} {conditions}");
     }
 }

@@ -12,7 +12,7 @@ use pod_rules::partial::PartialPod;
 
 use super::{WORKERS, plan};
 use crate::Informers;
-use crate::finalizers::{self, Step, written};
+use crate::finalizers::{self, Step, next_after_write};
 use crate::indices::protected_pvcs;
 use crate::wiring::{self, Cache, Workers};
 
@@ -59,7 +59,7 @@ pub fn start(context: &Context, informers: &Informers) {
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(claim) = self.claims.get(key) else { return Ok(Next::Done) };
-        let step = finalizers::step(&claim.metadata, plan::CLAIM);
+        let step = finalizers::next_step(&claim.metadata, plan::CLAIM);
         if step == Step::Nothing || (step == Step::Remove && self.is_used(key, &claim).await?) {
             return Ok(Next::Done);
         }
@@ -67,10 +67,10 @@ impl Controller {
         if step == Step::Remove && self.pods.unreadable().iter().any(|pod| pod.namespace == key.namespace) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
-        let metadata = finalizers::changed(&claim.metadata, plan::CLAIM, step);
+        let metadata = finalizers::apply_step(&claim.metadata, plan::CLAIM, step);
         let wanted = PersistentVolumeClaim { metadata, ..(*claim).clone() };
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-        written(api.replace(&key.name, &PostParams::default(), &wanted).await)
+        next_after_write(api.replace(&key.name, &PostParams::default(), &wanted).await)
     }
 
     /// Whether a pod uses the claim: of those that there were when it was deleted, since no kubelet starts one later.

@@ -13,7 +13,7 @@ use kube::api::PostParams;
 
 use super::{WORKERS, plan};
 use crate::Informers;
-use crate::finalizers::{self, Step, written};
+use crate::finalizers::{self, Step, next_after_write};
 use crate::wiring::{self, Cache, Workers};
 
 #[derive(Clone)]
@@ -31,12 +31,12 @@ pub fn start(context: &Context, informers: &Informers) {
     let keys = queue.clone();
     informers.persistent_volumes.on_change(move |change| {
         let [old, new] = [change.old, change.new].map(|one| one.map(|one| plan::attributes_of_volume(one)));
-        wake(&keys, old, new);
+        enqueue_released_classes(&keys, old, new);
     });
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change| {
         let [old, new] = [change.old, change.new].map(|one| one.map(|one| plan::attributes_of_claim(one)));
-        wake(&keys, old, new);
+        enqueue_released_classes(&keys, old, new);
     });
     let controller = Controller {
         client: context.client.clone(),
@@ -54,7 +54,11 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// Queues the classes that an object no longer refers to.
-fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
+fn enqueue_released_classes(
+    queue: &WorkQueue<ObjectKey>,
+    old: Option<BTreeSet<String>>,
+    new: Option<BTreeSet<String>>,
+) {
     let old = old.unwrap_or_default();
     let new = new.unwrap_or_default();
     for name in old.difference(&new) {
@@ -65,14 +69,14 @@ fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(class) = self.classes.get(key) else { return Ok(Next::Done) };
-        let step = finalizers::step(&class.metadata, plan::CLASS);
+        let step = finalizers::next_step(&class.metadata, plan::CLASS);
         if step == Step::Nothing || (step == Step::Remove && self.is_used(&key.name)) {
             return Ok(Next::Done);
         }
-        let metadata = finalizers::changed(&class.metadata, plan::CLASS, step);
+        let metadata = finalizers::apply_step(&class.metadata, plan::CLASS, step);
         let wanted = VolumeAttributesClass { metadata, ..(*class).clone() };
         let api: Api<VolumeAttributesClass> = Api::all(self.client.clone());
-        written(api.replace(&key.name, &PostParams::default(), &wanted).await)
+        next_after_write(api.replace(&key.name, &PostParams::default(), &wanted).await)
     }
 
     fn is_used(&self, name: &str) -> bool {

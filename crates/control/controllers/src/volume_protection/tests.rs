@@ -24,9 +24,9 @@ fn the_finalizer_is_added_and_removed() {
     ];
     for (metadata, want, left) in table {
         let claim: PersistentVolumeClaim = parsed(json!({"metadata": metadata.clone()}));
-        let step = finalizers::step(&claim.metadata, CLAIM);
+        let step = finalizers::next_step(&claim.metadata, CLAIM);
         assert_eq!(step, want, "{metadata}");
-        let changed = finalizers::changed(&claim.metadata, CLAIM, step);
+        let changed = finalizers::apply_step(&claim.metadata, CLAIM, step);
         assert_eq!(json!(changed.finalizers), left, "{metadata}");
     }
 }

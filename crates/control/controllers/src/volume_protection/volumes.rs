@@ -9,7 +9,7 @@ use kube::api::PostParams;
 
 use super::{WORKERS, plan};
 use crate::Informers;
-use crate::finalizers::{self, Step, written};
+use crate::finalizers::{self, Step, next_after_write};
 use crate::wiring::{self, Workers};
 
 #[derive(Clone)]
@@ -31,13 +31,13 @@ pub fn start(context: &Context, informers: &Informers) {
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(volume) = self.volumes.get(key) else { return Ok(Next::Done) };
-        let step = finalizers::step(&volume.metadata, plan::VOLUME);
+        let step = finalizers::next_step(&volume.metadata, plan::VOLUME);
         if step == Step::Nothing || (step == Step::Remove && plan::is_bound(&volume)) {
             return Ok(Next::Done);
         }
-        let metadata = finalizers::changed(&volume.metadata, plan::VOLUME, step);
+        let metadata = finalizers::apply_step(&volume.metadata, plan::VOLUME, step);
         let wanted = PersistentVolume { metadata, ..(*volume).clone() };
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
-        written(api.replace(&key.name, &PostParams::default(), &wanted).await)
+        next_after_write(api.replace(&key.name, &PostParams::default(), &wanted).await)
     }
 }

@@ -1,6 +1,6 @@
 //! Node IPAM: assignment, exhaustion, and reuse of a deleted node's CIDR.
 
-use controllers::node_ipam::{self, Allocations, NODE_PREFIXES};
+use controllers::node_ipam::{self, Allocations, DEFAULT_MASK_SIZES};
 use serde_json::{Value, json};
 
 use crate::api::{Api, State};
@@ -34,7 +34,7 @@ async fn exhaustion_is_reported_and_a_released_cidr_is_reused() {
     for seed in 1..=5 {
         let api = Api::new(seed);
         let cluster = "10.42.0.0/23".parse().expect("a range");
-        let ranges = Allocations::new(&[cluster], NODE_PREFIXES).expect("two parts");
+        let ranges = Allocations::new(&[cluster], DEFAULT_MASK_SIZES).expect("two parts");
         let controllers = Controllers::start_some(&api, |context, informers| {
             node_ipam::start(context, informers, ranges);
         });

@@ -31,7 +31,8 @@ pub(super) fn build(
     let mut config = class_config(&alternatives);
     config.extend(claim_config(&requests.claims[claim].object, &alternatives));
     let object = &requests.claims[claim].object;
-    let results = own.iter().map(|(alternative, selection)| result(object, alternative, selection)).collect();
+    let results =
+        own.iter().map(|(alternative, selection)| device_result(object, alternative, selection)).collect();
     AllocationResult {
         devices: Some(DeviceAllocationResult { config: non_empty(config), results: non_empty(results) }),
         node_selector: node_selector(own.iter().map(|(_, selection)| &selection.device), node),
@@ -43,7 +44,7 @@ fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
     Some(items).filter(|items| !items.is_empty())
 }
 
-fn result(
+fn device_result(
     claim: &ResourceClaim,
     alternative: &Alternative,
     selection: &Selection,
@@ -121,7 +122,7 @@ fn claim_config(claim: &ResourceClaim, alternatives: &[&Alternative]) -> Vec<Dev
 fn node_selector<'a>(devices: impl Iterator<Item = &'a PublishedDevice>, node: &str) -> Option<NodeSelector> {
     let mut all = NodeSelectorTerm::default();
     for device in devices {
-        let NodeSelection { node_name, selector, .. } = device.placement();
+        let NodeSelection { node_name, selector, .. } = device.node_selection();
         if node_name.is_some() || device.device().binds_to_node == Some(true) {
             let name = NodeSelectorRequirement {
                 key: "metadata.name".to_owned(),

@@ -57,7 +57,7 @@ impl Error {
 
 /// An object that changed.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Changed {
+pub(crate) enum ChangedObject {
     Claim(ObjectKey),
     Class(ObjectKey),
     Slice(ObjectKey),
@@ -78,7 +78,7 @@ pub(crate) struct Watches {
 
 impl Watches {
     /// Starts the informers; `mark` is called for every change.
-    pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
+    pub fn start(context: &Context, mark: impl Fn(ChangedObject) + Clone + Send + Sync + 'static) -> Self {
         let tasks = &context.tasks;
         let shutdown = &context.shutdown;
         let client = &context.client;
@@ -133,7 +133,7 @@ impl Watches {
     }
 
     /// Copies the objects that changed into the scheduler's state.
-    pub fn apply(&mut self, changed: &BTreeSet<Changed>, state: &mut DynamicResources) {
+    pub fn apply_changes(&mut self, changed: &BTreeSet<ChangedObject>, state: &mut DynamicResources) {
         for changed in changed {
             match changed {
                 Changed::Claim(key) => state.set_claim(key, self.claims.get(key)),
@@ -165,7 +165,7 @@ pub(crate) struct ClaimWriter {
 }
 
 /// The result of [`ClaimWriter::reserve`].
-pub(crate) struct Reserved {
+pub(crate) struct ReserveOutcome {
     /// For each new allocation, how its write ended.
     pub writes: Vec<(ObjectKey, WriteOutcome)>,
     /// The claims, as written, whose binding conditions are not met.
@@ -175,8 +175,8 @@ pub(crate) struct Reserved {
 
 impl ClaimWriter {
     /// Allocates claims and reserves them for a pod, stopping at the first failure.
-    pub async fn reserve(&self, pod: &PartialPod, reservations: &[Reservation]) -> Reserved {
-        let mut reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result: Ok(()) };
+    pub async fn reserve(&self, pod: &PartialPod, reservations: &[Reservation]) -> ReserveOutcome {
+        let mut reserved = ReserveOutcome { writes: Vec::new(), unready: Vec::new(), result: Ok(()) };
         for reservation in reservations {
             let key = ObjectKey::of(&*reservation.claim);
             let mut outcome = WriteOutcome::NotWritten;

@@ -196,7 +196,7 @@ impl SelectorCache {
             }
         }
         // A device of a single node is not evaluated again.
-        if device.placement().node_name.is_none() {
+        if device.node_selection().node_name.is_none() {
             self.results.insert(key, result.clone());
         }
         Ok(result)

@@ -59,7 +59,7 @@ pub(super) fn resource_version(claim: &ResourceClaim) -> u64 {
 }
 
 /// The results that use up their device or a share of it: all but those with admin access.
-fn consuming(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
+fn consuming_results(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
     results(allocation).iter().filter(|result| result.admin_access != Some(true))
 }
 
@@ -159,7 +159,7 @@ impl Claims {
     }
 
     /// Records how the write that was in flight ended.
-    pub fn finish(&mut self, key: &ObjectKey, outcome: WriteOutcome, now: Instant) {
+    pub fn finish_write(&mut self, key: &ObjectKey, outcome: WriteOutcome, now: Instant) {
         for assumption in self.assumed.get_mut(key).into_iter().flatten() {
             assumption.outcome.get_or_insert((outcome, now));
         }
@@ -186,13 +186,13 @@ impl Claims {
     }
 
     fn add_user(&mut self, key: &ObjectKey, allocation: &AllocationResult) {
-        for result in consuming(allocation) {
+        for result in consuming_results(allocation) {
             self.users.entry(DeviceId::of(result)).or_default().push(User::of(key, result));
         }
     }
 
     fn remove_user(&mut self, key: &ObjectKey, allocation: &AllocationResult) {
-        for result in consuming(allocation) {
+        for result in consuming_results(allocation) {
             let id = DeviceId::of(result);
             let user = User::of(key, result);
             let Some(users) = self.users.get_mut(&id) else { continue };

@@ -201,17 +201,17 @@ impl DynamicResources {
     }
 
     /// The reason why no node can run the pod, if its claims alone determine that.
-    pub fn refusal(&self, pod: &Arc<PartialPod>) -> Option<String> {
+    pub fn unschedulable_reason(&self, pod: &Arc<PartialPod>) -> Option<String> {
         self.with_claims(pod, |_| ()).err().map(|error| error.to_string())
     }
 
-    /// Why this node cannot provide the pod's devices. Only meaningful without a [`DynamicResources::refusal`].
+    /// Why this node cannot provide the pod's devices. Only meaningful without a [`DynamicResources::unschedulable_reason`].
     pub fn shortfall(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Option<Shortfall> {
         self.with_claims(pod, |claims| self.on_node(claims, node).err()).ok()?
     }
 
     /// The higher, the earlier the `firstAvailable` subrequests that the node can satisfy.
-    pub fn preference(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> usize {
+    pub fn subrequest_score(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> usize {
         let selections = self.with_claims(pod, |claims| self.on_node(claims, node).unwrap_or_default());
         let mut selections = selections.unwrap_or_default();
         selections.dedup_by_key(|selection| selection.request);
@@ -219,7 +219,7 @@ impl DynamicResources {
     }
 
     /// Takes the devices for a pod on a node that passed the filter. The outcome of writing each new allocation must be
-    /// passed to [`DynamicResources::finish`].
+    /// passed to [`DynamicResources::finish_write`].
     pub fn assume(&mut self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Vec<Reservation> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let reservations = self.with_claims(pod, |claims| {
@@ -243,8 +243,8 @@ impl DynamicResources {
     }
 
     /// Records how the write of an assumed allocation ended.
-    pub fn finish(&mut self, key: &ObjectKey, outcome: WriteOutcome, now: Instant) {
-        self.claims.finish(key, outcome, now);
+    pub fn finish_write(&mut self, key: &ObjectKey, outcome: WriteOutcome, now: Instant) {
+        self.claims.finish_write(key, outcome, now);
         self.retry_pods_of(key);
     }
 
@@ -263,11 +263,11 @@ impl DynamicResources {
     ) -> Result<T, ClaimError> {
         let mut last_evaluated = self.last_evaluated.lock().unwrap_or_else(PoisonError::into_inner);
         last_evaluated.take_if(|(known, _)| !Arc::ptr_eq(known, pod));
-        let (_, claims) = last_evaluated.get_or_insert_with(|| (pod.clone(), self.resolve(pod)));
+        let (_, claims) = last_evaluated.get_or_insert_with(|| (pod.clone(), self.resolve_claims(pod)));
         claims.as_mut().map(read).map_err(|error| error.clone())
     }
 
-    fn resolve(&self, pod: &PartialPod) -> Result<PodClaims, ClaimError> {
+    fn resolve_claims(&self, pod: &PartialPod) -> Result<PodClaims, ClaimError> {
         let mut claims = PodClaims::default();
         let mut seen = BTreeSet::new();
         for entry in resource_claims::entries(pod) {

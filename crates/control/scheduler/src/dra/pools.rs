@@ -62,7 +62,7 @@ impl PublishedDevice {
     }
 
     /// The node name, node selector and `allNodes` that apply to the device.
-    pub fn placement(&self) -> NodeSelection<'_> {
+    pub fn node_selection(&self) -> NodeSelection<'_> {
         let slice = self.slice();
         let device = self.device();
         let (name, selector, all) = if slice.per_device_node_selection == Some(true) {
@@ -78,7 +78,7 @@ impl PublishedDevice {
     }
 
     pub fn is_available_on(&self, node: &Node) -> bool {
-        match self.placement() {
+        match self.node_selection() {
             NodeSelection { node_name: Some(name), .. } => node.metadata.name.as_deref() == Some(name),
             NodeSelection { selector: Some(selector), .. } => affinity::matches_selector(selector, node),
             NodeSelection { all_nodes, .. } => all_nodes,

@@ -78,8 +78,9 @@ impl Requests {
         let key = ObjectKey::of(&**claim);
         let mut fewest_devices: usize = 0;
         for request in device_claim(claim).iter().flat_map(|devices| devices.requests.iter().flatten()) {
-            let alternatives = flatten(request).into_iter();
-            let alternatives = alternatives.map(|(name, exact)| alternative(&key, name, exact, classes));
+            let alternatives = flatten_request(request).into_iter();
+            let alternatives =
+                alternatives.map(|(name, exact)| compile_alternative(&key, name, exact, classes));
             let alternatives: Vec<Alternative> = alternatives.collect::<Result<_, _>>()?;
             let Some(fewest) = alternatives.iter().map(|one| one.count.unwrap_or(1)).min() else {
                 return Err(ClaimError::UnknownRequestType { claim: key, request: request.name.clone() });
@@ -112,7 +113,7 @@ impl Requests {
 }
 
 /// The alternatives of a request in one form, each with its name in allocation results.
-fn flatten(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)> {
+fn flatten_request(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)> {
     let exact = request.exactly.iter().map(|exact| (request.name.clone(), exact.clone()));
     let subrequests = request.first_available.iter().flatten().cloned().map(|subrequest| {
         let DeviceSubRequest {
@@ -140,7 +141,7 @@ fn flatten(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)> {
     exact.chain(subrequests).collect()
 }
 
-fn alternative(
+fn compile_alternative(
     claim: &ObjectKey,
     name: String,
     request: ExactDeviceRequest,

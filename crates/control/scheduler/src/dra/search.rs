@@ -51,12 +51,12 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
             let key = &requests.claims[request.claim].key;
             let name = &request.name;
             let detail = format!("too few free devices match request {name} of ResourceClaim {key}");
-            return Err(failure(view, &candidates, detail));
+            return Err(explain_failure(view, &candidates, detail));
         }
     }
     if !has_enough_in_total(requests, &candidates) {
         let detail = "the requests together need more devices than are free".to_owned();
-        return Err(failure(view, &candidates, detail));
+        return Err(explain_failure(view, &candidates, detail));
     }
     let limit = STEPS_PER_POD.saturating_sub(state.steps).clamp(MIN_STEPS_PER_NODE, STEPS_PER_NODE);
     let mut search = Search {
@@ -70,9 +70,9 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
     state.steps += limit - search.steps_left;
     if !found? {
         let detail = "no combination of the free devices satisfies all requests and constraints".to_owned();
-        return Err(failure(view, &candidates, detail));
+        return Err(explain_failure(view, &candidates, detail));
     }
-    let selection = |chosen: &Chosen<'_>| Selection {
+    let selection = |chosen: &ChosenDevice<'_>| Selection {
         request: chosen.request,
         alternative: chosen.alternative,
         device: chosen.candidate.device.clone(),
@@ -82,7 +82,7 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
 }
 
 /// Why there is no allocation. A failed selector or an invalid pool may be the cause, and then explains more.
-fn failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: String) -> Shortfall {
+fn explain_failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: String) -> Shortfall {
     let mut devices = candidates.iter().flatten().flat_map(|candidates| &candidates.devices);
     if let Some(error) = devices.find_map(|candidate| candidate.error.clone()) {
         return Shortfall::Error(error.to_string());
@@ -114,7 +114,7 @@ fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) 
     needed <= devices.len()
 }
 
-struct Chosen<'a> {
+struct ChosenDevice<'a> {
     claim: usize,
     request: usize,
     alternative: usize,
@@ -125,7 +125,7 @@ struct Search<'a> {
     requests: &'a Requests,
     /// By request, then by alternative.
     candidates: &'a [Vec<Candidates<'a>>],
-    chosen: Vec<Chosen<'a>>,
+    chosen: Vec<ChosenDevice<'a>>,
     /// What the chosen devices take from each [`Draw::source`].
     drawn: BTreeMap<&'a str, i128>,
     steps_left: u64,
@@ -187,7 +187,7 @@ impl<'a> Search<'a> {
             for draw in draws.clone() {
                 *self.drawn.entry(&draw.source).or_default() += draw.amount;
             }
-            self.chosen.push(Chosen { claim: wanted.claim, request, alternative, candidate });
+            self.chosen.push(ChosenDevice { claim: wanted.claim, request, alternative, candidate });
             if self.choose(request, alternative, &devices[position + 1..], needed - 1)? {
                 return Ok(true);
             }

@@ -92,11 +92,11 @@ impl Selector {
         loop {
             let fields = [
                 ("driver", Value::text(driver)),
-                ("attributes", nested(&attributes)),
-                ("capacity", nested(&capacity)),
+                ("attributes", domains_value(&attributes)),
+                ("capacity", domains_value(&capacity)),
                 ("allowMultipleAllocations", Value::Bool(device.allow_multiple_allocations == Some(true))),
             ];
-            let evaluation = self.program.evaluate(&Variables(vec![("device", map(fields))]), limit);
+            let evaluation = self.program.evaluate(&Variables(vec![("device", cel_map(fields))]), limit);
             *cost = cost.saturating_add(evaluation.cost.max(1));
             limit = limit.saturating_sub(evaluation.cost);
             match evaluation.result {
@@ -117,18 +117,18 @@ fn insert<'a>(domains: &mut Domains<'a>, driver: &str, name: &str, value: Value<
     domains.entry(domain.to_owned()).or_default().insert(name.to_owned(), value);
 }
 
-fn map<'a, 'k>(entries: impl IntoIterator<Item = (&'k str, Value<'a>)>) -> Value<'a> {
+fn cel_map<'a, 'k>(entries: impl IntoIterator<Item = (&'k str, Value<'a>)>) -> Value<'a> {
     let entries = entries.into_iter().map(|(key, value)| (Key::String(Text::Owned(key.into())), value));
     Value::Map(Map::Owned(Rc::new(entries.collect_btree())))
 }
 
-fn nested<'a>(domains: &Domains<'a>) -> Value<'a> {
-    map(domains.iter().map(|(domain, values)| {
-        (domain.as_str(), map(values.iter().map(|(name, value)| (name.as_str(), value.clone()))))
+fn domains_value<'a>(domains: &Domains<'a>) -> Value<'a> {
+    cel_map(domains.iter().map(|(domain, values)| {
+        (domain.as_str(), cel_map(values.iter().map(|(name, value)| (name.as_str(), value.clone()))))
     }))
 }
 
-fn semver<'a>(text: &str) -> anyhow::Result<Value<'a>> {
+fn semver_value<'a>(text: &str) -> anyhow::Result<Value<'a>> {
     let evaluation = SEMVER.evaluate(&Variables(vec![("text", Value::text(text))]), PER_CALL_LIMIT);
     evaluation.result.map_err(|error| anyhow!("parse semantic version: {error}"))
 }
@@ -138,7 +138,7 @@ fn attribute_value<'a>(attribute: &DeviceAttribute) -> anyhow::Result<Value<'a>>
         DeviceAttribute { bool: Some(value), .. } => Value::Bool(*value),
         DeviceAttribute { int: Some(value), .. } => Value::Int(*value),
         DeviceAttribute { string: Some(value), .. } => Value::text(value.as_str()),
-        DeviceAttribute { version: Some(value), .. } => semver(value)?,
+        DeviceAttribute { version: Some(value), .. } => semver_value(value)?,
         DeviceAttribute { bools: Some(all), .. } => {
             Value::list(all.iter().copied().map(Value::Bool).collect())
         }
@@ -147,7 +147,7 @@ fn attribute_value<'a>(attribute: &DeviceAttribute) -> anyhow::Result<Value<'a>>
             Value::list(all.iter().map(|value| Value::text(value.as_str())).collect())
         }
         DeviceAttribute { versions: Some(all), .. } => {
-            Value::list(all.iter().map(|value| semver(value)).collect::<Result<_, _>>()?)
+            Value::list(all.iter().map(|value| semver_value(value)).collect::<Result<_, _>>()?)
         }
         _ => bail!("unsupported attribute value"),
     })

@@ -60,7 +60,7 @@ pub struct SchedulerSettings {
 
 impl SchedulerSettings {
     /// Reads the file of `--config`, if there is one.
-    pub fn file(&self) -> Result<KubeSchedulerConfiguration> {
+    pub fn read_config_file(&self) -> Result<KubeSchedulerConfiguration> {
         Ok(self.config.as_deref().map(KubeSchedulerConfiguration::read).transpose()?.unwrap_or_default())
     }
 

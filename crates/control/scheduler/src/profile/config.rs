@@ -25,15 +25,15 @@ pub struct ConfigError {
     problem: String,
 }
 
-fn wrong(field: impl Display, problem: impl Display) -> ConfigError {
+fn invalid_field(field: impl Display, problem: impl Display) -> ConfigError {
     ConfigError { field: field.to_string(), problem: problem.to_string() }
 }
 
 impl ConfigError {
-    fn below(self, parent: impl Display) -> Self {
+    fn under_field(self, parent: impl Display) -> Self {
         match self.field.as_str() {
-            "" => wrong(parent, self.problem),
-            field => wrong(format_args!("{parent}.{field}"), self.problem),
+            "" => invalid_field(parent, self.problem),
+            field => invalid_field(format_args!("{parent}.{field}"), self.problem),
         }
     }
 }
@@ -78,18 +78,18 @@ struct Enabled {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Disabled {
-    name: Which,
+    name: PluginOrWildcard,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
-enum Which {
+enum PluginOrWildcard {
     One(Plugin),
-    All(Star),
+    All(Wildcard),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-enum Star {
+enum Wildcard {
     #[serde(rename = "*")]
     All,
 }
@@ -127,14 +127,14 @@ pub fn profiles(
         let path = format!("profiles[{position}]");
         let name = match configuration.scheduler_name.as_str() {
             "" if configured.len() == 1 => NAME,
-            "" => return Err(wrong(format_args!("{path}.schedulerName"), "Required value")),
+            "" => return Err(invalid_field(format_args!("{path}.schedulerName"), "Required value")),
             name => name,
         };
-        let mut profile = configuration.read(name).map_err(|error| error.below(&path))?;
+        let mut profile = configuration.to_profile(name).map_err(|error| error.under_field(&path))?;
         let percentage = configuration.percentage_of_nodes_to_score.or(percentage);
         profile.percentage_to_score = percentage.and_then(|part| usize::try_from(part).ok()).unwrap_or(0);
         if profiles.insert(name.to_owned(), Arc::new(profile)).is_some() {
-            return Err(wrong(
+            return Err(invalid_field(
                 format_args!("{path}.schedulerName"),
                 format_args!("Duplicate value: {name:?}"),
             ));
@@ -144,22 +144,24 @@ pub fn profiles(
 }
 
 impl ProfileConfiguration {
-    fn read(&self, name: &str) -> Result<Profile, ConfigError> {
+    fn to_profile(&self, name: &str) -> Result<Profile, ConfigError> {
         if self.percentage_of_nodes_to_score.is_some_and(|part| !(0..=100).contains(&part)) {
-            return Err(wrong("percentageOfNodesToScore", "not in valid range [0-100]"));
+            return Err(invalid_field("percentageOfNodesToScore", "not in valid range [0-100]"));
         }
         let mut profile = Profile::new(name);
-        self.plugins.switch(&mut profile).map_err(|error| error.below("plugins"))?;
+        self.plugins.apply_to(&mut profile).map_err(|error| error.under_field("plugins"))?;
         let mut seen = BTreeSet::new();
         for (position, plugin_config) in self.plugin_config.iter().enumerate() {
             let path = format!("pluginConfig[{position}]");
             if !seen.insert(plugin_config.name) {
-                return Err(wrong(
+                return Err(invalid_field(
                     format_args!("{path}.name"),
                     format_args!("Duplicate value: {:?}", plugin_config.name),
                 ));
             }
-            plugin_config.read(&mut profile).map_err(|error| error.below(format_args!("{path}.args")))?;
+            plugin_config
+                .apply_to(&mut profile)
+                .map_err(|error| error.under_field(format_args!("{path}.args")))?;
         }
         Ok(profile)
     }
@@ -167,7 +169,7 @@ impl ProfileConfiguration {
 
 impl Plugins {
     /// A specific extension point overrides `multiPoint`.
-    fn switch(&self, profile: &mut Profile) -> Result<(), ConfigError> {
+    fn apply_to(&self, profile: &mut Profile) -> Result<(), ConfigError> {
         let is_on = |extension_point: &PluginSet, plugin, otherwise: bool| {
             extension_point.enables(plugin).is_some() || (otherwise && !extension_point.disables(plugin))
         };
@@ -194,14 +196,14 @@ impl Plugins {
             };
             profile.weights.extend(score_weight.map(|weight| (plugin, weight)));
         }
-        self.check(profile)
+        self.validate(profile)
     }
 
     /// Rejects settings that would be ignored or would not do what they say.
-    fn check(&self, profile: &Profile) -> Result<(), ConfigError> {
+    fn validate(&self, profile: &Profile) -> Result<(), ConfigError> {
         let fixed = [Plugin::PrioritySort, Plugin::DefaultBinder, Plugin::SchedulingGates];
         if let Some(plugin) = fixed.into_iter().find(|plugin| self.multi_point.disabled_by_name(*plugin)) {
-            return Err(wrong(
+            return Err(invalid_field(
                 "multiPoint.disabled",
                 format_args!("{plugin:?} cannot be disabled in this scheduler"),
             ));
@@ -213,7 +215,7 @@ impl Plugins {
             ("postFilter", &self.post_filter, &|plugin| plugin == Plugin::DefaultPreemption),
         ] {
             if let Some(entry) = set.enabled.iter().find(|entry| !known(entry.name)) {
-                return Err(wrong(
+                return Err(invalid_field(
                     format_args!("{point}.enabled"),
                     format_args!("{:?} does not implement this extension point", entry.name),
                 ));
@@ -222,7 +224,7 @@ impl Plugins {
         let dependent =
             FILTERS.into_iter().find(|entry| self.pre_filter.disables(*entry) && profile.has_filter(*entry));
         if let Some(filter) = dependent {
-            return Err(wrong(
+            return Err(invalid_field(
                 "preFilter.disabled",
                 format_args!("required by the filter plugin {filter:?}"),
             ));
@@ -233,7 +235,10 @@ impl Plugins {
                 && profile.weight(*entry) > 0
         });
         if let Some((score, _)) = dependent {
-            return Err(wrong("preScore.disabled", format_args!("required by the score plugin {score:?}")));
+            return Err(invalid_field(
+                "preScore.disabled",
+                format_args!("required by the score plugin {score:?}"),
+            ));
         }
         Ok(())
     }
@@ -365,26 +370,26 @@ impl PluginConfig {
         let mut args = self.args.clone();
         args.remove("apiVersion");
         if let Some(kind) = args.remove("kind").filter(|kind| *kind != format!("{:?}Args", self.name)) {
-            return Err(wrong("kind", format_args!("{kind} is not {:?}Args", self.name)));
+            return Err(invalid_field("kind", format_args!("{kind} is not {:?}Args", self.name)));
         }
-        serde_json::from_value(Value::Object(args)).map_err(|error| wrong("", error))
+        serde_json::from_value(Value::Object(args)).map_err(|error| invalid_field("", error))
     }
 
-    fn read(&self, profile: &mut Profile) -> Result<(), ConfigError> {
+    fn apply_to(&self, profile: &mut Profile) -> Result<(), ConfigError> {
         match self.name {
-            Plugin::NodeResourcesFit => fit(self.args()?, profile),
+            Plugin::NodeResourcesFit => apply_fit_args(self.args()?, profile),
             Plugin::NodeResourcesBalancedAllocation => {
-                let weighted = weighted("resources", self.args::<BalancedArgs>()?.resources)?;
+                let weighted = parse_weighted_resources("resources", self.args::<BalancedArgs>()?.resources)?;
                 if !weighted.is_empty() {
                     profile.balanced = weighted.into_iter().map(|entry| entry.resource).collect();
                 }
                 Ok(())
             }
-            Plugin::PodTopologySpread => spread(self.args()?, profile),
+            Plugin::PodTopologySpread => apply_spread_args(self.args()?, profile),
             Plugin::InterPodAffinity => {
                 let args: InterPodAffinityArgs = self.args()?;
                 if !(0..=100).contains(&args.hard_pod_affinity_weight) {
-                    return Err(wrong("hardPodAffinityWeight", "not in valid range [0-100]"));
+                    return Err(invalid_field("hardPodAffinityWeight", "not in valid range [0-100]"));
                 }
                 profile.hard_affinity_weight = args.hard_pod_affinity_weight;
                 profile.ignores_preferred = args.ignore_preferred_terms_of_existing_pods;
@@ -399,8 +404,10 @@ impl PluginConfig {
                 profile.min_candidate_percentage = args.min_candidate_nodes_percentage;
                 profile.min_candidates = args.min_candidate_nodes_absolute;
                 match (profile.min_candidate_percentage, profile.min_candidates) {
-                    (101.., _) => Err(wrong("minCandidateNodesPercentage", "not in valid range [0, 100]")),
-                    (0, 0) => Err(wrong("minCandidateNodesAbsolute", "both cannot be zero")),
+                    (101.., _) => {
+                        Err(invalid_field("minCandidateNodesPercentage", "not in valid range [0, 100]"))
+                    }
+                    (0, 0) => Err(invalid_field("minCandidateNodesAbsolute", "both cannot be zero")),
                     _ => Ok(()),
                 }
             }
@@ -409,35 +416,35 @@ impl PluginConfig {
                     Duration::from_secs(self.args::<VolumeBindingArgs>()?.bind_timeout_seconds);
                 Ok(())
             }
-            plugin => Err(wrong("", format_args!("{plugin:?} takes no arguments in this scheduler"))),
+            plugin => Err(invalid_field("", format_args!("{plugin:?} takes no arguments in this scheduler"))),
         }
     }
 }
 
-fn weighted(field: &str, resources: Vec<Resource>) -> Result<Vec<Weighted>, ConfigError> {
+fn parse_weighted_resources(field: &str, resources: Vec<Resource>) -> Result<Vec<Weighted>, ConfigError> {
     let checked = resources.into_iter().enumerate().map(|(position, Resource { name, weight })| {
         if !(1..=100).contains(&weight) {
             let problem =
                 format!("Invalid value: {weight}: resource weight of {name} not in valid range [1, 100]");
-            return Err(wrong(format_args!("{field}[{position}].weight"), problem));
+            return Err(invalid_field(format_args!("{field}[{position}].weight"), problem));
         }
         Ok(Weighted { resource: name, weight })
     });
     checked.collect()
 }
 
-fn fit(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+fn apply_fit_args(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigError> {
     let groups = args.ignored_resource_groups.iter();
     if let Some(group) = groups.clone().find(|group| group.contains('/')) {
         let problem = format!("Invalid value: {group:?}: resource group name can't contain '/'");
-        return Err(wrong("ignoredResourceGroups", problem));
+        return Err(invalid_field("ignoredResourceGroups", problem));
     }
     profile.ignored = groups
         .map(|group| format!("{group}/*"))
         .chain(args.ignored_resources.iter().cloned())
         .collect_btree();
     let strategy = args.scoring_strategy;
-    let resources = weighted("scoringStrategy.resources", strategy.resources)?;
+    let resources = parse_weighted_resources("scoringStrategy.resources", strategy.resources)?;
     if !resources.is_empty() {
         profile.resources = resources;
     }
@@ -445,38 +452,41 @@ fn fit(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigError> {
         StrategyType::LeastAllocated => Strategy::LeastAllocated,
         StrategyType::MostAllocated => Strategy::MostAllocated,
         StrategyType::RequestedToCapacityRatio => {
-            shape(strategy.requested_to_capacity_ratio.unwrap_or_default().shape)
-                .map_err(|error| error.below("scoringStrategy.requestedToCapacityRatio"))?
+            parse_shape(strategy.requested_to_capacity_ratio.unwrap_or_default().shape)
+                .map_err(|error| error.under_field("scoringStrategy.requestedToCapacityRatio"))?
         }
     };
     Ok(())
 }
 
-fn shape(points: Vec<Point>) -> Result<Strategy, ConfigError> {
+fn parse_shape(points: Vec<Point>) -> Result<Strategy, ConfigError> {
     if points.is_empty() {
-        return Err(wrong("shape", "Required value: at least one point must be specified"));
+        return Err(invalid_field("shape", "Required value: at least one point must be specified"));
     }
     let mut before = None;
     for (position, point) in points.iter().enumerate() {
         let field = |name: &str| format!("shape[{position}].{name}");
         if !(0..=100).contains(&point.utilization) {
-            return Err(wrong(field("utilization"), "not in valid range [0-100]"));
+            return Err(invalid_field(field("utilization"), "not in valid range [0-100]"));
         }
         if !(0..=10).contains(&point.score) {
-            return Err(wrong(field("score"), "not in valid range [0-10]"));
+            return Err(invalid_field(field("score"), "not in valid range [0-10]"));
         }
         if before.replace(point.utilization).is_some_and(|before| before >= point.utilization) {
-            return Err(wrong(field("utilization"), "utilization values must be sorted in increasing order"));
+            return Err(invalid_field(
+                field("utilization"),
+                "utilization values must be sorted in increasing order",
+            ));
         }
     }
     Ok(Strategy::Ratio(points.iter().map(|point| (point.utilization, point.score * 10)).collect()))
 }
 
-fn spread(args: SpreadArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+fn apply_spread_args(args: SpreadArgs, profile: &mut Profile) -> Result<(), ConfigError> {
     if args.defaulting_type == Defaulting::System {
         if !args.default_constraints.is_empty() {
             let problem = "when .defaultingType is System, default constraints must be empty";
-            return Err(wrong("defaultConstraints", problem));
+            return Err(invalid_field("defaultConstraints", problem));
         }
         return Ok(());
     }
@@ -484,16 +494,16 @@ fn spread(args: SpreadArgs, profile: &mut Profile) -> Result<(), ConfigError> {
         let field = |name: &str| format!("defaultConstraints[{position}].{name}");
         if constraint.label_selector.is_some() {
             let problem = "Forbidden: constraint must not define a selector, as they deduced for each pod";
-            return Err(wrong(field("labelSelector"), problem));
+            return Err(invalid_field(field("labelSelector"), problem));
         }
         if constraint.max_skew < 1 {
-            return Err(wrong(field("maxSkew"), "must be greater than zero"));
+            return Err(invalid_field(field("maxSkew"), "must be greater than zero"));
         }
         if constraint.topology_key.is_empty() {
-            return Err(wrong(field("topologyKey"), "Required value: can not be empty"));
+            return Err(invalid_field(field("topologyKey"), "Required value: can not be empty"));
         }
         if !["DoNotSchedule", "ScheduleAnyway"].contains(&constraint.when_unsatisfiable.as_str()) {
-            return Err(wrong(field("whenUnsatisfiable"), "must be DoNotSchedule or ScheduleAnyway"));
+            return Err(invalid_field(field("whenUnsatisfiable"), "must be DoNotSchedule or ScheduleAnyway"));
         }
     }
     let (hard, soft) =

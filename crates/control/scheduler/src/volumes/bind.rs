@@ -73,7 +73,7 @@ fn message(error: &kube::Error) -> String {
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Changed {
+pub(crate) enum ChangedObject {
     Claim(ObjectKey),
     Volume(String),
     Class(String),
@@ -84,10 +84,10 @@ pub(crate) enum Changed {
 }
 
 /// Starts an informer that reports the keys of its changes.
-fn follow<K: Object<DynamicType = ()>>(
+fn start_informer<K: Object<DynamicType = ()>>(
     context: &Context,
-    mark: &(impl Fn(Changed) + Clone + Send + Sync + 'static),
-    changed: fn(ObjectKey) -> Changed,
+    mark: &(impl Fn(ChangedObject) + Clone + Send + Sync + 'static),
+    changed: fn(ObjectKey) -> ChangedObject,
 ) -> Informer<K> {
     let api = Api::all(context.client.clone());
     let informer: Informer<K> =
@@ -114,9 +114,10 @@ pub(crate) struct Storage {
 
 impl Storage {
     /// Starts the informers; `mark` is called for every change.
-    pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
-        let claims: Informer<PersistentVolumeClaim> = follow(context, &mark, Changed::Claim);
-        let volumes: Informer<PersistentVolume> = follow(context, &mark, |key| Changed::Volume(key.name));
+    pub fn start(context: &Context, mark: impl Fn(ChangedObject) + Clone + Send + Sync + 'static) -> Self {
+        let claims: Informer<PersistentVolumeClaim> = start_informer(context, &mark, Changed::Claim);
+        let volumes: Informer<PersistentVolume> =
+            start_informer(context, &mark, |key| Changed::Volume(key.name));
         let (on_claim, changed) = watch::channel(());
         let on_volume = on_claim.clone();
         claims.on_change(move |_| on_claim.send_replace(()));
@@ -125,17 +126,17 @@ impl Storage {
             client: context.client.clone(),
             claims,
             volumes,
-            classes: follow(context, &mark, |key| Changed::Class(key.name)),
-            drivers: follow(context, &mark, Changed::Driver),
-            csi_nodes: follow(context, &mark, Changed::CsiNode),
-            attachments: follow(context, &mark, Changed::Attachment),
-            capacities: follow(context, &mark, Changed::Capacity),
+            classes: start_informer(context, &mark, |key| Changed::Class(key.name)),
+            drivers: start_informer(context, &mark, Changed::Driver),
+            csi_nodes: start_informer(context, &mark, Changed::CsiNode),
+            attachments: start_informer(context, &mark, Changed::Attachment),
+            capacities: start_informer(context, &mark, Changed::Capacity),
             changed,
         }
     }
 
     /// Returns when everything has been listed.
-    pub async fn synced(&self) {
+    pub async fn wait_for_sync(&self) {
         self.claims.synced().await;
         self.volumes.synced().await;
         self.classes.synced().await;
@@ -146,7 +147,7 @@ impl Storage {
     }
 
     /// Copies the objects that changed into the scheduler's state.
-    pub fn look(&self, changed: &BTreeSet<Changed>, known: &mut Volumes) {
+    pub fn apply_changes(&self, changed: &BTreeSet<ChangedObject>, known: &mut Volumes) {
         for changed in changed {
             match changed {
                 Changed::Claim(key) => known.set_claim(key, self.claims.get(key)),
@@ -182,7 +183,7 @@ impl Storage {
     async fn write_and_wait(mut self, choices: &[Choice], target: &Target) -> Result<(), Error> {
         let mut revisions = Vec::new();
         for choice in choices {
-            revisions.push(self.write(choice, &target.node).await?);
+            revisions.push(self.write_choice(choice, &target.node).await?);
         }
         loop {
             self.changed.mark_unchanged();
@@ -236,7 +237,7 @@ impl Storage {
     }
 
     /// Writes one choice with a resourceVersion precondition. Returns the revision of the written PV or PVC, or 0.
-    async fn write(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
+    async fn write_choice(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
         let parameters = PostParams::default();
         if let Some(volume) = &choice.volume {
             let promised = volumes::promise(volume, &choice.claim);

@@ -72,7 +72,7 @@ pub struct Choice {
 
 /// A choice that the informer does not show yet.
 #[derive(Debug)]
-struct Assumed {
+struct AssumedChoice {
     node: String,
     volume: Option<String>,
 }
@@ -86,7 +86,7 @@ pub struct Volumes {
     classes: BTreeMap<String, Arc<StorageClass>>,
     /// The number of scheduled pods that use each PVC.
     users: BTreeMap<ObjectKey, i64>,
-    assumed: BTreeMap<ObjectKey, Assumed>,
+    assumed: BTreeMap<ObjectKey, AssumedChoice>,
     attach: limits::AttachLimits,
     capacities: capacity::Capacities,
     has_changed: bool,
@@ -147,7 +147,7 @@ impl Volumes {
     }
 
     /// Adds (`sign` 1) or removes (-1) a scheduled pod with these PVCs.
-    pub fn count(&mut self, claims: &[PvcReference], sign: i64) {
+    pub fn count_pod(&mut self, claims: &[PvcReference], sign: i64) {
         for claim in claims {
             let users = self.users.entry(claim.key.clone()).or_default();
             *users += sign;
@@ -164,7 +164,7 @@ impl Volumes {
     }
 
     /// Why no node can run the pod for now, as upstream words it.
-    pub fn refusal(&self, pending: &PendingPod) -> Option<String> {
+    pub fn unschedulable_reason(&self, pending: &PendingPod) -> Option<String> {
         let used = &pending.info.claims;
         if let Some(refusal) = used.iter().find_map(|claim| self.refusal_of(pending, claim)) {
             return Some(refusal);
@@ -331,7 +331,7 @@ impl Volumes {
     pub fn assume(&mut self, choices: &[Choice], node: &str) {
         for Choice { claim, volume } in choices {
             let volume = volume.as_ref().and_then(|volume| volume.metadata.name.clone());
-            self.assumed.insert(ObjectKey::of(&**claim), Assumed { node: node.to_owned(), volume });
+            self.assumed.insert(ObjectKey::of(&**claim), AssumedChoice { node: node.to_owned(), volume });
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use scheduler::dra::{Reservation, WriteOutcome};
-use scheduler::scheduler::{Action, Report, Reported, Scheduler};
+use scheduler::scheduler::{Action, Report, ReportOutcome, Scheduler};
 use serde_json::{Value, from_value, json};
 use tokio::time::Instant;
 
@@ -66,7 +66,7 @@ impl Cluster {
     /// The next action once every backoff has passed.
     fn next(&mut self) -> Option<Action> {
         self.now += Duration::from_secs(11);
-        self.scheduler.wake(self.now);
+        self.scheduler.requeue_pods(self.now);
         self.scheduler.next(self.now, |_| 0)
     }
 
@@ -74,7 +74,7 @@ impl Cluster {
         match self.next() {
             Some(Action::Bind { node, claims, .. }) => Ok((node, claims)),
             Some(Action::Report(report)) => {
-                self.scheduler.reported(&report, Reported::Unchanged, self.now);
+                self.scheduler.report_finished(&report, Reported::Unchanged, self.now);
                 Err(Box::new(report))
             }
             other => panic!("unexpected {other:?}"),
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     fn finish(&mut self, claim: &str, outcome: WriteOutcome) {
-        self.scheduler.dra_mut().finish(&key(claim), outcome, self.now);
+        self.scheduler.dra_mut().finish_write(&key(claim), outcome, self.now);
     }
 }
 

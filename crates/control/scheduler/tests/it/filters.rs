@@ -96,7 +96,7 @@ fn message(nodes: &[(&str, Value)], pod: &Value) -> String {
     match decide(&cache, &pending) {
         Decision::Assign(slots) => panic!("fits {slots:?}"),
         Decision::Refuse(refusal) => {
-            let attempt = preempt::attempt(
+            let attempt = preempt::find_victims(
                 &mut cache,
                 &pending,
                 &refusal.nodes,

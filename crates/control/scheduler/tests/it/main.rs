@@ -90,5 +90,5 @@ fn cache(nodes: &[(&str, Value)]) -> SchedulerCache {
 
 fn place(cache: &mut SchedulerCache, name: &str, on: &str, over: &Value) {
     let pod = pod(name, over);
-    cache.place(&key(name), &format!("uid-{name}"), on, PodInfo::of(&pod), false);
+    cache.set_pod(&key(name), &format!("uid-{name}"), on, PodInfo::of(&pod), false);
 }

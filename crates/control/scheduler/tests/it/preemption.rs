@@ -5,8 +5,8 @@ use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide};
 use scheduler::nominations::Nominations;
 use scheduler::pod_info::PendingPod;
-use scheduler::preempt::{Budget, Budgets, Preemption, attempt};
-use scheduler::scheduler::{Action, Reported, Scheduler};
+use scheduler::preempt::{Budget, Budgets, Preemption, find_victims};
+use scheduler::scheduler::{Action, ReportOutcome, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -20,8 +20,10 @@ fn requesting(cpu: &str, priority: i32) -> Value {
 
 /// All that an attempt changes and must restore, and the filters' results for the pod.
 fn state(cache: &SchedulerCache, pending: &PendingPod) -> String {
-    let nodes: Vec<_> = (0..cache.slots())
-        .map(|slot| (Vec::from_iter(cache.pods_on(slot)), cache.ports(slot), cache.lowest_priority(slot)))
+    let nodes: Vec<_> = (0..cache.slot_count())
+        .map(|slot| {
+            (Vec::from_iter(cache.pods_on(slot)), cache.host_ports(slot), cache.lowest_priority(slot))
+        })
         .collect();
     let mut groups: Vec<_> = cache.pod_index().groups().map(|group| format!("{group:?}")).collect();
     groups.sort();
@@ -40,10 +42,10 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
 
 fn victims_in(mut cache: SchedulerCache, new: &Value, budgets: &Budgets) -> String {
     let pending = pending(new);
-    cache.learn(&pending);
+    cache.begin_cycle(&pending);
     let before = state(&cache, &pending);
     let Decision::Refuse(refusal) = decide(&cache, &pending) else { return "fits".to_owned() };
-    let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, &Nominations::default()) {
+    let found = match find_victims(&mut cache, &pending, &refusal.nodes, budgets, &Nominations::default()) {
         Preemption::Victims { victims, .. } => {
             victims.iter().map(|victim| victim.key.name.clone()).collect::<Vec<_>>().join(" ")
         }
@@ -168,7 +170,7 @@ fn anti_affinity_victims_are_preempted() {
 fn written(scheduler: &mut Scheduler, action: Option<Action>) -> (Vec<String>, String) {
     let Some(Action::Preempt { report, victims, node }) = action else { panic!("{action:?}") };
     assert_eq!(report.write.as_ref().and_then(|write| write.nominated.as_deref()), Some(&*node));
-    scheduler.reported(&report, Reported::Unchanged, Instant::now());
+    scheduler.report_finished(&report, Reported::Unchanged, Instant::now());
     (victims.into_iter().map(|victim| victim.key.name).collect(), node)
 }
 
@@ -191,12 +193,12 @@ async fn freed_capacity_is_reserved_for_the_preemptor() {
     scheduler.pod_changed(&key("low"), Some(pod("low", &leaving)), Instant::now());
     scheduler.pod_changed(&key("other"), Some(pod("other", &requesting("1", 5))), Instant::now());
     scheduler.pod_changed(&key("low"), None, Instant::now());
-    scheduler.wake(Instant::now());
+    scheduler.requeue_pods(Instant::now());
     let mut bound = Vec::new();
     while let Some(action) = scheduler.next(Instant::now(), |_| 0) {
         match action {
             Action::Bind { key, .. } => bound.push(key.name),
-            Action::Report(report) => scheduler.reported(&report, Reported::Unchanged, Instant::now()),
+            Action::Report(report) => scheduler.report_finished(&report, Reported::Unchanged, Instant::now()),
             Action::Preempt { victims, .. } => panic!("{victims:?}"),
         }
     }

@@ -95,7 +95,7 @@ fn filter_configuration() {
     for (node, pod, profile, fits) in cases {
         let mut cache = cache(&[("a", node.clone())]);
         let pending = pending(&pod, profile.clone());
-        cache.learn(&pending);
+        cache.begin_cycle(&pending);
         assert_eq!(matches!(decide(&cache, &pending), Decision::Assign(_)), fits, "{node} {pod} {profile}");
     }
 }

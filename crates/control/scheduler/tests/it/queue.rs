@@ -10,12 +10,12 @@ use tokio::time::{Instant, advance};
 use crate::{key, pod, requested};
 
 fn offer(queue: &mut Queue, name: &str, over: &serde_json::Value) {
-    queue.offer(key(name), Arc::new(requested(pod(name, over))), Instant::now());
+    queue.add_or_update(key(name), Arc::new(requested(pod(name, over))), Instant::now());
 }
 
 fn take(queue: &mut Queue) -> Option<String> {
     let now = Instant::now();
-    queue.promote(now);
+    queue.activate_due(now);
     queue.take(now).map(|(key, _)| key.name)
 }
 
@@ -45,7 +45,7 @@ async fn failures_back_off_from_one_second_to_ten() {
     for _ in 0..6 {
         assert_eq!(take(&mut queue).as_deref(), Some("p"));
         let now = Instant::now();
-        queue.failed(&key("p"), now);
+        queue.retry_after_backoff(&key("p"), now);
         assert_eq!(take(&mut queue), None);
         let due = queue.next_due().expect("backs off");
         waits.push((due - now).as_secs());
@@ -59,13 +59,13 @@ async fn an_unschedulable_pod_waits_for_a_relevant_event_or_five_minutes() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
-    queue.refused(&key("p"), Instant::now());
+    queue.mark_unschedulable(&key("p"), Instant::now());
     advance(Duration::from_secs(20)).await;
-    queue.wake(Instant::now(), |_| QueueingHint::None);
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::None);
     assert_eq!(take(&mut queue), None, "nothing that helps");
-    queue.wake(Instant::now(), |_| QueueingHint::Fits);
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::Fits);
     assert_eq!(take(&mut queue).as_deref(), Some("p"), "it has backed off already");
-    queue.refused(&key("p"), Instant::now());
+    queue.mark_unschedulable(&key("p"), Instant::now());
     advance(Duration::from_secs(299)).await;
     assert_eq!(take(&mut queue), None);
     advance(Duration::from_secs(1)).await;
@@ -78,8 +78,8 @@ async fn an_event_soon_after_a_rejection_does_not_skip_backoff() {
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
     // While its refusal is being written.
-    queue.wake(Instant::now(), |_| QueueingHint::Retry);
-    queue.refused(&key("p"), Instant::now());
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::Retry);
+    queue.mark_unschedulable(&key("p"), Instant::now());
     assert_eq!(take(&mut queue), None);
     advance(Duration::from_secs(1)).await;
     assert_eq!(take(&mut queue).as_deref(), Some("p"), "the event was not lost");
@@ -92,15 +92,15 @@ async fn a_pod_that_fits_leaves_backoff_if_none_is_active() {
         |queue: &mut Queue, fits: bool| queue.take_early(Instant::now(), |_| fits).map(|(key, _)| key.name);
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
-    queue.refused(&key("p"), Instant::now());
-    queue.wake(Instant::now(), |_| QueueingHint::Fits);
+    queue.mark_unschedulable(&key("p"), Instant::now());
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::Fits);
     assert_eq!(take(&mut queue), None, "it backs off");
     assert_eq!(early(&mut queue, false), None, "another pod took the room");
     assert_eq!(early(&mut queue, true), None, "once is enough");
-    queue.wake(Instant::now(), |_| QueueingHint::Fits);
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::Fits);
     assert_eq!(early(&mut queue, true).as_deref(), Some("p"));
-    queue.failed(&key("p"), Instant::now());
-    queue.wake(Instant::now(), |_| QueueingHint::Fits);
+    queue.retry_after_backoff(&key("p"), Instant::now());
+    queue.requeue_unschedulable(Instant::now(), |_| QueueingHint::Fits);
     assert_eq!(early(&mut queue, true), None, "room does not help against errors");
 }
 
@@ -109,7 +109,7 @@ async fn a_pod_update_requeues_it_but_a_status_update_does_not() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
-    queue.refused(&key("p"), Instant::now());
+    queue.mark_unschedulable(&key("p"), Instant::now());
     advance(Duration::from_secs(5)).await;
     offer(&mut queue, "p", &json!({"metadata": {"resourceVersion": "2"}, "status": {"phase": "Pending"}}));
     assert_eq!(take(&mut queue), None);
@@ -124,7 +124,7 @@ async fn another_pod_of_the_same_name_starts_anew() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
-    queue.refused(&key("p"), Instant::now());
+    queue.mark_unschedulable(&key("p"), Instant::now());
     offer(&mut queue, "p", &json!({"metadata": {"uid": "another"}}));
     assert_eq!(take(&mut queue).as_deref(), Some("p"));
 }
@@ -135,7 +135,7 @@ async fn an_attempt_that_is_slow_to_fail_still_backs_off() {
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
     advance(Duration::from_secs(30)).await;
-    queue.failed(&key("p"), Instant::now());
+    queue.retry_after_backoff(&key("p"), Instant::now());
     assert_eq!(queue.next_due(), Some(Instant::now() + Duration::from_secs(1)));
 }
 
@@ -144,7 +144,7 @@ async fn an_unschedulable_timeout_of_zero_does_not_skip_backoff() {
     let mut queue = Queue::new(Backoff { unschedulable: Duration::ZERO, ..Backoff::default() });
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
-    queue.refused(&key("p"), Instant::now());
+    queue.mark_unschedulable(&key("p"), Instant::now());
     assert_eq!(take(&mut queue), None);
     advance(Duration::from_secs(1)).await;
     assert_eq!(take(&mut queue).as_deref(), Some("p"));

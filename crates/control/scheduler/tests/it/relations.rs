@@ -2,7 +2,7 @@
 //! documentation that looks at every pod for every node.
 
 use api_machinery::entropy::Entropy;
-use scheduler::decide::{Decision, decide, refusals};
+use scheduler::decide::{Decision, decide, rejected_nodes};
 use serde_json::{Value, json};
 
 use crate::{cache, pending, place};
@@ -18,8 +18,8 @@ fn reasons(nodes: &[(&str, Value)], there: &[(&str, Value)], pod: &Value) -> Vec
         place(&mut cache, &format!("there-{position}"), on, over);
     }
     let pending = pending(pod);
-    cache.learn(&pending);
-    let refused = refusals(&cache, &pending);
+    cache.begin_cycle(&pending);
+    let refused = rejected_nodes(&cache, &pending);
     let fits = matches!(decide(&cache, &pending), Decision::Assign(_));
     assert_eq!(fits, refused.len() < nodes.len());
     let reported = |slot: usize| {

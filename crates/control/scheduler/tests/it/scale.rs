@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use scheduler::cache::SchedulerCache;
-use scheduler::decide::{Decision, decide, search};
+use scheduler::decide::{Decision, decide, find_feasible_slots};
 use scheduler::inter_pod::InterPodState;
 use scheduler::nominations::NominatedSlots;
 use scheduler::pod_info::{PendingPod, update_matters};
 use scheduler::profile::config::profiles;
-use scheduler::scheduler::{Action, Reported, Scheduler};
+use scheduler::scheduler::{Action, ReportOutcome, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -30,8 +30,8 @@ fn large() -> SchedulerCache {
 }
 
 fn searched(cache: &mut SchedulerCache, pending: &PendingPod) -> Vec<usize> {
-    cache.learn(pending);
-    search(cache, pending, &InterPodState::of(cache, pending), &NominatedSlots::default())
+    cache.begin_cycle(pending);
+    find_feasible_slots(cache, pending, &InterPodState::of(cache, pending), &NominatedSlots::default())
 }
 
 /// A pod of an application whose pods must be on different nodes.
@@ -78,7 +78,7 @@ fn the_one_node_that_a_pod_needs_or_prefers_is_found() {
         json!({"affinity": {"podAffinity": preferred(json!({"weight": 1, "podAffinityTerm": friend}))}}),
     ] {
         let pending = pending(&json!({"spec": spec}));
-        cache.learn(&pending);
+        cache.begin_cycle(&pending);
         assert_eq!(decide(&cache, &pending), Decision::Assign(vec![777]), "{spec}");
     }
 }
@@ -109,12 +109,12 @@ async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
         scheduler.pod_changed(&key(name), Some(pod(name, &bound)), now);
     }
     scheduler.pod_changed(&key("new"), Some(pod("new", &app("web"))), now);
-    scheduler.wake(now);
+    scheduler.requeue_pods(now);
     let Some(Action::Report(report)) = scheduler.next(now, |_| 0) else { panic!("its sibling is there") };
-    scheduler.reported(&report, Reported::Unchanged, now);
+    scheduler.report_finished(&report, Reported::Unchanged, now);
     for (gone, unschedulable) in [("stranger", 1), ("web", 0)] {
         scheduler.pod_changed(&key(gone), None, now);
-        scheduler.wake(now);
+        scheduler.requeue_pods(now);
         assert_eq!(scheduler.queue().lengths()[2], unschedulable, "after {gone}");
     }
     assert!(matches!(scheduler.next(now, |_| 0), Some(Action::Bind { .. })));

@@ -23,9 +23,9 @@ fn best(nodes: [Value; 3], there: &[(&str, Value)], pod: &Value) -> Vec<String> 
 
 /// The best nodes for a pod.
 pub fn among(cache: &mut SchedulerCache, pending: &PendingPod) -> Vec<String> {
-    cache.learn(pending);
+    cache.begin_cycle(pending);
     match decide(cache, pending) {
-        Decision::Assign(slots) => slots.into_iter().map(|slot| cache.name(slot).to_owned()).collect(),
+        Decision::Assign(slots) => slots.into_iter().map(|slot| cache.node_name(slot).to_owned()).collect(),
         Decision::Refuse(refusal) => panic!("{refusal:?}"),
     }
 }
@@ -114,7 +114,7 @@ fn a_pod_weighs_the_logarithm_of_the_scored_domains_in_the_spread_score() {
         let constraint = json!({"topologyKey": topology_key, "maxSkew": max_skew, "whenUnsatisfiable": "ScheduleAnyway",
             "labelSelector": {"matchLabels": {"app": "web"}}});
         let pending = pending(&json!({"spec": {"topologySpreadConstraints": [constraint]}}));
-        cache.learn(&pending);
+        cache.begin_cycle(&pending);
         let slots: Vec<usize> = nodes.iter().map(|name| cache.slot(name).expect("a node")).collect();
         let scores = InterPodState::of(&cache, &pending).spread_scores(&slots).expect("a soft constraint");
         assert_eq!(scores.into_iter().flatten().collect::<Vec<_>>(), expected, "{topology_key} {nodes:?}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PodCondition;
-use scheduler::scheduler::{Action, Report, Reported, Scheduler};
+use scheduler::scheduler::{Action, Report, ReportOutcome, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::{Instant, advance};
 
@@ -26,7 +26,7 @@ impl World {
     }
 
     fn next(&mut self) -> Option<Action> {
-        self.0.wake(Instant::now());
+        self.0.requeue_pods(Instant::now());
         self.0.next(Instant::now(), |_| 0)
     }
 
@@ -44,7 +44,7 @@ impl World {
             Some(Action::Report(report)) => {
                 if report.write.is_some() {
                     let condition = condition(&report);
-                    self.0.reported(
+                    self.0.report_finished(
                         &report,
                         Reported::Written { condition, version: Some("2".to_owned()) },
                         Instant::now(),
@@ -83,7 +83,7 @@ async fn an_assumed_pod_counts_before_its_binding_is_observed() {
     // A view that does not show the assignment is older than our own write.
     world.pod("a", &three);
     assert!(world.next().is_none());
-    world.0.bound(&key("a"), "uid-a");
+    world.0.bind_succeeded(&key("a"), "uid-a");
     world.pod("a", &three);
     assert!(world.next().is_none());
     let mut bound = three.clone();
@@ -105,7 +105,7 @@ async fn a_failed_binding_frees_the_node_and_backs_off() {
     let report =
         world.0.bind_failed(&key("a"), "uid-a", Some("no".to_owned()), Instant::now()).expect("a report");
     assert_eq!(report.reason, "SchedulerError");
-    world.0.reported(
+    world.0.report_finished(
         &report,
         Reported::Written { condition: condition(&report), version: Some("2".to_owned()) },
         Instant::now(),
@@ -207,7 +207,7 @@ async fn a_failed_condition_write_is_retried() {
     let mut world = World::default();
     world.pod("a", &json!({}));
     let Some(Action::Report(report)) = world.next() else { panic!("no report") };
-    world.0.reported(&report, Reported::Failed, Instant::now());
+    world.0.report_finished(&report, Reported::Failed, Instant::now());
     advance(Duration::from_secs(1)).await;
     assert!(world.refuse().write.is_some());
 }
@@ -242,7 +242,7 @@ async fn a_restart_rebuilds_its_state_from_the_api() {
     assert_eq!(world.bind(), pair("new", "n"));
     world.0.node_changed("n", None);
     world.gone("new");
-    assert_eq!(world.0.cache().present(), 0);
+    assert_eq!(world.0.cache().node_count(), 0);
     assert_eq!(world.0.cache().slot("n"), None, "nothing is kept of what is gone");
 }
 
@@ -263,7 +263,7 @@ async fn a_thousand_pods_on_a_hundred_nodes() {
     }
     for _ in 0..1000 {
         let (pod, _) = world.bind();
-        world.0.bound(&key(&pod), &format!("uid-{pod}"));
+        world.0.bind_succeeded(&key(&pod), &format!("uid-{pod}"));
     }
     let (_, spread) = world.0.cache().pod_index().groups().next().expect("siblings look the same");
     assert!(

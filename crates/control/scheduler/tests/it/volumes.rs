@@ -6,7 +6,7 @@ use api_client::ObjectKey;
 use api_client::api::Decode;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
 use scheduler::cache::SchedulerCache;
-use scheduler::decide::{Decision, decide, refusals};
+use scheduler::decide::{Decision, decide, rejected_nodes};
 use scheduler::preempt::Preemption;
 use scheduler::reject::Reject;
 use scheduler::volumes::Conflict;
@@ -64,7 +64,7 @@ fn decided(cache: &SchedulerCache, pod: &Value) -> String {
     let pending = pending(pod);
     match decide(cache, &pending) {
         Decision::Assign(slots) => {
-            let mut names: Vec<&str> = slots.iter().map(|slot| cache.name(*slot)).collect();
+            let mut names: Vec<&str> = slots.iter().map(|slot| cache.node_name(*slot)).collect();
             names.sort_unstable();
             names.join(" ")
         }
@@ -266,7 +266,7 @@ fn volume_restrictions_come_first_and_can_be_disabled_alone() {
     let disabled = json!({"plugins": {"multiPoint": {"disabled": [{"name": "VolumeRestrictions"}]}}});
     for (profile, expected) in [(json!({}), Conflict::Exclusive), (disabled, Conflict::NoVolume)] {
         let pending = profiles::pending(&using(&["mine"]), profile);
-        assert_eq!(refusals(&cache, &pending)[0].1, Reject::Volumes(expected));
+        assert_eq!(rejected_nodes(&cache, &pending)[0].1, Reject::Volumes(expected));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use scheduler::scheduler::{Action, Reported, Scheduler};
+use scheduler::scheduler::{Action, ReportOutcome, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::{Instant, advance};
 
@@ -43,7 +43,7 @@ impl World {
     pub async fn attempts(&mut self) -> Vec<String> {
         advance(Duration::from_secs(10)).await;
         let now = Instant::now();
-        self.0.wake(now);
+        self.0.requeue_pods(now);
         let mut attempts = Vec::new();
         while let Some(action) = self.0.next(now, |_| 0) {
             let report = match action {
@@ -64,7 +64,7 @@ impl World {
                     report
                 }
             };
-            self.0.reported(&report, Reported::Unchanged, now);
+            self.0.report_finished(&report, Reported::Unchanged, now);
         }
         attempts
     }

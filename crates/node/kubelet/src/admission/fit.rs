@@ -14,13 +14,13 @@ pub(crate) const OS_NOT_SUPPORTED: (&str, &str) =
     ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
 
 /// A pod that holds resources and host ports on this node.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedPod {
     pub pod: Arc<Pod>,
     pub requests: Resources,
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum AdmissionVerdict {
     Admit,
     /// A critical pod is admitted in place of these.
     Preempt(Vec<Arc<Pod>>),
@@ -43,7 +43,7 @@ impl Shortage {
     }
 }
 
-pub(super) fn amount(requests: &Resources, resource: &str) -> i64 {
+pub(super) fn resource_amount(requests: &Resources, resource: &str) -> i64 {
     match resource {
         "pods" => 1,
         "cpu" => requests.milli_cpu,
@@ -54,7 +54,12 @@ pub(super) fn amount(requests: &Resources, resource: &str) -> i64 {
 }
 
 /// Decides about a new pod. `devices` are the resources of device plugins, which the device manager admits.
-pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<String>) -> Verdict {
+pub(crate) fn evaluate(
+    pod: &Pod,
+    node: &Node,
+    others: &[AdmittedPod],
+    devices: &BTreeSet<String>,
+) -> AdmissionVerdict {
     let reject =
         |reason: &str, message: &str| Verdict::Reject { reason: reason.into(), message: message.into() };
     let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
@@ -65,7 +70,7 @@ pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BT
     if spec(pod).os.as_ref().is_some_and(|os| os.name != "linux") {
         return reject(OS_NOT_SUPPORTED.0, OS_NOT_SUPPORTED.1);
     }
-    let shortages = shortages(pod, node, others, devices);
+    let shortages = insufficient_resources(pod, node, others, devices);
     if let Some(Shortage { resource, requested, used, capacity }) = shortages.first()
         && !is_critical(pod)
     {
@@ -80,13 +85,18 @@ pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BT
     if shortages.is_empty() {
         return Verdict::Admit;
     }
-    preempt::victims(pod, others, &shortages).map(Verdict::Preempt).unwrap_or_else(|error| {
+    preempt::select_victims(pod, others, &shortages).map(Verdict::Preempt).unwrap_or_else(|error| {
         let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
         reject("UnexpectedAdmissionError", &message)
     })
 }
 
-fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<String>) -> Vec<Shortage> {
+fn insufficient_resources(
+    pod: &Pod,
+    node: &Node,
+    others: &[AdmittedPod],
+    devices: &BTreeSet<String>,
+) -> Vec<Shortage> {
     let requests = spec_requests(spec(pod));
     let allocatable = allocatable(node);
     let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
@@ -102,14 +112,21 @@ fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<Str
         ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().chain(extended.map(String::as_str));
     let all = resources.map(|resource| Shortage {
         resource: resource.to_owned(),
-        requested: amount(&requests, resource),
-        used: others.iter().map(|other| amount(&other.requests, resource)).fold(0, i64::saturating_add),
-        capacity: if resource == "pods" { allowed_pods(node) } else { amount(&allocatable, resource) },
+        requested: resource_amount(&requests, resource),
+        used: others
+            .iter()
+            .map(|other| resource_amount(&other.requests, resource))
+            .fold(0, i64::saturating_add),
+        capacity: if resource == "pods" {
+            allowed_pods(node)
+        } else {
+            resource_amount(&allocatable, resource)
+        },
     });
     all.filter(|shortage| shortage.requested > 0 && shortage.missing() > 0).collect()
 }
 
-fn failed_predicate(pod: &Pod, node: &Node, others: &[Admitted]) -> Option<(&'static str, &'static str)> {
+fn failed_predicate(pod: &Pod, node: &Node, others: &[AdmittedPod]) -> Option<(&'static str, &'static str)> {
     let used_ports: Vec<_> = others.iter().flat_map(|other| ports::host_ports(&other.pod)).collect();
     let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     if !affinity::matches_required(pod, node) {

@@ -24,7 +24,7 @@ use transport::retry::Backoff;
 use crate::pod::{is_terminal, uid};
 use crate::runtime::Runtime;
 
-pub(crate) use self::fit::{Admitted, OS_NOT_SUPPORTED, Verdict, evaluate};
+pub(crate) use self::fit::{AdmissionVerdict, AdmittedPod, OS_NOT_SUPPORTED, evaluate};
 
 const RECHECK_BACKOFF: Backoff = Backoff::from_millis(200, 5_000);
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ impl AdmissionQueue {
         self.pods.is_empty()
     }
 
-    pub fn pods(&self) -> Vec<Arc<Pod>> {
+    pub fn pods_oldest_first(&self) -> Vec<Arc<Pod>> {
         let mut pods: Vec<_> = self.pods.values().cloned().collect();
         pods.stable_sort_by_key(|pod| {
             let version =
@@ -102,8 +102,11 @@ impl AdmissionQueue {
         self.recheck.spawn(async move {
             let mut backoff = RECHECK_BACKOFF;
             loop {
-                match tokio::time::timeout(RECHECK_TIMEOUT, recheck(&api, &name, runtime.as_ref(), &uids))
-                    .await
+                match tokio::time::timeout(
+                    RECHECK_TIMEOUT,
+                    read_node_and_sandboxes(&api, &name, runtime.as_ref(), &uids),
+                )
+                .await
                 {
                     Ok(Ok(recheck)) => return recheck,
                     Ok(Err(error)) => tracing::warn!(%error, "pod admission is delayed"),
@@ -115,7 +118,7 @@ impl AdmissionQueue {
     }
 
     /// Waits for the recheck in progress; forever if there is none.
-    pub async fn rechecked(&mut self) -> Option<Recheck> {
+    pub async fn wait_for_recheck(&mut self) -> Option<Recheck> {
         let Some(result) = self.recheck.join_next().await else { return std::future::pending().await };
         result.inspect_err(|error| tracing::error!(%error, "the admission recheck failed")).ok()
     }
@@ -125,7 +128,7 @@ fn has_allocatable(node: &Node) -> bool {
     node.status.as_ref().is_some_and(|status| status.allocatable.is_some())
 }
 
-async fn recheck(
+async fn read_node_and_sandboxes(
     api: &Api<Node>,
     name: &str,
     runtime: &dyn Runtime,

@@ -6,20 +6,20 @@ use anyhow::bail;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::qos::{QosClass, class};
 
-use super::fit::{Admitted, Shortage, amount};
+use super::fit::{AdmittedPod, Shortage, resource_amount};
 use crate::pod::{is_critical, spec};
 
 /// The victims, or upstream's error if terminating every candidate would not be enough.
-pub(super) fn victims(
+pub(super) fn select_victims(
     pod: &Pod,
-    others: &[Admitted],
+    others: &[AdmittedPod],
     shortages: &[Shortage],
 ) -> anyhow::Result<Vec<Arc<Pod>>> {
     let outranks =
         |other: &Pod| spec(pod).priority.zip(spec(other).priority).is_some_and(|(own, other)| own > other);
     let mut candidates: Vec<_> =
         others.iter().filter(|other| !is_critical(&other.pod) || outranks(&other.pod)).collect();
-    let unmet = remaining(shortages, candidates.iter().copied());
+    let unmet = shortages_after_removing(shortages, candidates.iter().copied());
     if !unmet.is_empty() {
         let list: String =
             unmet.iter().map(|(name, amount)| format!("(res: {name}, q: {amount}), ")).collect();
@@ -32,10 +32,12 @@ pub(super) fn victims(
     for qos in [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort] {
         let mut of_class: Vec<_> = candidates.extract_if(.., |other| class(&other.pod) == qos).collect();
         loop {
-            let needed = remaining(shortages, victims.iter().chain(&candidates).copied());
+            let needed = shortages_after_removing(shortages, victims.iter().chain(&candidates).copied());
             let best = of_class.iter().enumerate().min_by(|(_, one), (_, other)| {
-                let size = |pod: &Admitted| (pod.requests.memory, pod.requests.milli_cpu);
-                distance(&needed, one).total_cmp(&distance(&needed, other)).then(size(one).cmp(&size(other)))
+                let size = |pod: &AdmittedPod| (pod.requests.memory, pod.requests.milli_cpu);
+                distance_from_needs(&needed, one)
+                    .total_cmp(&distance_from_needs(&needed, other))
+                    .then(size(one).cmp(&size(other)))
             });
             match best {
                 Some((index, _)) if !needed.is_empty() => victims.push(of_class.remove(index)),
@@ -47,21 +49,21 @@ pub(super) fn victims(
 }
 
 /// What would still be missing without these pods.
-fn remaining<'s, 'p>(
+fn shortages_after_removing<'s, 'p>(
     shortages: &'s [Shortage],
-    pods: impl Iterator<Item = &'p Admitted> + Clone,
+    pods: impl Iterator<Item = &'p AdmittedPod> + Clone,
 ) -> Vec<(&'s str, i64)> {
     let all = shortages.iter().map(|shortage| {
-        let freed = pods.clone().map(|pod| amount(&pod.requests, &shortage.resource));
+        let freed = pods.clone().map(|pod| resource_amount(&pod.requests, &shortage.resource));
         (shortage.resource.as_str(), freed.fold(shortage.missing(), i64::saturating_sub))
     });
     all.filter(|(_, missing)| *missing > 0).collect()
 }
 
 /// The sum of the squared shares of each need that the pod leaves unmet.
-fn distance(needed: &[(&str, i64)], pod: &Admitted) -> f64 {
+fn distance_from_needs(needed: &[(&str, i64)], pod: &AdmittedPod) -> f64 {
     let unmet = |(resource, missing): &(&str, i64)| {
-        (missing - amount(&pod.requests, resource)).max(0) as f64 / *missing as f64
+        (missing - resource_amount(&pod.requests, resource)).max(0) as f64 / *missing as f64
     };
     needed.iter().map(|need| unmet(need).powi(2)).sum()
 }

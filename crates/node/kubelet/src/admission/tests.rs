@@ -21,7 +21,7 @@ fn verdict(pod: &Pod, others: &[Pod], taint: &str) -> String {
     let node = json!({"metadata": {"labels": {"zone": "a"}}, "spec": {"taints": [{"key": "k", "effect": taint}]},
         "status": {"allocatable": allocatable}});
     let node = serde_json::from_value(node).expect("a node");
-    let admitted = |pod: &Pod| Admitted { pod: Arc::new(pod.clone()), requests: spec_requests(spec(pod)) };
+    let admitted = |pod: &Pod| AdmittedPod { pod: Arc::new(pod.clone()), requests: spec_requests(spec(pod)) };
     let others: Vec<_> = others.iter().map(admitted).collect();
     match evaluate(pod, &node, &others, &["x.io/device".to_owned()].into()) {
         Verdict::Admit => "admit".to_owned(),

@@ -65,16 +65,16 @@ impl Devices {
         Ok(Device { path, number, sysfs })
     }
 
-    fn at(&self, name: &Path) -> Option<Device> {
+    fn by_dev_name(&self, name: &Path) -> Option<Device> {
         self.by_number((self.number_at)(&self.root.join("dev").join(name))?).ok()
     }
 
     /// The device of a volume, given the attachment's `devicePath`; `None` if it has not appeared.
     pub async fn find(&self, runner: &dyn Runner, handle: &str, device_path: &str) -> Result<Option<Device>> {
-        let (identity, links) = self.expected(handle, device_path)?;
+        let (identity, links) = self.expected_identity_and_links(handle, device_path)?;
         let mut identified = BTreeSet::new();
         for entry in std::fs::read_dir(self.root.join("sys/block")).context("cannot list block devices")? {
-            let Some(device) = self.at(Path::new(&entry?.file_name())) else { continue };
+            let Some(device) = self.by_dev_name(Path::new(&entry?.file_name())) else { continue };
             if self.identities(runner, &device).await.contains(&identity) {
                 identified.insert(device);
             }
@@ -83,7 +83,7 @@ impl Devices {
         if let Some(device) = identified.pop_first() {
             return Ok(Some(device));
         }
-        for device in links.iter().filter_map(|link| self.at(Path::new(link))) {
+        for device in links.iter().filter_map(|link| self.by_dev_name(Path::new(link))) {
             if self.identities(runner, &device).await.is_empty() {
                 return Ok(Some(device));
             }
@@ -92,7 +92,7 @@ impl Devices {
     }
 
     /// The identity that the kernel would report for a volume, and its usual names below `/dev`.
-    fn expected(&self, handle: &str, device_path: &str) -> Result<(String, Vec<String>)> {
+    fn expected_identity_and_links(&self, handle: &str, device_path: &str) -> Result<(String, Vec<String>)> {
         let is_name = |text: &&str| {
             !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
         };
@@ -144,7 +144,7 @@ impl Devices {
             }
             Cloud::Azure => {
                 let mut controllers =
-                    device.sysfs.ancestors().map(|directory| read(&directory.join("device_id")));
+                    device.sysfs.ancestors().map(|directory| read_attribute(&directory.join("device_id")));
                 let is_data_disk = controllers.any(|id| id.contains(AZURE_DATA_CONTROLLER));
                 let lun = address
                     .as_deref()
@@ -156,7 +156,7 @@ impl Devices {
     }
 
     /// Asks the SCSI controllers to look for new disks.
-    pub fn scan(&self) {
+    pub fn rescan_scsi_hosts(&self) {
         let hosts = std::fs::read_dir(self.root.join("sys/class/scsi_host")).into_iter().flatten().flatten();
         for host in hosts.filter(|_| self.cloud == Cloud::Azure) {
             if let Err(error) = std::fs::write(host.path().join("scan"), "- - -") {
@@ -166,17 +166,17 @@ impl Devices {
     }
 }
 
-fn read(path: &Path) -> String {
-    std::fs::read(path).map(|bytes| text(&bytes)).unwrap_or_default()
+fn read_attribute(path: &Path) -> String {
+    std::fs::read(path).map(|bytes| trimmed_text(&bytes)).unwrap_or_default()
 }
 
-fn text(bytes: &[u8]) -> String {
+fn trimmed_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_matches(['\0', ' ', '\n']).to_owned()
 }
 
 impl Device {
     fn attribute(&self, name: &str) -> String {
-        read(&self.sysfs.join(name))
+        read_attribute(&self.sysfs.join(name))
     }
 
     /// `HOST:CHANNEL:TARGET:LUN` of a SCSI disk.
@@ -189,7 +189,7 @@ impl Device {
     fn serials(&self) -> Vec<String> {
         let page = |name: &str| std::fs::read(self.sysfs.join(name)).unwrap_or_default();
         let mut serials = vec![self.attribute("device/serial"), self.attribute("serial")];
-        serials.extend(page("device/vpd_pg80").get(4..).map(text));
+        serials.extend(page("device/vpd_pg80").get(4..).map(trimmed_text));
         let identification = page("device/vpd_pg83");
         let mut rest = identification.get(4..).unwrap_or_default();
         while let [_, kind, _, length, tail @ ..] = rest
@@ -197,7 +197,7 @@ impl Device {
         {
             // Type 0 is the vendor's own designator.
             if kind & 0x0f == 0 {
-                serials.push(text(designator));
+                serials.push(trimmed_text(designator));
             }
             rest = next;
         }
@@ -238,6 +238,6 @@ async fn gce_namespace_name(runner: &dyn Runner, device: &Device) -> Option<Stri
     let output =
         output.inspect_err(|error| tracing::debug!(%error, "cannot read the name of an NVMe disk")).ok()?;
     let description: serde_json::Value =
-        serde_json::from_str(&text(output.stdout.get(GCE_NAMESPACE_OFFSET..)?)).ok()?;
+        serde_json::from_str(&trimmed_text(output.stdout.get(GCE_NAMESPACE_OFFSET..)?)).ok()?;
     description["device_name"].as_str().map(str::to_owned)
 }

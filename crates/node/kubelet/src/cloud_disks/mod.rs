@@ -22,7 +22,7 @@ use transport::retry::Backoff;
 
 use self::device::{Cloud, Devices};
 use self::node::NodePlugin;
-use crate::api::request;
+use crate::api::with_request_timeout;
 use crate::config::Config;
 use crate::csi::messages::*;
 use crate::csi::{CsiManager, registration};
@@ -62,12 +62,12 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
     let node = config.node_name.clone();
     let socket = config.paths().agent_dir().join(SOCKET);
     let run = async move {
-        let id = provider_id(&task_context, &node).await;
+        let id = wait_for_provider_id(&task_context, &node).await;
         let Some(driver) = DRIVERS.into_iter().find(|driver| id.starts_with(driver.provider_id_prefix))
         else {
             return;
         };
-        let listener = match listen(&socket) {
+        let listener = match bind_socket(&socket) {
             Ok(listener) => listener,
             Err(error) => {
                 tracing::error!(%error, socket = %socket.display(), "cannot serve cloud disks");
@@ -82,16 +82,19 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
             max_volumes_per_node: driver.max_volumes,
             accessible_topology: None,
         };
-        tokio::join!(grpc::serve(listener, server.service(info)), register(&csi, driver.name, &socket));
+        tokio::join!(
+            grpc::serve(listener, server.service(info)),
+            register_with_retries(&csi, driver.name, &socket)
+        );
     };
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(run));
 }
 
-async fn provider_id(context: &Context, name: &str) -> String {
+async fn wait_for_provider_id(context: &Context, name: &str) -> String {
     let api = Api::<Node>::all(context.client.clone());
     let mut backoff = RETRY;
     loop {
-        match request(api.get_opt(name)).await {
+        match with_request_timeout(api.get_opt(name)).await {
             Ok(node) => {
                 if let Some(id) = node.and_then(|node| node.spec?.provider_id).filter(|id| !id.is_empty()) {
                     return id;
@@ -103,7 +106,7 @@ async fn provider_id(context: &Context, name: &str) -> String {
     }
 }
 
-fn listen(socket: &Path) -> std::io::Result<UnixListener> {
+fn bind_socket(socket: &Path) -> std::io::Result<UnixListener> {
     host::files::make_dir(socket.parent().unwrap_or(socket), 0o750)?;
     if socket.exists() {
         std::fs::remove_file(socket)?;
@@ -111,7 +114,7 @@ fn listen(socket: &Path) -> std::io::Result<UnixListener> {
     UnixListener::bind(socket)
 }
 
-async fn register(csi: &CsiManager, name: &str, socket: &Path) {
+async fn register_with_retries(csi: &CsiManager, name: &str, socket: &Path) {
     let info = PluginInfo {
         r#type: CSI_PLUGIN.to_owned(),
         name: name.to_owned(),
@@ -144,7 +147,7 @@ impl Server {
                 move |request: $request| {
                     let plugin = server.plugin.clone();
                     let volume = request.volume_id.clone();
-                    server.clone().run_alone(volume, async move { plugin.$method(&request).await })
+                    server.clone().run_with_volume_lock(volume, async move { plugin.$method(&request).await })
                 }
             }};
         }
@@ -161,7 +164,7 @@ impl Server {
     }
 
     /// Runs one operation per volume at a time. It outlives a call that times out, so that no `mkfs` or `fsck` is killed.
-    async fn run_alone<T: Send + 'static>(
+    async fn run_with_volume_lock<T: Send + 'static>(
         self,
         volume: String,
         operation: impl Future<Output = anyhow::Result<T>> + Send + 'static,

@@ -12,7 +12,7 @@ use host::process::Runner;
 
 use super::device::{Device, Devices, block_device_at};
 use crate::csi::messages::*;
-use crate::filesystems::{self, Blank, Desired, tool};
+use crate::filesystems::{self, Blank, MountSpec, tool_command};
 
 /// A device appears shortly after the cloud reports the attachment. The kubelet retries if it takes longer.
 const DEVICE_POLLS: usize = 20;
@@ -29,7 +29,7 @@ fn mount_of(capability: Option<&VolumeCapability>) -> Option<&MountVolume> {
     capability?.mount.as_ref()
 }
 
-fn mountinfo() -> Result<String> {
+fn read_mountinfo() -> Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
@@ -47,14 +47,14 @@ impl NodePlugin {
         Ok(path.parent().is_some_and(Path::exists) && self.mounts.under(path)?.iter().any(|at| at == path))
     }
 
-    async fn device(&self, handle: &str, device_path: Option<&String>) -> Result<Device> {
+    async fn wait_for_device(&self, handle: &str, device_path: Option<&String>) -> Result<Device> {
         let device_path = device_path.map_or("", String::as_str);
         for poll in 0..DEVICE_POLLS {
             if let Some(device) = self.devices.find(&*self.runner, handle, device_path).await? {
                 return Ok(device);
             }
             if poll == 0 {
-                self.devices.scan();
+                self.devices.rescan_scsi_hosts();
             }
             tokio::time::sleep(DEVICE_POLL_INTERVAL).await;
         }
@@ -65,18 +65,18 @@ impl NodePlugin {
         let Some(mount) = mount_of(request.volume_capability.as_ref()) else { return Ok(Empty {}) };
         let context = &request.publish_context;
         let target = Path::new(&request.staging_target_path);
-        let device = self.device(&request.volume_id, context.get("devicePath")).await?;
+        let device = self.wait_for_device(&request.volume_id, context.get("devicePath")).await?;
         if self.is_mounted(target)? {
             require_same_device(target, &device)?;
             return Ok(Empty {});
         }
-        device.require_unmounted(&mountinfo()?)?;
+        device.require_unmounted(&read_mountinfo()?)?;
         let blank = match context.get("unwrittenBlocks").map(String::as_str) {
             Some("random") => Blank::ZeroesOrNoise,
             _ => Blank::Zeroes,
         };
         let attachment = context.get("attachmentUID").map_or("", String::as_str);
-        let desired = Desired { fs_type: &mount.fs_type, options: &mount.mount_flags, blank, attachment };
+        let desired = MountSpec { fs_type: &mount.fs_type, options: &mount.mount_flags, blank, attachment };
         filesystems::mount(&*self.runner, &device.path, device.current_size()?, &desired, target).await?;
         Ok(Empty {})
     }
@@ -85,21 +85,22 @@ impl NodePlugin {
         let staged = Path::new(&request.staging_target_path);
         let target = Path::new(&request.target_path);
         if !self.is_mounted(target)? {
-            let device = self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
+            let device =
+                self.wait_for_device(&request.volume_id, request.publish_context.get("devicePath")).await?;
             let source = if mount_of(request.volume_capability.as_ref()).is_some() {
                 ensure!(self.is_mounted(staged)?, "the volume is not staged");
                 require_same_device(staged, &device)?;
                 host::files::make_dir(target, 0o750)?;
                 staged.to_owned()
             } else {
-                device.require_unmounted(&mountinfo()?)?;
+                device.require_unmounted(&read_mountinfo()?)?;
                 File::create(target)?;
                 device.path
             };
             self.mounts.bind(&source, target).with_context(|| format!("cannot bind {}", source.display()))?;
         }
         if request.readonly {
-            self.runner.run(&tool("mount", &["-o", "remount,bind,ro"], target)).await?;
+            self.runner.run(&tool_command("mount", &["-o", "remount,bind,ro"], target)).await?;
         }
         Ok(Empty {})
     }
@@ -131,7 +132,7 @@ impl NodePlugin {
         if let Err(error) = flush.await? {
             tracing::warn!(%error, volume = request.volume_id, "failed to flush a disk before unmounting it");
         }
-        self.runner.run(&tool("umount", &[], &path)).await?;
+        self.runner.run(&tool_command("umount", &[], &path)).await?;
         Ok(Empty {})
     }
 

@@ -87,7 +87,7 @@ impl StaticPolicyOptions {
 
 impl CpuManagerSettings {
     /// The settings as fields of KubeletConfiguration.
-    pub(crate) fn published(&self) -> serde_json::Value {
+    pub(crate) fn to_configz(&self) -> serde_json::Value {
         let options = self.static_policy.unwrap_or_default();
         let enabled = |is_enabled: bool| is_enabled.then_some("true");
         serde_json::json!({

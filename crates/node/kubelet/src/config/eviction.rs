@@ -133,7 +133,7 @@ impl Amount {
 
     /// The absolute value for this capacity.
     #[must_use]
-    pub fn of(self, capacity: u64) -> u64 {
+    pub fn resolve(self, capacity: u64) -> u64 {
         match self {
             Self::Units(units) => units,
             Self::Share(share) => (capacity as f64 * share) as u64,
@@ -169,7 +169,7 @@ pub struct Threshold {
 
 /// The unparsed eviction fields of KubeletConfiguration, by signal name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Fields {
+pub struct EvictionFields {
     /// `evictionHard`
     pub hard: Option<BTreeMap<String, String>>,
     /// `evictionSoft`
@@ -187,7 +187,7 @@ pub struct Fields {
 /// An invalid configuration field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {message}")]
-pub struct Invalid {
+pub struct InvalidField {
     /// The field of upstream's KubeletConfiguration.
     pub field: &'static str,
     /// Why it is invalid.
@@ -196,7 +196,7 @@ pub struct Invalid {
 
 /// The validated eviction settings.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct EvictionSettings {
     /// Thresholds, the most urgent first.
     pub thresholds: Vec<Threshold>,
     /// `evictionPressureTransitionPeriod`: how long a condition is still reported after it was last true.
@@ -213,26 +213,26 @@ const DEFAULT_HARD_THRESHOLDS: [(Signal, &str); 5] = [
     (Signal::ImageFsInodesFree, "5%"),
 ];
 
-impl Default for Settings {
+impl Default for EvictionSettings {
     fn default() -> Self {
-        Self::new(&Fields::default()).expect("the default thresholds are valid")
+        Self::new(&EvictionFields::default()).expect("the default thresholds are valid")
     }
 }
 
-impl Settings {
+impl EvictionSettings {
     /// Parses and validates the fields.
-    pub fn new(configured: &Fields) -> Result<Settings, Invalid> {
-        let mut reclaim = amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
-        let mut hard = amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
+    pub fn new(configured: &EvictionFields) -> Result<EvictionSettings, InvalidField> {
+        let mut reclaim = parse_amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
+        let mut hard = parse_amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
         if configured.hard.is_none() || configured.merge_defaults {
             for (signal, amount) in DEFAULT_HARD_THRESHOLDS {
                 let amount = Amount::parse(amount).expect("a constant");
                 hard.entry(signal).or_insert(amount);
             }
         }
-        let soft = amounts("evictionSoft", &configured.soft)?;
+        let soft = parse_amounts("evictionSoft", &configured.soft)?;
         for name in configured.soft_grace.keys() {
-            signal("evictionSoftGracePeriod", name)?;
+            parse_signal("evictionSoftGracePeriod", name)?;
         }
         // A threshold on the node's memory also applies to the pods' allocatable memory, with its minimum reclaim.
         if let Some(amount) = hard.get(&Signal::MemoryAvailable).copied()
@@ -252,7 +252,7 @@ impl Settings {
             add(*signal, *amount, None);
         }
         for (signal, amount) in soft {
-            let grace = configured.soft_grace.get(signal.name()).ok_or_else(|| Invalid {
+            let grace = configured.soft_grace.get(signal.name()).ok_or_else(|| InvalidField {
                 field: "evictionSoftGracePeriod",
                 message: format!(
                     "grace period must be specified for the soft eviction threshold {}",
@@ -268,7 +268,11 @@ impl Settings {
                 && threshold.amount != Amount::Share(1.0)
         });
         thresholds.stable_sort_by_key(|threshold| (threshold.signal, threshold.grace.is_some()));
-        Ok(Settings { thresholds, transition: Duration::from_secs(300), max_pod_grace: Duration::ZERO })
+        Ok(EvictionSettings {
+            thresholds,
+            transition: Duration::from_secs(300),
+            max_pod_grace: Duration::ZERO,
+        })
     }
 
     /// `evictionHard` in the form of KubeletConfiguration.
@@ -290,26 +294,26 @@ impl Settings {
 
     /// The part of `capacity` that eviction thresholds take from the node's allocatable resources.
     #[must_use]
-    pub fn kept_back(&self, signal: Signal, capacity: u64) -> u64 {
+    pub fn hard_threshold_reservation(&self, signal: Signal, capacity: u64) -> u64 {
         let mut hard = self.thresholds.iter().filter(|threshold| threshold.grace.is_none());
-        hard.find(|threshold| threshold.signal == signal).map_or(0, |found| found.amount.of(capacity))
+        hard.find(|threshold| threshold.signal == signal).map_or(0, |found| found.amount.resolve(capacity))
     }
 }
 
-fn signal(field: &'static str, name: &str) -> Result<Signal, Invalid> {
+fn parse_signal(field: &'static str, name: &str) -> Result<Signal, InvalidField> {
     let found = Signal::ALL.into_iter().find(|signal| signal.name() == name);
-    found.ok_or_else(|| Invalid { field, message: format!("unsupported eviction signal {name}") })
+    found.ok_or_else(|| InvalidField { field, message: format!("unsupported eviction signal {name}") })
 }
 
-fn amounts(
+fn parse_amounts(
     field: &'static str,
     list: &BTreeMap<String, String>,
-) -> Result<BTreeMap<Signal, Amount>, Invalid> {
+) -> Result<BTreeMap<Signal, Amount>, InvalidField> {
     let mut found = BTreeMap::new();
     for (name, text) in list {
-        let signal = signal(field, name)?;
+        let signal = parse_signal(field, name)?;
         let amount = Amount::parse(text)
-            .map_err(|message| Invalid { field, message: format!("{name}: {message}") })?;
+            .map_err(|message| InvalidField { field, message: format!("{name}: {message}") })?;
         found.insert(signal, amount);
     }
     Ok(found)
@@ -325,7 +329,7 @@ mod tests {
 
     #[test]
     fn defaults_hold_until_thresholds_are_given() {
-        let names = |settings: &Settings| -> Vec<_> {
+        let names = |settings: &EvictionSettings| -> Vec<_> {
             settings.thresholds.iter().map(|threshold| threshold.signal.name()).collect()
         };
         let usual = [
@@ -336,23 +340,31 @@ mod tests {
             "imagefs.available",
             "imagefs.inodesFree",
         ];
-        assert_eq!(names(&Settings::default()), usual);
-        let mut configured = Fields { hard: Some(list(&[("pid.available", "5%")])), ..Fields::default() };
-        assert_eq!(names(&Settings::new(&configured).expect("sound")), ["pid.available"]);
+        assert_eq!(names(&EvictionSettings::default()), usual);
+        let mut configured =
+            EvictionFields { hard: Some(list(&[("pid.available", "5%")])), ..EvictionFields::default() };
+        assert_eq!(names(&EvictionSettings::new(&configured).expect("sound")), ["pid.available"]);
         configured.merge_defaults = true;
-        assert_eq!(names(&Settings::new(&configured).expect("sound")).len(), 7);
-        assert_eq!(Settings::default().eviction_hard()["memory.available"], "100Mi");
-        assert_eq!(Settings::default().eviction_hard()["nodefs.available"], "10%");
-        let none = Fields { hard: Some(list(&[("nodefs.available", "0%")])), ..Fields::default() };
-        assert!(Settings::new(&none).expect("sound").thresholds.is_empty());
-        assert_eq!(Settings::default().kept_back(Signal::MemoryAvailable, 1 << 40), 100 << 20);
-        assert_eq!(Settings::default().kept_back(Signal::NodeFsAvailable, 1000), 100);
+        assert_eq!(names(&EvictionSettings::new(&configured).expect("sound")).len(), 7);
+        assert_eq!(EvictionSettings::default().eviction_hard()["memory.available"], "100Mi");
+        assert_eq!(EvictionSettings::default().eviction_hard()["nodefs.available"], "10%");
+        let none =
+            EvictionFields { hard: Some(list(&[("nodefs.available", "0%")])), ..EvictionFields::default() };
+        assert!(EvictionSettings::new(&none).expect("sound").thresholds.is_empty());
+        assert_eq!(
+            EvictionSettings::default().hard_threshold_reservation(Signal::MemoryAvailable, 1 << 40),
+            100 << 20
+        );
+        assert_eq!(
+            EvictionSettings::default().hard_threshold_reservation(Signal::NodeFsAvailable, 1000),
+            100
+        );
     }
 
     #[test]
     fn errors_name_the_invalid_field() {
-        let hard = |pairs| Fields { hard: Some(list(pairs)), ..Fields::default() };
-        let soft = Fields { soft: list(&[("memory.available", "1Gi")]), ..Fields::default() };
+        let hard = |pairs| EvictionFields { hard: Some(list(pairs)), ..EvictionFields::default() };
+        let soft = EvictionFields { soft: list(&[("memory.available", "1Gi")]), ..EvictionFields::default() };
         let grace = [("disk".to_owned(), Duration::ZERO)].into();
         let cases = [
             (hard(&[("memory.free", "1Gi")]), "evictionHard: unsupported eviction signal memory.free"),
@@ -368,13 +380,16 @@ mod tests {
                 "evictionSoftGracePeriod: grace period must be specified for the soft eviction threshold memory",
             ),
             (
-                Fields { minimum_reclaim: list(&[("a", "1")]), ..Fields::default() },
+                EvictionFields { minimum_reclaim: list(&[("a", "1")]), ..EvictionFields::default() },
                 "evictionMinimumReclaim: unsupported eviction signal a",
             ),
-            (Fields { soft_grace: grace, ..Fields::default() }, "evictionSoftGracePeriod: unsupported"),
+            (
+                EvictionFields { soft_grace: grace, ..EvictionFields::default() },
+                "evictionSoftGracePeriod: unsupported",
+            ),
         ];
         for (reported, message) in cases {
-            let error = Settings::new(&reported).expect_err(message).to_string();
+            let error = EvictionSettings::new(&reported).expect_err(message).to_string();
             assert!(error.starts_with(message), "{error}");
         }
     }

@@ -18,11 +18,11 @@ use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 
 use self::cpu_manager::CpuManagerSettings;
-use self::eviction::Settings;
+use self::eviction::EvictionSettings;
 use self::image_gc::ImageSettings;
 use crate::credentials::Provider;
 use crate::paths::Paths;
-use crate::podspec::PodGroups;
+use crate::podspec::PodCgroupNames;
 
 pub use self::endpoints::EnabledEndpoints;
 pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
@@ -130,7 +130,7 @@ pub struct Config {
     /// `providerID`; by default the cloud controller manager finds it.
     pub provider_id: Option<String>,
     /// Eviction thresholds.
-    pub pressure: Settings,
+    pub pressure: EvictionSettings,
     /// Image garbage collection.
     pub images: ImageSettings,
     /// `systemReserved` plus `kubeReserved`.
@@ -156,7 +156,7 @@ pub struct Config {
     /// Intervals, timeouts and rate limits.
     pub timing: Timing,
     /// Graceful node shutdown.
-    pub shutdown: shutdown::Settings,
+    pub shutdown: shutdown::ShutdownSettings,
     /// How many images may be pulled at the same time.
     pub parallel_pulls: usize,
     /// Image credential provider plugins.
@@ -206,7 +206,7 @@ impl Config {
             network_gate: None,
             external_cloud: false,
             provider_id: None,
-            pressure: Settings::default(),
+            pressure: EvictionSettings::default(),
             images: ImageSettings::default(),
             reserved: Reserved::default(),
             enforcement: Enforcement::default(),
@@ -219,7 +219,7 @@ impl Config {
             max_status_images: 50,
             host: HostSettings::default(),
             timing: Timing::default(),
-            shutdown: shutdown::Settings::default(),
+            shutdown: shutdown::ShutdownSettings::default(),
             parallel_pulls: usize::MAX,
             credential_providers: Vec::new(),
         }
@@ -242,12 +242,12 @@ impl Config {
     }
 
     /// The names of pod cgroups under the configured cgroup driver.
-    pub(crate) fn groups(&self) -> PodGroups {
-        PodGroups::new(&self.cgroup_root, self.cgroup_driver)
+    pub(crate) fn pod_cgroup_names(&self) -> PodCgroupNames {
+        PodCgroupNames::new(&self.cgroup_root, self.cgroup_driver)
     }
 
     /// The configuration under the names of upstream's KubeletConfiguration.
-    pub(crate) fn published(&self) -> serde_json::Value {
+    pub(crate) fn to_configz(&self) -> serde_json::Value {
         let address = self.server.as_ref().map(|(address, _)| *address);
         let time = |time: std::time::Duration| format!("{}s", time.as_secs());
         let endpoint = self.runtime_endpoint.as_ref().map(|path| format!("unix://{}", path.display()));
@@ -279,7 +279,7 @@ impl Config {
             "evictionSoft": self.pressure.eviction_soft(),
             "evictionPressureTransitionPeriod": time(self.pressure.transition),
             "evictionMaxPodGracePeriod": self.pressure.max_pod_grace.as_secs(),
-            "shutdownGracePeriodByPodPriority": self.shutdown.reported(),
+            "shutdownGracePeriodByPodPriority": self.shutdown.to_configz(),
             "imageGCHighThresholdPercent": self.images.high,
             "imageGCLowThresholdPercent": self.images.low,
             "imageMinimumGCAge": time(self.images.minimum_age),
@@ -287,12 +287,12 @@ impl Config {
             "maxParallelImagePulls": (self.parallel_pulls < usize::MAX).then_some(self.parallel_pulls),
             "imageMaximumGCAge": time(self.images.maximum_age),
         });
-        let basic = api_machinery::patch::merge::apply(&basic, &self.cpu_manager.published());
-        api_machinery::patch::merge::apply(&basic, &self.published_limits())
+        let basic = api_machinery::patch::merge::apply(&basic, &self.cpu_manager.to_configz());
+        api_machinery::patch::merge::apply(&basic, &self.limits_to_configz())
     }
 
     /// The hardening settings and limits. Unset ones are null.
-    fn published_limits(&self) -> serde_json::Value {
+    fn limits_to_configz(&self) -> serde_json::Value {
         let timing = &self.timing;
         let time = crate::lifecycle::go_duration;
         serde_json::json!({

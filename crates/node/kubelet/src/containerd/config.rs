@@ -42,7 +42,7 @@ impl Layout {
 
     /// Its configuration file.
     #[must_use]
-    pub fn config(&self) -> PathBuf {
+    pub fn config_file(&self) -> PathBuf {
         self.directory.join("config.toml")
     }
 
@@ -55,7 +55,7 @@ impl Layout {
     /// The cgroup driver in its configuration file.
     #[must_use]
     pub fn cgroup_driver(&self) -> Driver {
-        let text = std::fs::read_to_string(self.config()).unwrap_or_default();
+        let text = std::fs::read_to_string(self.config_file()).unwrap_or_default();
         if text.contains(SYSTEMD) { Driver::Systemd } else { Driver::Cgroupfs }
     }
 
@@ -67,33 +67,33 @@ impl Layout {
 
     /// The data directory of the `host-local` IPAM plugin.
     #[must_use]
-    pub fn addresses(&self) -> PathBuf {
+    pub fn ipam_dir(&self) -> PathBuf {
         self.directory.with_file_name("cni").join("addresses/skiff")
     }
 
     /// Whether its configuration file names the standard CNI directory, as with another pod network.
     #[must_use]
     pub fn has_external_cni(&self) -> bool {
-        std::fs::read_to_string(self.config())
+        std::fs::read_to_string(self.config_file())
             .is_ok_and(|text| text.contains(crate::network::STANDARD_CONFIG_DIR))
     }
 
     /// The file that identifies its process.
     #[must_use]
-    pub fn identity(&self) -> PathBuf {
+    pub fn pid_file(&self) -> PathBuf {
         self.directory.join("containerd.pid")
     }
 
     /// Its log file.
     #[must_use]
-    pub fn log(&self) -> PathBuf {
+    pub fn log_file(&self) -> PathBuf {
         self.directory.join("containerd.log")
     }
 }
 
 /// The host capabilities that affect containerd's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct HostCapabilities {
     /// Without `CAP_SYS_RESOURCE`, containers whose OOM score is below the kubelet's would not start.
     pub may_lower_oom_score: bool,
     /// `overlayfs`, or `native` where overlay cannot be stacked.
@@ -114,7 +114,7 @@ pub struct Facts {
 
 /// The configuration file's text.
 #[must_use]
-pub fn render(layout: &Layout, facts: &Facts) -> String {
+pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
     let mut text = String::from("# Written by skiff at each start; changes are lost.\nversion = 2\n");
     let mut line = |line: String| writeln!(text, "{line}").expect("writing to a string");
@@ -168,8 +168,8 @@ const DISABLED_PLUGINS: [&str; 5] = [
 mod tests {
     use super::*;
 
-    fn facts() -> Facts {
-        Facts {
+    fn facts() -> HostCapabilities {
+        HostCapabilities {
             may_lower_oom_score: false,
             snapshotter: "overlayfs",
             cni_plugins: "/usr/lib/cni".into(),
@@ -212,7 +212,7 @@ mod tests {
         for (has_bin_dirs, expected) in
             [(false, r#"bin_dir = "/usr/lib/cni""#), (true, r#"bin_dirs = ["/usr/lib/cni"]"#)]
         {
-            let text = render(&layout, &Facts { has_bin_dirs, ..facts() });
+            let text = render(&layout, &HostCapabilities { has_bin_dirs, ..facts() });
             assert_eq!(
                 text.lines().filter(|line| line.starts_with("bin_dir")).collect::<Vec<_>>(),
                 [expected]

@@ -20,22 +20,22 @@ use crate::files;
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
 /// The interval between checks.
-const PAUSE: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Containerd {
     /// Checks for leaked shims periodically, until it is dropped.
     pub async fn clean_up_leaks(&self) {
         loop {
-            if let Err(error) = self.end_lost_shims().await {
+            if let Err(error) = self.kill_leaked_shims().await {
                 // containerd is most likely restarting.
                 debug!(%error, "failed to check for leaked containerd shims");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Kills the shims of containers that containerd does not know, and returns their IDs.
-    pub async fn end_lost_shims(&self) -> Result<Vec<String>, ContainerdError> {
+    pub async fn kill_leaked_shims(&self) -> Result<Vec<String>, ContainerdError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
         let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
@@ -53,7 +53,7 @@ impl Containerd {
                 Err(error) if error.is_not_found() => {
                     warn!(container = id, pid = shim.pid, "killing a leaked containerd shim");
                     // Its containers would outlive it and keep their cgroup busy.
-                    let orphans = children(shim);
+                    let orphans = child_processes(shim);
                     shim.kill().map_err(fail)?;
                     orphans.iter().try_for_each(Identity::kill).map_err(fail)?;
                     leaked.push(id);
@@ -66,7 +66,7 @@ impl Containerd {
 }
 
 /// The init processes of a shim's containers.
-fn children(shim: Identity) -> Vec<Identity> {
+fn child_processes(shim: Identity) -> Vec<Identity> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", shim.pid)).into_iter().flatten().flatten();
     let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
     let pids: Vec<i32> = lists
@@ -76,27 +76,27 @@ fn children(shim: Identity) -> Vec<Identity> {
 }
 
 /// Network namespaces and IP allocations, listed while containerd is down so that none is being created.
-pub(super) struct Networks {
+pub(super) struct SandboxNetworks {
     namespaces: Vec<PathBuf>,
     /// The IPAM plugin's allocation files, and their contents.
     addresses: BTreeMap<PathBuf, String>,
 }
 
-impl Networks {
-    pub(super) fn read(layout: &Layout) -> io::Result<Networks> {
+impl SandboxNetworks {
+    pub(super) fn read(layout: &Layout) -> io::Result<SandboxNetworks> {
         let mut addresses = BTreeMap::new();
-        for path in files::list(&layout.addresses())? {
+        for path in files::list(&layout.ipam_dir())? {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if name.parse::<IpAddr>().is_ok() {
                 let contents = std::fs::read_to_string(&path)?;
                 addresses.insert(path, contents);
             }
         }
-        Ok(Networks { namespaces: files::list(&layout.network_namespaces())?, addresses })
+        Ok(SandboxNetworks { namespaces: files::list(&layout.network_namespaces())?, addresses })
     }
 
     /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
-    pub(super) async fn release(self, client: &cri::Client) -> Result<(), ContainerdError> {
+    pub(super) async fn release_leaked(self, client: &cri::Client) -> Result<(), ContainerdError> {
         let mut used = Vec::new();
         for process in process::all().map_err(ContainerdError::file(Path::new("/proc")))? {
             used.extend(

@@ -31,19 +31,19 @@ pub(crate) struct ContainerdManager {
 
 impl ContainerdManager {
     pub async fn run(self, shutdown: CancellationToken) {
-        self.write_network();
+        self.write_cni_config();
         let running = self.start().await;
         let containerd = self.containerd.clone();
         tokio::join!(
             containerd.supervise(running, shutdown),
             containerd.clean_up_leaks(),
-            host::daemon_log::keep_rotating(containerd.layout.log()),
-            self.provide_images(),
-            self.provide_network()
+            host::daemon_log::keep_rotating(containerd.layout.log_file()),
+            self.import_images(),
+            self.sync_cni_config()
         );
     }
 
-    async fn provide_images(&self) {
+    async fn import_images(&self) {
         let Containerd { layout, facts, .. } = &self.containerd;
         let loader = ImageLoader::Ctr {
             socket: layout.socket.clone(),
@@ -52,20 +52,20 @@ impl ContainerdManager {
         // Beside containerd's data, so that both are removed together.
         let record = Some(layout.directory.join("imported"));
         let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());
-        self.until_pause_image().await;
+        self.import_pause_image_with_retries().await;
         archives.run(&self.ready, &self.workers).await;
     }
 
     /// Keeps the CNI configuration up to date.
-    async fn provide_network(&self) {
+    async fn sync_cni_config(&self) {
         let mut pod_cidr = self.pod_cidr.clone();
         while pod_cidr.changed().await.is_ok() {
-            self.write_network();
+            self.write_cni_config();
             self.workers.raise_all(Signal::RuntimeRecovered);
         }
     }
 
-    fn write_network(&self) {
+    fn write_cni_config(&self) {
         let Some(pod_cidr) = self.pod_cidr.borrow().clone().filter(|_| !self.external_cni) else { return };
         let addresses = self.paths.ipam_dir();
         if let Err(error) =
@@ -78,7 +78,7 @@ impl ContainerdManager {
     async fn start(&self) -> Identity {
         let mut backoff = RETRY;
         loop {
-            match self.containerd.ensure().await {
+            match self.containerd.ensure_running().await {
                 Ok(identity) => return identity,
                 Err(error) => tracing::error!(%error, "failed to start containerd; retrying"),
             }
@@ -86,7 +86,7 @@ impl ContainerdManager {
         }
     }
 
-    async fn until_pause_image(&self) {
+    async fn import_pause_image_with_retries(&self) {
         let client = cri::Client::new(&self.containerd.layout().socket);
         let mut backoff = RETRY;
         while let Err(error) = self.containerd.ensure_pause_image(&client, &LinuxRunner).await {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use transport::retry::Backoff;
 
-pub use config::{Facts, Layout};
+pub use config::{HostCapabilities, Layout};
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::containerd_config::ContainerdAdditions;
@@ -78,7 +78,7 @@ impl ContainerdError {
 #[derive(Debug, Clone)]
 pub struct Containerd {
     layout: Layout,
-    facts: Facts,
+    facts: HostCapabilities,
     program: PathBuf,
     additions: ContainerdAdditions,
     keeps_configuration: bool,
@@ -105,7 +105,7 @@ impl Containerd {
         let pools = host::kernel_features::huge_pages()
             .map_err(ContainerdError::file(Path::new("/sys/kernel/mm/hugepages")))?;
         let huge_pages = pools.values().any(|bytes| *bytes > 0);
-        let facts = Facts {
+        let facts = HostCapabilities {
             may_lower_oom_score,
             snapshotter,
             cni_plugins,
@@ -126,7 +126,7 @@ impl Containerd {
 
     /// Sets the cgroup driver.
     #[must_use]
-    pub fn with_cgroups_by(mut self, driver: Driver) -> Self {
+    pub fn with_cgroup_driver(mut self, driver: Driver) -> Self {
         self.facts.cgroup_driver = driver;
         self
     }
@@ -149,7 +149,7 @@ impl Containerd {
     /// Keeps the configuration of the last start, if there is one. It defines the runtimes of the existing containers.
     #[must_use]
     pub fn with_existing_configuration(mut self) -> Self {
-        self.keeps_configuration = self.layout.config().is_file();
+        self.keeps_configuration = self.layout.config_file().is_file();
         self
     }
 
@@ -160,21 +160,21 @@ impl Containerd {
     }
 
     /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
-    pub async fn ensure(&self) -> Result<Identity, ContainerdError> {
-        let current = std::fs::read_to_string(self.layout.config()).unwrap_or_default();
+    pub async fn ensure_running(&self) -> Result<Identity, ContainerdError> {
+        let current = std::fs::read_to_string(self.layout.config_file()).unwrap_or_default();
         let desired = if self.keeps_configuration {
             current.clone()
         } else {
             self.write_registry_hosts()?;
             // A program that cannot be run is reported when it is started. It must not cost the running containerd.
             let has_bin_dirs = self.has_bin_dirs().await.unwrap_or_else(|_| current.contains("bin_dirs"));
-            let facts = Facts { has_bin_dirs, ..self.facts.clone() };
+            let facts = HostCapabilities { has_bin_dirs, ..self.facts.clone() };
             self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts())
         };
-        if let Some(running) = self.running().await? {
+        if let Some(running) = self.find_running_process().await? {
             if current == desired && (self.keeps_configuration || proxy::is_current(running.pid)) {
                 info!(pid = running.pid, "adopted the running containerd");
-                self.remember(running)?;
+                self.write_pid_file(running)?;
                 self.wait_ready(running).await?;
                 return Ok(running);
             }
@@ -182,7 +182,7 @@ impl Containerd {
             info!(pid = running.pid, "containerd's configuration changed, restarting it");
             self.stop(running).await?;
         }
-        self.write(&self.layout.config(), desired.as_bytes())?;
+        self.write(&self.layout.config_file(), desired.as_bytes())?;
         self.start().await
     }
 
@@ -228,7 +228,7 @@ impl Containerd {
                     () = shutdown.cancelled() => return,
                     () = backoff.wait() => {}
                 }
-                match self.ensure().await {
+                match self.ensure_running().await {
                     Ok(identity) => break identity,
                     Err(error) => warn!(%error, "failed to start containerd; retrying"),
                 }
@@ -238,7 +238,7 @@ impl Containerd {
 
     /// Stops containerd; containers keep running.
     pub async fn stop(&self, running: Identity) -> Result<(), ContainerdError> {
-        let fail = |cause| ContainerdError::File { path: self.layout.identity(), cause };
+        let fail = |cause| ContainerdError::File { path: self.layout.pid_file(), cause };
         running.terminate().map_err(fail)?;
         if let Ok(result) = tokio::time::timeout(STOP_TIMEOUT, running.exited()).await {
             return result.map_err(fail);
@@ -249,26 +249,26 @@ impl Containerd {
 
     async fn start(&self) -> Result<Identity, ContainerdError> {
         self.remove_stale_socket()?;
-        let networks = leaks::Networks::read(&self.layout)
+        let networks = leaks::SandboxNetworks::read(&self.layout)
             .map_err(|cause| ContainerdError::File { path: self.layout.directory.clone(), cause })?;
-        let mut daemon = Daemon::new(&self.program, self.layout.log())
-            .args(["--config".into(), self.layout.config().into_os_string()])
+        let mut daemon = Daemon::new(&self.program, self.layout.log_file())
+            .args(["--config".into(), self.layout.config_file().into_os_string()])
             .args(["--log-level", "warn"]);
-        for (name, value) in proxy::wanted() {
+        for (name, value) in proxy::desired_variables() {
             daemon = daemon.env(name, value);
         }
         let identity = daemon.spawn()?;
-        self.remember(identity)?;
+        self.write_pid_file(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
         self.wait_ready(identity).await?;
-        if let Err(error) = networks.release(&cri::Client::new(&self.layout.socket)).await {
+        if let Err(error) = networks.release_leaked(&cri::Client::new(&self.layout.socket)).await {
             warn!(%error, "failed to clean up the network state of the previous containerd");
         }
         Ok(identity)
     }
 
     /// The process that serves the socket, or is starting up to.
-    async fn running(&self) -> Result<Option<Identity>, ContainerdError> {
+    async fn find_running_process(&self) -> Result<Option<Identity>, ContainerdError> {
         if let Ok(stream) = UnixStream::connect(&self.layout.socket).await {
             let peer = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Identity::of);
             let Some(peer) = peer else { return Ok(None) };
@@ -278,12 +278,12 @@ impl Containerd {
                 Err(ContainerdError::SocketInUse(peer.arguments().join(" ")))
             };
         }
-        let recorded = Identity::read(&self.layout.identity());
+        let recorded = Identity::read(&self.layout.pid_file());
         Ok(recorded.filter(|identity| identity.alive() && self.is_ours(identity)))
     }
 
     fn is_ours(&self, process: &Identity) -> bool {
-        let config = self.layout.config();
+        let config = self.layout.config_file();
         process.arguments().iter().any(|argument| Path::new(argument) == config)
     }
 
@@ -292,7 +292,7 @@ impl Containerd {
         let client = cri::Client::new(&self.layout.socket);
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let reason = match ready(&client).await {
+            let reason = match check_runtime_ready(&client).await {
                 Ok(()) => return Ok(()),
                 Err(error) => error.to_string(),
             };
@@ -300,15 +300,15 @@ impl Containerd {
             if gone || Instant::now() >= deadline {
                 let reason = if gone { "it ended".to_owned() } else { reason };
                 let socket = self.layout.socket.clone();
-                let log = self.layout.log();
+                let log = self.layout.log_file();
                 return Err(ContainerdError::NotResponding { socket, reason, log });
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn remember(&self, identity: Identity) -> Result<(), ContainerdError> {
-        self.write(&self.layout.identity(), identity.to_string().as_bytes())
+    fn write_pid_file(&self, identity: Identity) -> Result<(), ContainerdError> {
+        self.write(&self.layout.pid_file(), identity.to_string().as_bytes())
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), ContainerdError> {
@@ -351,7 +351,7 @@ impl Containerd {
 }
 
 /// Succeeds if the runtime reports `RuntimeReady`.
-async fn ready(client: &cri::Client) -> Result<(), cri::Error> {
+async fn check_runtime_ready(client: &cri::Client) -> Result<(), cri::Error> {
     client.version(VersionRequest::default()).await?;
     let status = client.status(StatusRequest { verbose: false }).await?.status.unwrap_or_default();
     let condition = status.conditions.into_iter().find(|condition| condition.r#type == "RuntimeReady");

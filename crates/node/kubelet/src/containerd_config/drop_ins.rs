@@ -9,7 +9,7 @@ use host::process::{Command, LinuxRunner, ProcessError, Runner as _};
 use small_code::CollectBTree;
 
 use super::input::read_text;
-use super::toml_text::{self, CRI, Document, Key, dotted};
+use super::toml_text::{self, CRI, Document, Key, dotted_key};
 
 /// Where k3s has them, below the data directory.
 const PARENT: &str = "agent/etc/containerd";
@@ -47,7 +47,7 @@ pub(super) struct DropInSetting {
 
 impl fmt::Display for DropInSetting {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: line {}: {}", self.file.display(), self.line, dotted(&self.key))
+        write!(formatter, "{}: line {}: {}", self.file.display(), self.line, dotted_key(&self.key))
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) fn cgroup_driver_keys(document: &Document) -> BTreeSet<Key> {
         .collect_btree()
 }
 
-fn files(data_dir: &Path) -> Result<Vec<PathBuf>> {
+fn list_drop_in_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for directory in DIRECTORIES.map(|name| data_dir.join(PARENT).join(name)) {
         let found = crate::files::list(&directory).with_context(|| directory.display().to_string())?;
@@ -107,7 +107,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
         );
     }
     let mut settings = Vec::new();
-    for file in files(data_dir)? {
+    for file in list_drop_in_files(data_dir)? {
         let parsed = read_text(&file).and_then(|text| toml_text::parse(&text));
         for setting in parsed.with_context(|| file.display().to_string())? {
             let mut setting = DropInSetting {
@@ -123,18 +123,18 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
             if setting.key.len() > 2 && setting.key[..2] == ["plugins", "io.containerd.cri.v1.runtime"] {
                 setting.key[1] = CRI.to_owned();
             }
-            if let Some(reason) = refusal(&setting.key) {
+            if let Some(reason) = why_forbidden(&setting.key) {
                 bail!("{setting}: {reason}");
             }
             settings.push(setting);
             ensure!(settings.len() <= MAX_SETTINGS, "{}: more than {MAX_SETTINGS} settings", file.display());
         }
     }
-    check_together(&settings)?;
+    check_consistency(&settings)?;
     Ok(settings)
 }
 
-fn refusal(key: &[String]) -> Option<String> {
+fn why_forbidden(key: &[String]) -> Option<String> {
     let parts: Vec<&str> = key.iter().map(String::as_str).collect();
     let cri = in_cri(key).unwrap_or_default();
     let overlaps = |key: &[&str], reserved: &[&str]| {
@@ -163,7 +163,7 @@ fn refusal(key: &[String]) -> Option<String> {
 }
 
 /// Checks what containerd would only refuse once the running one has been stopped.
-fn check_together(settings: &[DropInSetting]) -> Result<()> {
+fn check_consistency(settings: &[DropInSetting]) -> Result<()> {
     let is_defined = |name: &str| {
         let key = runtime_key(name, &["runtime_type"]);
         name == "runc" || settings.iter().any(|setting| setting.key == key)
@@ -193,14 +193,15 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
     if settings.is_empty() {
         return Ok(Vec::new());
     }
-    let known = match dump(settings, program).await? {
+    let known = match dump_config(settings, program).await? {
         ConfigDump::Accepted(text) => {
             toml_text::parse(&text).map_err(|error| anyhow!("containerd config dump: {error}"))?
         }
         ConfigDump::Rejected { message } => {
             // Its messages do not name the setting.
             for setting in settings {
-                if let ConfigDump::Rejected { message } = dump(std::slice::from_ref(setting), program).await?
+                if let ConfigDump::Rejected { message } =
+                    dump_config(std::slice::from_ref(setting), program).await?
                 {
                     bail!("{setting}: {message}");
                 }
@@ -224,7 +225,7 @@ enum ConfigDump {
 }
 
 /// Runs `containerd config dump` on a file with only these settings.
-async fn dump(settings: &[DropInSetting], program: &Path) -> Result<ConfigDump> {
+async fn dump_config(settings: &[DropInSetting], program: &Path) -> Result<ConfigDump> {
     let mut document: Document =
         settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect_btree();
     document.insert(vec!["version".to_owned()], "2".to_owned());

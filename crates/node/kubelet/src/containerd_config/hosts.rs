@@ -28,7 +28,7 @@ pub(super) fn render(registries: &Registries, mirrors_only: bool) -> BTreeMap<St
 
 /// containerd tries each `[host]` in order, and then the server that the top level describes.
 fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> String {
-    let mirror = registries.mirrors.get(registry).or_else(|| registries.mirrors.get(&wildcard()));
+    let mirror = registries.mirrors.get(registry).or_else(|| registries.mirrors.get(&wildcard_host()));
     let mut mirrors: Vec<&Endpoint> = Vec::new();
     for endpoint in mirror.into_iter().flat_map(|mirror| &mirror.endpoint) {
         if !mirrors.contains(&endpoint) {
@@ -40,7 +40,9 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
     let tls = tls_of(registries, registry);
     let has_certificates = tls.is_some_and(|tls| tls.has_ca() || tls.has_client_certificate());
     match last {
-        Some(last) => text += &format!("server = {}\n{}", url(last), endpoint_settings(registries, last)),
+        Some(last) => {
+            text += &format!("server = {}\n{}", quoted_url(last), endpoint_settings(registries, last))
+        }
         // Certificates are pointless over the plain HTTP that containerd would choose.
         None if registry.defaults_to_http() && has_certificates => {
             text += &format!("server = \"https://{}\"\n{}", registry.authority(), tls_settings(tls));
@@ -50,21 +52,21 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
     // containerd 1.6 ignores a file without this table.
     text += "[host]\n";
     for mirror in mirrors {
-        text += &format!("[host.{}]\n{}", url(mirror), endpoint_settings(registries, mirror));
+        text += &format!("[host.{}]\n{}", quoted_url(mirror), endpoint_settings(registries, mirror));
     }
     text
 }
 
-fn wildcard() -> Host {
+fn wildcard_host() -> Host {
     Host(WILDCARD.to_owned())
 }
 
 fn tls_of<'a>(registries: &'a Registries, host: &Host) -> Option<&'a Tls> {
     let tls = |host: &Host| registries.configs.get(host)?.tls.as_ref();
-    tls(host).or_else(|| tls(&wildcard()))
+    tls(host).or_else(|| tls(&wildcard_host()))
 }
 
-fn url(endpoint: &Endpoint) -> String {
+fn quoted_url(endpoint: &Endpoint) -> String {
     let scheme = if endpoint.is_https { "https" } else { "http" };
     quote(&format!("{scheme}://{}{}", endpoint.host.authority(), endpoint.path))
 }
@@ -92,7 +94,7 @@ fn tls_settings(tls: Option<&Tls>) -> String {
 }
 
 /// The settings that give each host its credentials. containerd sends them to that host only.
-pub(super) fn credentials(registries: &Registries) -> Document {
+pub(super) fn credential_settings(registries: &Registries) -> Document {
     let mut settings = Document::new();
     for (host, config) in &registries.configs {
         let Some(auth) = &config.auth else { continue };

@@ -52,7 +52,7 @@ impl ContainerdAdditions {
         if let Some(path) = registries {
             let registries = Registries::read(path).with_context(|| path.display().to_string())?;
             additions.hosts = hosts::render(&registries, mirrors_only);
-            additions.credentials = hosts::credentials(&registries);
+            additions.credentials = hosts::credential_settings(&registries);
             let rules = registries.mirrors.into_iter().map(|(host, mirror)| (host.0, mirror.rewrite));
             additions.rewrites = Rewrites { rules: rules.collect_btree(), mirrors_only };
         }
@@ -102,7 +102,7 @@ impl ContainerdAdditions {
         for key in drop_ins::cgroup_driver_keys(&merged) {
             let previous = merged.insert(key.clone(), systemd.clone());
             if previous.is_some_and(|previous| previous != systemd) {
-                let key = toml_text::dotted(&key);
+                let key = toml_text::dotted_key(&key);
                 tracing::warn!(key, "overriding a containerd drop-in to match the kubelet's cgroupDriver");
             }
         }

@@ -36,7 +36,11 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Setting>> {
             key.push(name.get_ref().to_string());
             match value.get_ref() {
                 DeValue::Table(table) => tables.push((key, table)),
-                value => settings.push(Setting { key, value: inline(value), line: line(name.span().start) }),
+                value => settings.push(Setting {
+                    key,
+                    value: format_inline_value(value),
+                    line: line(name.span().start),
+                }),
             }
         }
     }
@@ -44,7 +48,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Setting>> {
     Ok(settings)
 }
 
-fn inline(value: &DeValue<'_>) -> String {
+fn format_inline_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => quote(text),
         DeValue::Integer(number) => number.to_string(),
@@ -52,11 +56,13 @@ fn inline(value: &DeValue<'_>) -> String {
         DeValue::Boolean(value) => value.to_string(),
         DeValue::Datetime(time) => time.to_string(),
         DeValue::Array(items) => {
-            let items: Vec<_> = items.iter().map(|item| inline(item.get_ref())).collect();
+            let items: Vec<_> = items.iter().map(|item| format_inline_value(item.get_ref())).collect();
             format!("[{}]", items.join(", "))
         }
         DeValue::Table(table) => {
-            let entries = table.iter().map(|(key, value)| (name(key.get_ref()), inline(value.get_ref())));
+            let entries = table
+                .iter()
+                .map(|(key, value)| (format_key_part(key.get_ref()), format_inline_value(value.get_ref())));
             let entries: Vec<_> = entries.map(|(key, value)| format!("{key} = {value}")).collect();
             format!("{{{}}}", entries.join(", "))
         }
@@ -68,21 +74,22 @@ pub(super) fn render(document: &Document) -> String {
     let mut tables: BTreeMap<&[String], String> = BTreeMap::new();
     for (key, value) in document {
         let Some((last, table)) = key.split_last() else { continue };
-        writeln!(tables.entry(table).or_default(), "{} = {value}", name(last)).expect("writing to a string");
+        writeln!(tables.entry(table).or_default(), "{} = {value}", format_key_part(last))
+            .expect("writing to a string");
     }
     let section = |(table, lines): (&[String], String)| match table {
         [] => lines,
-        _ => format!("[{}]\n{lines}", dotted(table)),
+        _ => format!("[{}]\n{lines}", dotted_key(table)),
     };
     tables.into_iter().map(section).collect()
 }
 
 /// A key as it is written in a table header.
-pub(super) fn dotted(key: &[String]) -> String {
-    key.iter().map(|part| name(part)).collect::<Vec<_>>().join(".")
+pub(super) fn dotted_key(key: &[String]) -> String {
+    key.iter().map(|part| format_key_part(part)).collect::<Vec<_>>().join(".")
 }
 
-fn name(text: &str) -> String {
+fn format_key_part(text: &str) -> String {
     let is_bare = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     if is_bare && !text.is_empty() { text.to_owned() } else { quote(text) }
 }

@@ -14,7 +14,7 @@ pub(super) const MAX_DISTRIBUTED_NUMA_NODES: usize = 16;
 /// `count` of the `free` CPUs, in as few groups as possible. There must be enough.
 pub(super) fn take_packed(topology: &Topology, free: &CpuSet, count: usize, align_by_cache: bool) -> CpuSet {
     let mut selection = Selection { topology, free: free.clone(), needed: count };
-    let [outer, inner] = nesting(topology);
+    let [outer, inner] = outer_and_inner_levels(topology);
     selection.take_whole_groups(outer);
     selection.take_whole_groups(inner);
     if align_by_cache {
@@ -29,7 +29,7 @@ pub(super) fn take_packed(topology: &Topology, free: &CpuSet, count: usize, alig
 }
 
 /// Sockets and NUMA nodes, the larger of the two first.
-fn nesting(topology: &Topology) -> [Level; 2] {
+fn outer_and_inner_levels(topology: &Topology) -> [Level; 2] {
     if topology.groups(Level::Socket).len() >= topology.groups(Level::NumaNode).len() {
         [Level::NumaNode, Level::Socket]
     } else {
@@ -51,7 +51,7 @@ impl<'a> Selection<'a> {
 
     /// The groups with free CPUs: in the order of the groups that contain them, and within each the fullest first.
     fn ordered_groups(&self, level: Level) -> Vec<&'a CpuSet> {
-        let [outer, inner] = nesting(self.topology);
+        let [outer, inner] = outer_and_inner_levels(self.topology);
         let parents = match level {
             _ if level == outer => vec![&self.free],
             Level::Socket | Level::NumaNode => self.ordered_groups(outer),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::policy::{Assignments, StaticPolicy, exclusive};
+use super::policy::{Assignments, StaticPolicy, all_exclusive_cpus};
 use crate::cpu_set::CpuSet;
 
 pub(super) const FILE_NAME: &str = "cpu_manager_state";
@@ -120,7 +120,7 @@ impl Checkpoint {
             return Ok(self.entries);
         }
 
-        let reserved_in_use = exclusive(&self.entries).intersection(&policy.reserved);
+        let reserved_in_use = all_exclusive_cpus(&self.entries).intersection(&policy.reserved);
         if !reserved_in_use.is_empty() {
             return Err(CheckpointError::ReservedInUse(reserved_in_use));
         }

@@ -2,7 +2,7 @@
 
 use instrumentation::{Counter, Gauge, KUBELET};
 
-use super::policy::{Assignments, PodCpus, StaticPolicy, exclusive};
+use super::policy::{Assignments, PodCpus, StaticPolicy, all_exclusive_cpus};
 use super::topology::Level;
 
 static PINNING_REQUESTS: Counter<0> = Counter::new(
@@ -76,7 +76,7 @@ fn add_to_counters(policy: &StaticPolicy, allocated: &PodCpus, failures: u64) {
 }
 
 pub(super) fn set_pool_sizes(policy: &StaticPolicy, assignments: &Assignments) {
-    let exclusive = exclusive(assignments);
+    let exclusive = all_exclusive_cpus(assignments);
     SHARED_POOL.with([]).set(policy.allocatable().difference(&exclusive).len() as f64 * 1000.0);
     EXCLUSIVE.with([]).set(exclusive.len() as f64);
     for (node, cpus) in policy.topology.groups(Level::NumaNode) {

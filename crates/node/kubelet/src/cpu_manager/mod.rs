@@ -115,7 +115,7 @@ impl CpuManager {
         if allocated != before {
             metrics::count_allocation(policy, &allocated);
             assignments.insert(uid(pod).to_owned(), allocated);
-            self.publish(policy, &assignments);
+            self.commit_assignments(policy, &assignments);
         }
         Ok(())
     }
@@ -127,7 +127,7 @@ impl CpuManager {
         let before = assignments.len();
         assignments.retain(|uid, _| keep(uid));
         if assignments.len() < before {
-            self.publish(policy, &assignments);
+            self.commit_assignments(policy, &assignments);
         }
     }
 
@@ -136,7 +136,7 @@ impl CpuManager {
     }
 
     /// Records changed assignments. A full disk must not fail pods, so a failed write is only repeated at the next change.
-    fn publish(&self, policy: &StaticPolicy, assignments: &Assignments) {
+    fn commit_assignments(&self, policy: &StaticPolicy, assignments: &Assignments) {
         if let Err(error) = Checkpoint::new(policy, assignments).write(&self.checkpoint_path) {
             let path = self.checkpoint_path.display();
             tracing::error!(%error, %path, "failed to write the CPU manager checkpoint");
@@ -179,7 +179,7 @@ impl CpuManager {
     }
 
     /// Why a resize is infeasible, if it is: assignments do not change, and a Guaranteed pod's would have to.
-    pub fn refuse_resize(&self, pod: &Pod, granted: &Grants, desired: &Grants) -> Option<String> {
+    pub fn infeasible_resize_message(&self, pod: &Pod, granted: &Grants, desired: &Grants) -> Option<String> {
         self.policy.as_ref()?;
         let request = |grants: &Grants, name: &str| quantity(grants.get(name)?.requests.as_ref(), "cpu");
         let changes_cpu = desired.keys().any(|name| request(granted, name) != request(desired, name));
@@ -197,7 +197,7 @@ impl CpuManager {
     ) {
         let Some(policy) = &self.policy else { return };
         metrics::create_series(policy);
-        self.publish(policy, &self.lock());
+        self.commit_assignments(policy, &self.lock());
         // By container ID.
         let mut applied = BTreeMap::<String, CpuSet>::new();
         loop {

@@ -106,7 +106,7 @@ impl StaticPolicy {
 
     /// The CPUs of all containers without exclusive ones.
     pub fn shared_pool(&self, assignments: &Assignments) -> CpuSet {
-        self.usable().difference(&exclusive(assignments))
+        self.usable().difference(&all_exclusive_cpus(assignments))
     }
 
     /// Chooses the CPUs of all containers of a pod, or of none. Those in `assigned` keep theirs.
@@ -164,7 +164,7 @@ impl StaticPolicy {
 }
 
 /// The CPUs that any container has for itself.
-pub(super) fn exclusive(assignments: &Assignments) -> CpuSet {
+pub(super) fn all_exclusive_cpus(assignments: &Assignments) -> CpuSet {
     assignments.values().flat_map(BTreeMap::values).flat_map(CpuSet::iter).collect()
 }
 

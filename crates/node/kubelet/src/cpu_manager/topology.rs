@@ -56,7 +56,8 @@ impl Topology {
         let mut cpus = Vec::new();
         for cpu in online.iter() {
             let path = devices.join(format!("cpu/cpu{cpu}"));
-            let location = locate(&path, &online).map_err(|cause| TopologyError { path, cause })?;
+            let location =
+                read_cpu_location(&path, &online).map_err(|cause| TopologyError { path, cause })?;
             cpus.push((cpu, location));
         }
         Ok(Self::new(cpus))
@@ -83,7 +84,7 @@ impl Topology {
     }
 }
 
-fn locate(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
+fn read_cpu_location(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
     let siblings = cpu_set::read(&cpu_dir.join("topology/thread_siblings_list"))?.intersection(online);
     let core = siblings.iter().next().ok_or_else(|| io::Error::other("the CPU is in no core"))?;
     // Some virtual machines and ARM boards report the package -1.

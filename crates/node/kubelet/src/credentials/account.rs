@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
 use super::configuration::TokenAttributes;
-use crate::api::{RequestError, request};
+use crate::api::{RequestError, with_request_timeout};
 use crate::pod::{namespace, spec};
 use crate::tokens::{TokenManager, TokenSpec};
 
@@ -38,13 +38,13 @@ pub(super) enum SkipReason {
 
 impl SkipReason {
     /// Whether skipping is the configured behaviour rather than a failure.
-    pub fn is_meant(&self) -> bool {
+    pub fn is_expected(&self) -> bool {
         matches!(self, Self::NoAccount | Self::NoAnnotation(_))
     }
 }
 
 /// The pod's service account. Static pods have none.
-pub(super) async fn account(
+pub(super) async fn fetch_service_account(
     context: &Context,
     tokens: &TokenManager,
     pod: &Pod,
@@ -55,8 +55,8 @@ pub(super) async fn account(
         return if attributes.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
     }
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-    let metadata = request(accounts.get(name)).await.map_err(SkipReason::Unreadable)?.metadata;
-    let annotations = annotations(metadata.annotations.unwrap_or_default(), attributes)?;
+    let metadata = with_request_timeout(accounts.get(name)).await.map_err(SkipReason::Unreadable)?.metadata;
+    let annotations = select_annotations(metadata.annotations.unwrap_or_default(), attributes)?;
     let uid = metadata.uid.unwrap_or_default();
     let audience = attributes.service_account_token_audience.as_str();
     let token = tokens.get(context, pod, TokenSpec { audience, lifetime: None, account: &uid }).await;
@@ -69,7 +69,7 @@ pub(super) async fn account(
     }))
 }
 
-fn annotations(
+fn select_annotations(
     mut annotations: BTreeMap<String, String>,
     attributes: &TokenAttributes,
 ) -> Result<BTreeMap<String, String>, SkipReason> {
@@ -97,7 +97,7 @@ mod tests {
         let tokens = TokenManager::default();
         let requested = async |name: Option<&str>, attributes: Value| {
             let attributes = serde_json::from_value(attributes).expect("attributes");
-            match account(&context, &tokens, &pod("p", name), &attributes).await {
+            match fetch_service_account(&context, &tokens, &pod("p", name), &attributes).await {
                 Ok(Some(found)) => {
                     let configured: Vec<_> = found.annotations.into_values().collect();
                     format!("{} {} {}", found.identity.join("/"), configured.join(","), found.token)

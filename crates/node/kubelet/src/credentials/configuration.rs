@@ -118,7 +118,7 @@ impl TokenAttributes {
         self.require_service_account == Some(true)
     }
 
-    pub fn is_for_token(&self) -> bool {
+    pub fn caches_by_token(&self) -> bool {
         self.cache_type == CACHE_BY_TOKEN
     }
 

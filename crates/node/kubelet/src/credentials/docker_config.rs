@@ -9,7 +9,7 @@ use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
-use super::keyring::{choose, pattern};
+use super::keyring::{matching_credentials, server_pattern};
 use crate::paths::UPSTREAM_ROOT;
 
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -28,11 +28,11 @@ enum Format {
 }
 
 /// A pull secret's credentials for a repository.
-pub(crate) fn of_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
+pub(crate) fn credentials_in_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
     let keys = [(".dockerconfigjson", Format::ConfigJson), (".dockercfg", Format::Legacy)];
     let found = keys.into_iter().find_map(|(key, format)| Some((secret.data.as_ref()?.get(key)?, format)));
     let Some((bytes, format)) = found else { return Vec::new() };
-    parse(&bytes.0, format, repository).unwrap_or_else(|error| {
+    parse_credentials(&bytes.0, format, repository).unwrap_or_else(|error| {
         tracing::warn!(%error, secret = secret.metadata.name, "an image pull secret is not valid JSON");
         Vec::new()
     })
@@ -64,7 +64,7 @@ impl NodeDockerConfig {
     /// Reads the files anew, so that a login needs no restart.
     pub fn credentials(&self, repository: &str) -> Vec<AuthConfig> {
         for (file, format) in &self.files {
-            match std::fs::read(file).and_then(|bytes| Ok(parse(&bytes, *format, repository)?)) {
+            match std::fs::read(file).and_then(|bytes| Ok(parse_credentials(&bytes, *format, repository)?)) {
                 Ok(mut found) => {
                     // With a credential helper the entries are empty, and would hide those of `registries.yaml`.
                     found.retain(|auth| *auth != AuthConfig::default());
@@ -80,18 +80,21 @@ impl NodeDockerConfig {
     }
 }
 
-fn parse(bytes: &[u8], format: Format, repository: &str) -> serde_json::Result<Vec<AuthConfig>> {
+fn parse_credentials(bytes: &[u8], format: Format, repository: &str) -> serde_json::Result<Vec<AuthConfig>> {
     let parsed: Value = serde_json::from_slice(bytes)?;
     let registries = match format {
-        Format::ConfigJson => field(&parsed, "auths"),
+        Format::ConfigJson => field_ignoring_case(&parsed, "auths"),
         Format::Legacy => Some(&parsed),
     };
     let entries = registries.and_then(Value::as_object).into_iter().flatten();
-    Ok(choose(entries.map(|(server, entry)| (pattern(server), auth_config(entry))), repository))
+    Ok(matching_credentials(
+        entries.map(|(server, entry)| (server_pattern(server), auth_config(entry))),
+        repository,
+    ))
 }
 
 /// Go matches field names in any case.
-fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let mut fields = object.as_object()?.iter();
     object
         .get(name)
@@ -100,7 +103,8 @@ fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 
 /// The server address is left empty: runtimes compare it with the host that they contact, which may be a mirror.
 fn auth_config(entry: &Value) -> AuthConfig {
-    let text = |name: &str| field(entry, name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let text =
+        |name: &str| field_ignoring_case(entry, name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let mut config = AuthConfig {
         username: text("username"),
         password: text("password"),
@@ -134,7 +138,8 @@ mod tests {
             json!({"username": "stale", "password": "old", "auth": "Z29vZDp3b3Jkcw=="}),
         ] {
             let file = json!({"Auths": {"r.example": entry}}).to_string();
-            let found = parse(file.as_bytes(), Format::ConfigJson, "r.example/app").expect("JSON");
+            let found =
+                parse_credentials(file.as_bytes(), Format::ConfigJson, "r.example/app").expect("JSON");
             assert_eq!(
                 (found[0].username.as_str(), found[0].password.as_str()),
                 ("good", "words"),

@@ -9,7 +9,7 @@ const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_LEGACY_KEY: &str = "index.docker.io";
 
 /// The full name of an image's repository, without tag and digest: `docker.io/library/nginx` for `nginx:1`.
-pub(crate) fn repository(image: &str) -> String {
+pub(crate) fn repository_of(image: &str) -> String {
     let name = image.split_once('@').map_or(image, |(name, _)| name);
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
@@ -21,34 +21,34 @@ pub(crate) fn repository(image: &str) -> String {
     format!("{host}/{official}{path}")
 }
 
-pub(super) fn registry(repository: &str) -> &str {
+pub(super) fn registry_of(repository: &str) -> &str {
     repository.split_once('/').map_or(repository, |(host, _)| host)
 }
 
 /// Whether a pattern such as `*.example.com:5000/team` matches a repository: each host label may have wildcards, the
 /// port must be equal, and the path is a prefix.
-pub(super) fn means(pattern: &str, repository: &str) -> bool {
-    let (host, path) = split(pattern);
-    let (image_host, image_path) = split(repository);
+pub(super) fn pattern_matches(pattern: &str, repository: &str) -> bool {
+    let (host, path) = split_host_and_path(pattern);
+    let (image_host, image_path) = split_host_and_path(repository);
     if host == DOCKER_HUB_LEGACY_KEY && image_host == DOCKER_HUB {
         return image_path.starts_with(path);
     }
-    let (name, pattern_port) = port(host);
-    let (image_name, image_port) = port(image_host);
+    let (name, pattern_port) = split_port(host);
+    let (image_name, image_port) = split_port(image_host);
     pattern_port == image_port
         && image_path.starts_with(path)
         && name.split('.').count() == image_name.split('.').count()
         && name
             .split('.')
             .zip(image_name.split('.'))
-            .all(|(label, image_label)| fits(label.as_bytes(), image_label.as_bytes()))
+            .all(|(label, image_label)| glob_matches(label.as_bytes(), image_label.as_bytes()))
 }
 
-fn split(name: &str) -> (&str, &str) {
+fn split_host_and_path(name: &str) -> (&str, &str) {
     name.find('/').map_or((name, ""), |slash| name.split_at(slash))
 }
 
-fn port(host: &str) -> (&str, Option<&str>) {
+fn split_port(host: &str) -> (&str, Option<&str>) {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => (name, Some(port)),
         _ => (host, None),
@@ -56,7 +56,7 @@ fn port(host: &str) -> (&str, Option<&str>) {
 }
 
 /// Glob matching: `*` matches any text and `?` one character.
-fn fits(pattern: &[u8], text: &[u8]) -> bool {
+fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
     let mut pattern_index = 0;
     let mut text_index = 0;
     // Where to resume if the text after the last `*` does not match.
@@ -83,19 +83,20 @@ fn fits(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// The credentials that match a repository, the most specific pattern first.
-pub(super) fn choose(
+pub(super) fn matching_credentials(
     all: impl IntoIterator<Item = (String, AuthConfig)>,
     repository: &str,
 ) -> Vec<AuthConfig> {
-    let mut found: Vec<_> = all.into_iter().filter(|(pattern, _)| means(pattern, repository)).collect();
+    let mut found: Vec<_> =
+        all.into_iter().filter(|(pattern, _)| pattern_matches(pattern, repository)).collect();
     found.stable_sort_by(|(one, _), (other, _)| other.cmp(one));
     found.into_iter().map(|(_, auth)| auth).collect()
 }
 
 /// The pattern for a server name in a pull secret. Scheme and API version are ignored.
-pub(super) fn pattern(server: &str) -> String {
+pub(super) fn server_pattern(server: &str) -> String {
     let plain = server.trim_start_matches("https://").trim_start_matches("http://");
-    let (host, path) = split(plain);
+    let (host, path) = split_host_and_path(plain);
     let path = ["/v1", "/v2"]
         .into_iter()
         .find_map(|version| {
@@ -111,7 +112,7 @@ mod tests {
     use k8s_openapi::api::core::v1::Secret;
 
     use super::*;
-    use crate::credentials::of_secret;
+    use crate::credentials::credentials_in_secret;
 
     #[test]
     fn repositories_have_their_full_names() {
@@ -123,7 +124,7 @@ mod tests {
             ("a.example:5000/team/app:1", "a.example:5000/team/app"),
             ("localhost/app@sha256:00", "localhost/app"),
         ] {
-            assert_eq!(repository(image), full, "{image}");
+            assert_eq!(repository_of(image), full, "{image}");
         }
     }
 
@@ -149,10 +150,10 @@ mod tests {
             ("a?.x", "a.x/app"),
         ];
         for (pattern, repository) in yes {
-            assert!(means(pattern, repository), "{pattern} {repository}");
+            assert!(pattern_matches(pattern, repository), "{pattern} {repository}");
         }
         for (pattern, repository) in no {
-            assert!(!means(pattern, repository), "{pattern} {repository}");
+            assert!(!pattern_matches(pattern, repository), "{pattern} {repository}");
         }
     }
 
@@ -163,7 +164,7 @@ mod tests {
         let data = [(".dockerconfigjson".to_owned(), ByteString(json.as_bytes().to_vec()))];
         let secret = Secret { data: Some(data.into()), ..Secret::default() };
         let users = |image: &str| {
-            let found = of_secret(&secret, &repository(image));
+            let found = credentials_in_secret(&secret, &repository_of(image));
             found.into_iter().map(|auth| auth.username).collect::<Vec<_>>()
         };
         assert_eq!(users("a.example/team/app:1"), ["t", "u"]);

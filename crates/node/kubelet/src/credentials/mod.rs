@@ -9,8 +9,8 @@ mod provider;
 use cri::messages::AuthConfig;
 
 pub use configuration::ProviderConfiguration;
-pub(crate) use docker_config::{NodeDockerConfig, of_secret};
-pub(crate) use keyring::repository;
+pub(crate) use docker_config::{NodeDockerConfig, credentials_in_secret};
+pub(crate) use keyring::repository_of;
 pub(crate) use provider::CredentialProviders;
 pub use provider::Provider;
 

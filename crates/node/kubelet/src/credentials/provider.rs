@@ -20,7 +20,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use small_code::CollectBTree;
 
-use super::account::{Account, account};
+use super::account::{Account, fetch_service_account};
 use super::configuration::{ProviderConfiguration, validate};
 use super::{Credentials, keyring};
 use crate::tokens::TokenManager;
@@ -42,7 +42,7 @@ pub struct Provider {
 
 impl Provider {
     /// The configured plugins, whose executables are in `directory`.
-    pub fn all(list: &[ProviderConfiguration], directory: &Path) -> anyhow::Result<Vec<Provider>> {
+    pub fn load_all(list: &[ProviderConfiguration], directory: &Path) -> anyhow::Result<Vec<Provider>> {
         let errors = validate(list).into_vec();
         if !errors.is_empty() {
             bail!(aggregate(&errors));
@@ -94,7 +94,7 @@ impl Provider {
         }
         let returns_token =
             |account: &Account| response.auth.values().any(|login| login.password == account.token);
-        if !self.is_for_token() && account.is_some_and(returns_token) {
+        if !self.caches_by_token() && account.is_some_and(returns_token) {
             // It would be cached for other pods, and beyond the token's expiry.
             bail!(
                 "the service account token was returned as the password, which is not allowed when the \
@@ -104,16 +104,16 @@ impl Provider {
         Ok(response)
     }
 
-    fn is_for_token(&self) -> bool {
-        self.config.token_attributes.as_ref().is_some_and(|attributes| attributes.is_for_token())
+    fn caches_by_token(&self) -> bool {
+        self.config.token_attributes.as_ref().is_some_and(|attributes| attributes.caches_by_token())
     }
 
     /// The service account part of the cache key, and the latest expiry of the entry.
-    fn holder(&self, account: Option<&Account>) -> (String, Timestamp) {
+    fn account_key_and_expiry(&self, account: Option<&Account>) -> (String, Timestamp) {
         let Some(account) = account else { return (String::new(), Timestamp::MAX) };
         let identity = &account.identity;
         let annotations = &account.annotations;
-        if self.is_for_token() {
+        if self.caches_by_token() {
             let token = format!("{:x}", Sha256::digest(&account.token));
             return (json!([identity, annotations, token]).to_string(), account.renew_at);
         }
@@ -145,7 +145,7 @@ impl CacheKeyType {
     fn key(self, repository: &str) -> String {
         match self {
             Self::Image => repository.to_owned(),
-            Self::Registry => keyring::registry(repository).to_owned(),
+            Self::Registry => keyring::registry_of(repository).to_owned(),
             // This cannot collide with a registry, whose name has a dot or a port, or is `localhost`.
             Self::Global => "global".to_owned(),
         }
@@ -197,15 +197,20 @@ impl CredentialProviders {
     ) -> Vec<Credentials> {
         let mut credentials = Vec::new();
         for (provider, cache) in &self.all {
-            if !provider.config.match_images.iter().any(|pattern| keyring::means(pattern, repository)) {
+            if !provider
+                .config
+                .match_images
+                .iter()
+                .any(|pattern| keyring::pattern_matches(pattern, repository))
+            {
                 continue;
             }
             let program = provider.program.display();
             let account = match &provider.config.token_attributes {
                 None => None,
-                Some(attributes) => match account(context, tokens, pod, attributes).await {
+                Some(attributes) => match fetch_service_account(context, tokens, pod, attributes).await {
                     Ok(account) => account,
-                    Err(reason) if reason.is_meant() => {
+                    Err(reason) if reason.is_expected() => {
                         tracing::debug!(%program, repository, %reason, "skipping credential provider");
                         continue;
                     }
@@ -216,7 +221,7 @@ impl CredentialProviders {
                 },
             };
             let now = context.clock.now();
-            match self.logins(provider, cache, repository, account.as_ref(), now).await {
+            match self.get_or_fetch_logins(provider, cache, repository, account.as_ref(), now).await {
                 Ok(logins) => {
                     let holder =
                         account.map(|account| format!("serviceaccount {}", account.identity.join("/")));
@@ -232,7 +237,7 @@ impl CredentialProviders {
     }
 
     /// A plugin's credentials, from the cache if they have not expired.
-    async fn logins(
+    async fn get_or_fetch_logins(
         &self,
         provider: &Provider,
         cache: &Mutex<Cache>,
@@ -240,8 +245,8 @@ impl CredentialProviders {
         account: Option<&Account>,
         now: Timestamp,
     ) -> anyhow::Result<Vec<AuthConfig>> {
-        let (holder, latest_expiry) = provider.holder(account);
-        let logins = match cached(cache, repository, &holder, now) {
+        let (holder, latest_expiry) = provider.account_key_and_expiry(account);
+        let logins = match cached_logins(cache, repository, &holder, now) {
             Some(logins) => logins,
             None => {
                 let response = provider.send_request(self.runner.as_ref(), repository, account).await?;
@@ -266,12 +271,13 @@ impl CredentialProviders {
             ..AuthConfig::default()
         };
         // Plugins name registries as Docker's configuration does, with a scheme too.
-        let logins = logins.into_iter().map(|(server, login)| (keyring::pattern(&server), auth(login)));
-        Ok(keyring::choose(logins, repository))
+        let logins =
+            logins.into_iter().map(|(server, login)| (keyring::server_pattern(&server), auth(login)));
+        Ok(keyring::matching_credentials(logins, repository))
     }
 }
 
-fn cached(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
+fn cached_logins(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
     let cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
     let kinds = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
     let keys = kinds.iter().map(|kind| CacheKey { scope: kind.key(repository), account: holder.to_owned() });
@@ -317,7 +323,7 @@ mod tests {
             "apiVersion": VERSIONS[0], "args": ["get", "-v"], "env": [{"name": "REGION", "value": "north"}]});
         let item = api_machinery::patch::merge::apply(&item, change);
         let item: ProviderConfiguration = serde_json::from_value(item)?;
-        Provider::all(&[item], directory.path())
+        Provider::load_all(&[item], directory.path())
     }
 
     /// A node with one plugin.

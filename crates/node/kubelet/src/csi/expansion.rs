@@ -22,7 +22,7 @@ use super::calls::is_final;
 use super::messages::{CapacityRange, EXPAND_VOLUME, NodeExpandVolumeRequest, NodeExpandVolumeResponse};
 use super::records::PodVolume;
 use super::source::CsiVolume;
-use crate::api::request;
+use crate::api::with_request_timeout;
 
 const PENDING: &str = "NodeResizePending";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
@@ -33,17 +33,17 @@ const RESIZE_CONDITIONS: [&str; 4] =
 /// Set on a PVC by the resizer if the driver needs no call on the nodes.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 
-fn storage(amounts: Option<&BTreeMap<String, QuantityText>>) -> Option<Quantity> {
+fn storage_quantity(amounts: Option<&BTreeMap<String, QuantityText>>) -> Option<Quantity> {
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
 /// The PVC's `status.capacity`.
 pub(super) fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
-    storage(claim.status.as_ref()?.capacity.as_ref())
+    storage_quantity(claim.status.as_ref()?.capacity.as_ref())
 }
 
-fn allocated(claim: &PersistentVolumeClaim) -> Option<Quantity> {
-    storage(claim.status.as_ref()?.allocated_resources.as_ref())
+fn allocated_storage(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    storage_quantity(claim.status.as_ref()?.allocated_resources.as_ref())
 }
 
 fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
@@ -62,7 +62,7 @@ pub(crate) fn may_need_expansion(claim: &PersistentVolumeClaim) -> bool {
 
 /// Why a volume must be expanded on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
+enum ExpansionCause {
     /// `allocatedResourceStatuses` requests it.
     Status,
     /// The PersistentVolume is larger than the PVC reports.
@@ -72,13 +72,13 @@ enum Cause {
 }
 
 /// The size to expand to, if any. `expanded_bytes` is the size in bytes that this node last gave the volume.
-fn plan(
+fn plan_expansion(
     claim: &PersistentVolumeClaim,
     volume_capacity: Option<Quantity>,
     expanded_bytes: i64,
-) -> Option<(Cause, Quantity)> {
+) -> Option<(ExpansionCause, Quantity)> {
     let reported = reported_capacity(claim)?;
-    let allocated = allocated(claim);
+    let allocated = allocated_storage(claim);
     match resize_status(claim) {
         Some(PENDING | IN_PROGRESS) => return Some((Cause::Status, allocated.or(volume_capacity)?)),
         // It is the resizer's turn, or the expansion is infeasible.
@@ -95,11 +95,11 @@ fn plan(
 
 /// The size to which the node must expand a volume that only it has.
 pub(crate) fn pending_size(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Quantity> {
-    plan(claim, volumes::capacity(volume), i64::MAX).map(|(_, size)| size)
+    plan_expansion(claim, volumes::capacity(volume), i64::MAX).map(|(_, size)| size)
 }
 
 /// The status patch that completes an expansion.
-fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
+fn completion_patch(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
     let status = claim.status.as_ref();
     let conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
     let stale = conditions.filter(|condition| RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
@@ -116,14 +116,14 @@ fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
 }
 
 /// The status patch after a failed call. `None` if the PVC already has that status, or if the call may still succeed.
-fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Value> {
+fn failure_patch(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Value> {
     if !is_final(error) {
         return None;
     }
     let infeasible = match error {
         Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
         // If the user has since requested another size, only the resizer can continue, and it waits for this status.
-        _ => volumes::requested(claim) != allocated(claim),
+        _ => volumes::requested(claim) != allocated_storage(claim),
     };
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -140,7 +140,7 @@ fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Val
 
 impl CsiManager {
     /// Whether a driver is registered and expands volumes on the node.
-    pub fn expands(&self, driver: &str) -> bool {
+    pub fn supports_node_expansion(&self, driver: &str) -> bool {
         self.driver(driver).is_ok_and(|driver| driver.capabilities.contains(&EXPAND_VOLUME))
     }
 
@@ -159,9 +159,10 @@ impl CsiManager {
         grown: anyhow::Result<Quantity>,
     ) {
         let outcome = match grown {
-            Ok(size) => {
-                self.patch_claim_status(claim, &finished(claim, size)).await.map(|written| written.is_some())
-            }
+            Ok(size) => self
+                .patch_claim_status(claim, &completion_patch(claim, size))
+                .await
+                .map(|written| written.is_some()),
             Err(error) => Err(anyhow!("{error:#}")),
         };
         self.record_expansion(pod, volumes::volume_name(claim).unwrap_or_default(), claim, outcome);
@@ -199,14 +200,16 @@ impl CsiManager {
         claim: &PersistentVolumeClaim,
         target: &Path,
     ) -> anyhow::Result<bool> {
-        let Some(mut volume) = PodVolume::at(&self.paths, target) else { return Ok(false) };
+        let Some(mut volume) = PodVolume::published_at(&self.paths, target) else { return Ok(false) };
         // Earlier versions recorded no size.
         if volume.record.capacity_bytes.is_none() && source.record.capacity_bytes.is_some() {
             volume.record.capacity_bytes = source.record.capacity_bytes;
             volume.write(&self.paths)?;
         }
         let expanded_bytes = volume.record.capacity_bytes.unwrap_or(0);
-        let Some((cause, size)) = plan(claim, source.capacity, expanded_bytes) else { return Ok(false) };
+        let Some((cause, size)) = plan_expansion(claim, source.capacity, expanded_bytes) else {
+            return Ok(false);
+        };
         let driver = self.driver(&volume.record.driver_name)?;
         if !driver.capabilities.contains(&EXPAND_VOLUME) {
             if cause == Cause::Status {
@@ -229,17 +232,17 @@ impl CsiManager {
         }
         let request = NodeExpandVolumeRequest {
             volume_id: volume.record.volume_handle.clone(),
-            volume_path: self.seen_by(&driver, target),
+            volume_path: self.path_for_driver(&driver, target),
             capacity_range: Some(CapacityRange { required_bytes: size.units() }),
             staging_target_path: self.staging_path(&driver, &volume),
             volume_capability: Some(source.capability(&driver, pod)),
-            secrets: self.secret(source.expand_secret.as_ref()).await?,
+            secrets: self.read_secret_data(source.expand_secret.as_ref()).await?,
         };
         let method = "/csi.v1.Node/NodeExpandVolume";
         if let Err(error) =
             self.call_locked::<_, NodeExpandVolumeResponse>(&lock, &driver, method, request).await
         {
-            let status = failed(&claim, &error, &self.context.clock.now_rfc3339());
+            let status = failure_patch(&claim, &error, &self.context.clock.now_rfc3339());
             if let Some(status) = status.filter(|_| cause == Cause::Status) {
                 self.patch_claim_status(&claim, &status)
                     .await
@@ -252,7 +255,7 @@ impl CsiManager {
         if cause == Cause::OtherNode {
             return Ok(true);
         }
-        Ok(self.patch_claim_status(&claim, &finished(&claim, size)).await?.is_some())
+        Ok(self.patch_claim_status(&claim, &completion_patch(&claim, size)).await?.is_some())
     }
 
     /// `None` if the PVC has changed since it was read: the next check decides again.
@@ -265,7 +268,7 @@ impl CsiManager {
         let api = Api::<PersistentVolumeClaim>::namespaced(self.context.client.clone(), &key.namespace);
         let metadata = json!({"resourceVersion": claim.metadata.resource_version});
         let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));
-        let written = request(async {
+        let written = with_request_timeout(async {
             match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => Ok(None),
                 written => written.map(Some),
@@ -307,13 +310,14 @@ mod tests {
             ("ReadWriteMany", allocated, "2", 2, None),
         ];
         for (mode, status, capacity, expanded_bytes, expected) in cases {
-            let found = plan(&claim(mode, status.clone()), Quantity::parse(capacity).ok(), expanded_bytes);
+            let found =
+                plan_expansion(&claim(mode, status.clone()), Quantity::parse(capacity).ok(), expanded_bytes);
             assert_eq!(found.map(|(cause, size)| (cause, size.units())), expected, "{mode} {status}");
         }
         let mut opted_out = claim("ReadWriteMany", json!({}));
         opted_out.metadata.annotations =
             Some([(NOT_REQUIRED_ANNOTATION.to_owned(), "true".to_owned())].into());
-        assert!(plan(&opted_out, None, 1).is_none());
+        assert!(plan_expansion(&opted_out, None, 1).is_none());
     }
 
     #[test]
@@ -321,17 +325,17 @@ mod tests {
         let pending = claim("ReadWriteOnce", with_status(IN_PROGRESS));
         let error = |code| Error::Failed { code, message: "no".to_owned() };
         let now = "2026-01-01T00:00:00Z";
-        assert_eq!(failed(&pending, &error("Aborted"), now), None);
-        let infeasible = failed(&pending, &error("OutOfRange"), now).unwrap();
+        assert_eq!(failure_patch(&pending, &error("Aborted"), now), None);
+        let infeasible = failure_patch(&pending, &error("OutOfRange"), now).unwrap();
         assert_eq!(infeasible["allocatedResourceStatuses"]["storage"], INFEASIBLE);
-        let internal = failed(&pending, &error("Internal"), now).unwrap();
+        let internal = failure_patch(&pending, &error("Internal"), now).unwrap();
         assert_eq!(internal["allocatedResourceStatuses"], Value::Null);
         assert_eq!(internal["conditions"][0]["type"], ERROR_CONDITION);
         let mut reported = with_status(IN_PROGRESS);
         reported["conditions"] = internal["conditions"].clone();
-        assert_eq!(failed(&claim("ReadWriteOnce", reported.clone()), &error("Internal"), now), None);
+        assert_eq!(failure_patch(&claim("ReadWriteOnce", reported.clone()), &error("Internal"), now), None);
         reported["allocatedResources"]["storage"] = json!("4");
-        let reduced = failed(&claim("ReadWriteOnce", reported), &error("Internal"), now).unwrap();
+        let reduced = failure_patch(&claim("ReadWriteOnce", reported), &error("Internal"), now).unwrap();
         assert_eq!(reduced["allocatedResourceStatuses"]["storage"], INFEASIBLE);
     }
 }

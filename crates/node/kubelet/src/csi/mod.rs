@@ -33,8 +33,8 @@ use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
 pub(crate) use self::expansion::{may_need_expansion, pending_size};
-pub(crate) use self::records::{has_volumes, in_use, is_target};
-pub(crate) use self::source::{CsiVolume, of_pod, of_volume};
+pub(crate) use self::records::{has_volumes, is_target, volumes_in_use};
+pub(crate) use self::source::{CsiVolume, inline_source, persistent_source};
 pub(crate) use self::volumes::PublishError;
 
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
@@ -80,15 +80,15 @@ impl Driver {
     {
         let started = Instant::now();
         let result = self.connection.unary(path, request, timeout).await;
-        self.record(path, result.as_ref().err(), started.elapsed());
+        self.record_call_duration(path, result.as_ref().err(), started.elapsed());
         result
     }
 
-    fn stages(&self, volume: &records::VolumeRecord) -> bool {
+    fn needs_staging(&self, volume: &records::VolumeRecord) -> bool {
         !volume.ephemeral && self.capabilities.contains(&messages::STAGE_UNSTAGE_VOLUME)
     }
 
-    fn record(&self, method: &str, error: Option<&Error>, elapsed: Duration) {
+    fn record_call_duration(&self, method: &str, error: Option<&Error>, elapsed: Duration) {
         let code = match error {
             None => "OK",
             Some(Error::Unavailable(_)) => "Unavailable",
@@ -148,7 +148,7 @@ impl CsiManager {
         })
     }
 
-    pub fn changes(&self) -> watch::Receiver<BTreeSet<String>> {
+    pub fn subscribe(&self) -> watch::Receiver<BTreeSet<String>> {
         self.drivers_without_attachments.subscribe()
     }
 
@@ -167,7 +167,7 @@ impl CsiManager {
     }
 
     /// Translates one of the kubelet's paths to the driver's view.
-    fn seen_by(&self, driver: &Driver, path: &Path) -> String {
+    fn path_for_driver(&self, driver: &Driver, path: &Path) -> String {
         let root = if driver.uses_upstream_root {
             UPSTREAM_ROOT.into()
         } else {

@@ -86,7 +86,7 @@ pub(super) struct PodVolume {
 
 impl PodVolume {
     /// The volume that is published at `target`. Never touches `target` itself, which may be a hung mount.
-    pub fn at(paths: &Paths, target: &Path) -> Option<Self> {
+    pub fn published_at(paths: &Paths, target: &Path) -> Option<Self> {
         let below = |directory: PathBuf| target.strip_prefix(directory).ok()?.to_str();
         let volume = if let Some(relative) = below(paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR))
         {
@@ -147,7 +147,7 @@ impl PodVolume {
     /// The records of all pods that have this volume, including this one.
     pub fn users(&self, paths: &Paths) -> io::Result<Vec<Self>> {
         let staging = self.staging_dir(paths);
-        let mut users = persistent(paths)?;
+        let mut users = persistent_volumes(paths)?;
         users.retain(|user| user.staging_dir(paths) == staging);
         Ok(users)
     }
@@ -186,7 +186,7 @@ impl PodVolume {
 }
 
 /// The names in a directory.
-fn entries(directory: &Path) -> io::Result<Vec<String>> {
+fn entry_names(directory: &Path) -> io::Result<Vec<String>> {
     match std::fs::read_dir(directory) {
         // A stray file among the pod directories has no volumes.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -198,21 +198,21 @@ fn entries(directory: &Path) -> io::Result<Vec<String>> {
 
 /// The CSI volumes of one pod.
 pub(super) fn of_pod(paths: &Paths, uid: &str) -> io::Result<Vec<PodVolume>> {
-    let names = entries(&paths.pod_dir(uid).join(VOLUMES_DIR))?;
+    let names = entry_names(&paths.pod_dir(uid).join(VOLUMES_DIR))?;
     names.iter().filter_map(|name| PodVolume::read(paths, uid, name).transpose()).collect()
 }
 
 /// The persistent CSI volumes of all pods.
-fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
+fn persistent_volumes(paths: &Paths) -> io::Result<Vec<PodVolume>> {
     let mut volumes = Vec::new();
-    for uid in entries(&paths.pods_dir())? {
+    for uid in entry_names(&paths.pods_dir())? {
         volumes.extend(of_pod(paths, &uid)?.into_iter().filter(|volume| !volume.record.ephemeral));
     }
     Ok(volumes)
 }
 
 /// The volumes that wait to be unstaged. They belong to no pod.
-pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
+pub(super) fn pending_unstage(paths: &Paths) -> io::Result<Vec<PodVolume>> {
     let mut volumes = Vec::new();
     for file in files::list(&paths.agent_dir().join(UNSTAGING_DIR))? {
         // Otherwise it is the temporary file of a write.
@@ -233,10 +233,13 @@ pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
 
 /// The volumes for the Node's `volumesInUse`, which must not be detached. As upstream, those of drivers without attachments are
 /// left out: an attachment from before the driver's CSIDriver existed could never be deleted otherwise.
-pub(crate) fn in_use(paths: &Paths, without_attachments: &BTreeSet<String>) -> io::Result<Vec<String>> {
+pub(crate) fn volumes_in_use(
+    paths: &Paths,
+    without_attachments: &BTreeSet<String>,
+) -> io::Result<Vec<String>> {
     // In the order in which a record moves, so that none is missed.
-    let mut volumes = persistent(paths)?;
-    volumes.extend(unstaging(paths)?);
+    let mut volumes = persistent_volumes(paths)?;
+    volumes.extend(pending_unstage(paths)?);
     volumes.retain(|volume| !without_attachments.contains(&volume.record.driver_name));
     let mut names: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
     names.stable_sort();
@@ -268,7 +271,7 @@ mod tests {
         std::fs::create_dir_all(&old).unwrap();
         let text = r#"{"driverName":"d","volumeHandle":"1","ephemeral":false}"#;
         std::fs::write(old.join("vol_data.json"), text).unwrap();
-        let found = PodVolume::at(&paths, &old.join("mount")).unwrap();
+        let found = PodVolume::published_at(&paths, &old.join("mount")).unwrap();
         assert_eq!(serde_json::to_string(&found.record).unwrap(), text);
         let staged = format!("plugins/kubernetes.io/csi/d/{}/globalmount", attachments::digest(&["1"]));
         assert_eq!(found.staging_target(&paths), paths.agent_dir().join(staged));
@@ -277,13 +280,13 @@ mod tests {
         let block = PodVolume { uid: "u".to_owned(), name: "raw".to_owned(), record };
         block.write(&paths).unwrap();
         let target = paths.agent_dir().join("plugins/kubernetes.io/csi/volumeDevices/publish/raw/u");
-        assert_eq!(PodVolume::at(&paths, &target).unwrap().record, block.record);
+        assert_eq!(PodVolume::published_at(&paths, &target).unwrap().record, block.record);
         for other in [paths.pod_dir("u").join("volumes/kubernetes.io~nfs/old/mount"), "/mnt/old/mount".into()]
         {
-            assert!(PodVolume::at(&paths, &other).is_none(), "{other:?}");
+            assert!(PodVolume::published_at(&paths, &other).is_none(), "{other:?}");
         }
         assert_eq!(
-            in_use(&paths, &BTreeSet::new()).unwrap(),
+            volumes_in_use(&paths, &BTreeSet::new()).unwrap(),
             ["kubernetes.io/csi/d^1", "kubernetes.io/csi/d^2"]
         );
     }
@@ -298,8 +301,8 @@ mod tests {
         let file = file.join(format!("{}.json", attachments::digest(&["kubernetes.io/csi/d^1"])));
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, text).unwrap();
-        assert_eq!(in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/d^1"]);
-        assert_eq!(unstaging(&paths).unwrap()[0].unstage_file(&paths), file);
+        assert_eq!(volumes_in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/d^1"]);
+        assert_eq!(pending_unstage(&paths).unwrap()[0].unstage_file(&paths), file);
     }
 
     #[test]
@@ -311,8 +314,8 @@ mod tests {
         let file = data.path().join("agent/csi-unstaging").join(NAME);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, text).unwrap();
-        assert_eq!(in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/mock.example^one"]);
-        let volume = unstaging(&paths).unwrap().remove(0);
+        assert_eq!(volumes_in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/mock.example^one"]);
+        let volume = pending_unstage(&paths).unwrap().remove(0);
         std::fs::remove_file(&file).unwrap();
         volume.write_unstage_file(&paths).unwrap();
         assert_eq!(std::fs::read_to_string(file).unwrap(), text);

@@ -19,7 +19,7 @@ use transport::retry::Backoff;
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};
-use crate::api::request;
+use crate::api::with_request_timeout;
 use crate::paths::resolve_plugin_path;
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -35,7 +35,7 @@ pub(crate) async fn deregister(csi: &CsiManager, name: &str, registration_id: u6
         if csi.lock().drivers.get(name).is_none_or(|current| current.registration_id != registration_id) {
             return;
         }
-        match write(csi, name, None).await {
+        match update_node_and_csi_node(csi, name, None).await {
             Ok(()) => {
                 csi.lock().drivers.remove(name);
                 return;
@@ -77,11 +77,11 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
     let _write_lock = csi.csi_node_lock.lock().await;
     let own_node = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await?;
     check_topology(&own_node, &node)?;
-    let mut written = write(csi, name, Some(&node)).await;
+    let mut written = update_node_and_csi_node(csi, name, Some(&node)).await;
     // A CSINode's entries are immutable, so that of a driver with a new node ID or volume limit must be replaced.
     if matches!(&written, Err(kube::Error::Api(status)) if status.code == 422) {
-        write(csi, name, None).await?;
-        written = write(csi, name, Some(&node)).await;
+        update_node_and_csi_node(csi, name, None).await?;
+        written = update_node_and_csi_node(csi, name, Some(&node)).await;
     }
     written?;
     let mut state = csi.lock();
@@ -108,7 +108,7 @@ fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> anyhow::Result<()>
 
 /// Keeps a CSINode for the Node that `own_node` watches, with or without drivers: schedulers and autoscalers take a missing one for
 /// a node that is still starting. Runs until shutdown.
-pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>) {
+pub(crate) async fn reconcile_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>) {
     let (sender, mut replaced) = watch::channel(());
     own_node.on_change(move |change: Change<'_, Node>| {
         if change.old.map(|node| &node.metadata.uid) != change.new.map(|node| &node.metadata.uid) {
@@ -121,7 +121,7 @@ pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own_node: Informer<Node>
         replaced.mark_unchanged();
         while let Some(node) = own_node.get(&key) {
             let write_lock = csi.csi_node_lock.lock().await;
-            let Err(error) = request(adopt_csi_node(&csi, &node)).await else { break };
+            let Err(error) = with_request_timeout(adopt_csi_node(&csi, &node)).await else { break };
             tracing::warn!(error = error.to_string(), "failed to create the CSINode; retrying");
             drop(write_lock);
             backoff.wait().await;
@@ -163,7 +163,11 @@ fn new_csi_node(node: &Node, drivers: Vec<CSINodeDriver>) -> CSINode {
 }
 
 /// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `csi_node_lock`.
-async fn write(csi: &CsiManager, name: &str, node_info: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
+async fn update_node_and_csi_node(
+    csi: &CsiManager,
+    name: &str,
+    node_info: Option<&NodeGetInfoResponse>,
+) -> kube::Result<()> {
     let client = &csi.context.client;
     let nodes = Api::<Node>::all(client.clone());
     let node = nodes.get(&csi.node).await?;

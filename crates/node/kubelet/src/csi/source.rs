@@ -43,7 +43,7 @@ pub(crate) struct CsiVolume {
     pub(super) capacity: Option<Quantity>,
 }
 
-pub(crate) fn of_volume(
+pub(crate) fn persistent_source(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
     read_only: bool,
@@ -75,7 +75,7 @@ pub(crate) fn of_volume(
     })
 }
 
-pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
+pub(crate) fn inline_source(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let source = volume.csi.clone()?;
     let secret = source
         .node_publish_secret_ref
@@ -110,7 +110,7 @@ impl CsiVolume {
     }
 
     pub(super) fn capability(&self, driver: &Driver, pod: &Pod) -> VolumeCapability {
-        let group = group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
+        let group = pod_fs_group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
         let mount = MountVolume {
             fs_type: self.fs_type.clone(),
             mount_flags: self.mount_options.clone(),
@@ -141,7 +141,7 @@ impl CsiVolume {
     }
 }
 
-fn group(pod: &Pod) -> Option<i64> {
+fn pod_fs_group(pod: &Pod) -> Option<i64> {
     spec(pod).security_context.as_ref()?.fs_group
 }
 

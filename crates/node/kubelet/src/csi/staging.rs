@@ -83,7 +83,7 @@ impl CsiManager {
 
     /// Continues the unstaging that an earlier kubelet left unfinished.
     pub fn resume_unstaging(self: &Arc<Self>) {
-        match records::unstaging(&self.paths) {
+        match records::pending_unstage(&self.paths) {
             Ok(volumes) => {
                 for volume in volumes {
                     self.unstage_in_background(volume);
@@ -119,7 +119,7 @@ impl CsiManager {
             self.lock().staged.remove(&volume.staging_dir(paths));
             let request = NodeTeardownRequest {
                 volume_id: volume.record.volume_handle.clone(),
-                path: self.seen_by(&driver, &volume.staging_target(paths)),
+                path: self.path_for_driver(&driver, &volume.staging_target(paths)),
             };
             self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnstageVolume", request).await?;
             unmount_and_remove(self.mounts.as_ref(), &volume.staging_dir(paths))?;

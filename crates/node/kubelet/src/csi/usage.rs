@@ -17,14 +17,14 @@ impl CsiManager {
     /// Starts requesting the capacity and usage of the volume that is mounted at `path`. `None` if that is not a CSI volume, or
     /// if its driver does not report usage.
     pub fn request_usage(&self, path: &Path) -> Option<JoinHandle<Option<(Disk, DiskUsage)>>> {
-        let record = PodVolume::at(&self.paths, path)?.record;
+        let record = PodVolume::published_at(&self.paths, path)?.record;
         let driver = self.driver(&record.driver_name).ok()?;
         if !driver.capabilities.contains(&GET_VOLUME_STATS) {
             return None;
         }
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
-            volume_path: self.seen_by(&driver, path),
+            volume_path: self.path_for_driver(&driver, path),
         };
         let shutdown = self.context.shutdown.clone();
         Some(self.context.tasks.spawn(async move {
@@ -35,7 +35,7 @@ impl CsiManager {
                 VOLUME_TIMEOUT,
             );
             match shutdown.run_until_cancelled(call).await? {
-                Ok(response) => usage(&response.usage),
+                Ok(response) => to_disk_usage(&response.usage),
                 Err(error) => {
                     tracing::warn!(
                         driver = driver.name,
@@ -51,7 +51,7 @@ impl CsiManager {
 }
 
 /// `None` without a count of bytes. Inodes are optional.
-fn usage(reported: &[VolumeUsage]) -> Option<(Disk, DiskUsage)> {
+fn to_disk_usage(reported: &[VolumeUsage]) -> Option<(Disk, DiskUsage)> {
     let in_unit = |unit| reported.iter().find(|usage| usage.unit == unit).copied();
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
     let bytes = in_unit(UNIT_BYTES)?;

@@ -21,7 +21,7 @@ use super::messages::*;
 use super::records::{self, PodVolume, Publication, VolumeRecord};
 use super::source::{CsiVolume, Map, SecretName};
 use super::{CHECK_INTERVAL, CsiManager, Driver, UnregisteredDriver};
-use crate::api::{REQUEST_TIMEOUT, request};
+use crate::api::{REQUEST_TIMEOUT, with_request_timeout};
 use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
@@ -52,15 +52,15 @@ pub(crate) enum PublishError {
     Files(#[from] io::Error),
 }
 
-async fn get<K: Object>(api: Api<K>, name: &str) -> anyhow::Result<Option<K>> {
-    Ok(request(api.get_opt(name)).await?)
+async fn get_optional<K: Object>(api: Api<K>, name: &str) -> anyhow::Result<Option<K>> {
+    Ok(with_request_timeout(api.get_opt(name)).await?)
 }
 
 impl CsiManager {
-    pub(super) async fn secret(&self, reference: Option<&SecretName>) -> anyhow::Result<Map> {
+    pub(super) async fn read_secret_data(&self, reference: Option<&SecretName>) -> anyhow::Result<Map> {
         let Some(SecretName { namespace, name }) = reference else { return Ok(Map::new()) };
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
-        let secret = get(api, name)
+        let secret = get_optional(api, name)
             .await
             .and_then(|secret| secret.ok_or_else(|| anyhow!("secrets {name:?} not found")));
         let secret = secret.map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
@@ -77,7 +77,7 @@ impl CsiManager {
         if let Some((_, spec)) = cached.filter(|(read_at, _)| read_at.elapsed() < max_age) {
             return Ok(spec);
         }
-        let csi_driver = get(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
+        let csi_driver = get_optional(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
         let spec = csi_driver.map(|csi_driver| csi_driver.spec).unwrap_or_default();
         self.lock().specs.insert(driver.to_owned(), (Instant::now(), spec.clone()));
         self.drivers_without_attachments.send_if_modified(|without_attachments| match spec.attach_required {
@@ -94,7 +94,7 @@ impl CsiManager {
         let api = Api::<VolumeAttachment>::all(self.context.client.clone());
         let deadline = Instant::now() + ATTACH_WAIT;
         loop {
-            let attachment = request(async {
+            let attachment = with_request_timeout(async {
                 match api.get_opt(&name).await {
                     // The Node authorizer refuses a VolumeAttachment that does not exist.
                     Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
@@ -166,7 +166,7 @@ impl CsiManager {
         self.notify_volumes_in_use_changed();
         let api = Api::<Node>::all(self.context.client.clone());
         let listed = async {
-            while get(api.clone(), &self.node)
+            while get_optional(api.clone(), &self.node)
                 .await?
                 .is_none_or(|node| !attachments::in_use(&node).contains(volume))
             {
@@ -194,18 +194,18 @@ impl CsiManager {
         volume.write(&self.paths)?;
 
         let mut publish_context = Map::new();
-        if is_attached(record, &driver_spec) {
+        if needs_attachment(record, &driver_spec) {
             // In this order, so that the attachment cannot be detached after it was checked.
             self.wait_until_reported_in_use(&record.unique_name()).await.map_err(NotReady)?;
             publish_context = self.attachment_metadata(record).await.map_err(NotReady)?;
         }
-        if driver.stages(record) && !self.is_staged(&volume) {
+        if driver.needs_staging(record) && !self.is_staged(&volume) {
             let request = NodeStageVolumeRequest {
                 volume_id: record.volume_handle.clone(),
                 publish_context: publish_context.clone(),
                 staging_target_path: self.staging_path(&driver, &volume),
                 volume_capability: Some(source.capability(&driver, pod)),
-                secrets: self.secret(source.stage_secret.as_ref()).await.map_err(NotReady)?,
+                secrets: self.read_secret_data(source.stage_secret.as_ref()).await.map_err(NotReady)?,
                 volume_context: source.attributes.clone(),
             };
             self.stage(&lock, &driver, &volume, request).await?;
@@ -258,7 +258,7 @@ impl CsiManager {
         let record = &source.record;
         let driver = self.driver(&record.driver_name)?;
         let driver_spec = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
-        let publish_context = if is_attached(record, &driver_spec) {
+        let publish_context = if needs_attachment(record, &driver_spec) {
             self.attachment_metadata(record).await?
         } else {
             Map::new()
@@ -292,10 +292,10 @@ impl CsiManager {
             volume_id: source.record.volume_handle.clone(),
             publish_context,
             staging_target_path: self.staging_path(driver, &volume),
-            target_path: self.seen_by(driver, &volume.target(&self.paths)),
+            target_path: self.path_for_driver(driver, &volume.target(&self.paths)),
             volume_capability: Some(source.capability(driver, pod)),
             readonly: source.read_only,
-            secrets: self.secret(source.publish_secret.as_ref()).await?,
+            secrets: self.read_secret_data(source.publish_secret.as_ref()).await?,
             volume_context: self.volume_context(pod, source, driver_spec).await?,
         };
         move_tokens_to_secrets(&mut request, driver_spec);
@@ -304,26 +304,26 @@ impl CsiManager {
 
     /// The staging path as the driver sees it; empty if the volume is not staged.
     pub(super) fn staging_path(&self, driver: &Driver, volume: &PodVolume) -> String {
-        if !driver.stages(&volume.record) {
+        if !driver.needs_staging(&volume.record) {
             return String::new();
         }
-        self.seen_by(driver, &volume.staging_target(&self.paths))
+        self.path_for_driver(driver, &volume.staging_target(&self.paths))
     }
 
     /// The driver of the CSI volume that is published at `path`.
     pub fn driver_at(&self, path: &Path) -> Option<String> {
-        PodVolume::at(&self.paths, path).map(|volume| volume.record.driver_name)
+        PodVolume::published_at(&self.paths, path).map(|volume| volume.record.driver_name)
     }
 
     /// Whether the publication of a CSI volume at `path` has begun and not completed.
     pub fn is_incomplete_at(&self, path: &Path) -> bool {
-        PodVolume::at(&self.paths, path)
+        PodVolume::published_at(&self.paths, path)
             .is_some_and(|volume| volume.record.publication != Publication::Complete)
     }
 
     /// Whether the pod's volume at `path` is this one.
     pub fn is_published_at(&self, pod: &Pod, source: &CsiVolume, path: &Path) -> bool {
-        let published = PodVolume::at(&self.paths, path).map(|volume| volume.record.unique_name());
+        let published = PodVolume::published_at(&self.paths, path).map(|volume| volume.record.unique_name());
         published == Some(source.record.unique_name()) && pod_volume(pod, source).target(&self.paths) == path
     }
 
@@ -344,7 +344,7 @@ impl CsiManager {
             let driver = self.driver(&record.driver_name)?;
             let request = NodeTeardownRequest {
                 volume_id: record.volume_handle.clone(),
-                path: self.seen_by(&driver, &volume.target(&self.paths)),
+                path: self.path_for_driver(&driver, &volume.target(&self.paths)),
             };
             let call =
                 self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnpublishVolume", request);
@@ -378,7 +378,7 @@ fn pod_volume(pod: &Pod, source: &CsiVolume) -> PodVolume {
 }
 
 /// Whether the volume needs a VolumeAttachment.
-fn is_attached(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
+fn needs_attachment(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
     !record.ephemeral && driver.attach_required != Some(false)
 }
 

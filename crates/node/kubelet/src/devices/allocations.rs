@@ -8,7 +8,7 @@ use small_code::CollectBTree;
 
 use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALTHY};
 
-pub(super) type Ids = BTreeSet<String>;
+pub(super) type DeviceIds = BTreeSet<String>;
 
 /// Why a container cannot have its devices, with upstream's messages.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub(crate) enum AllocationError {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allocation {
-    pub ids: Ids,
+    pub ids: DeviceIds,
     /// The plugin's response to `Allocate`. Its stored name is in the annotations of running containers.
     #[serde(rename = "with")]
     pub response: ContainerAllocateResponse,
@@ -74,15 +74,15 @@ pub(super) struct DeviceRequest<'a> {
     pub resource: &'a str,
     pub count: usize,
     /// Devices of earlier init containers that can be reused.
-    pub reusable: &'a Ids,
+    pub reusable: &'a DeviceIds,
 }
 
 /// The devices from which a request can be satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Offer {
+pub(super) struct CandidateDevices {
     /// Already allocated to the pod.
-    pub reused: Ids,
-    pub free: Ids,
+    pub reused: DeviceIds,
+    pub free: DeviceIds,
 }
 
 #[derive(Debug, Default)]
@@ -93,47 +93,49 @@ pub(super) struct DeviceAllocations {
 
 impl DeviceAllocations {
     /// Adds a resource that a plugin advertises, or did before the kubelet restarted.
-    pub fn add(&mut self, resource: &str) {
+    pub fn add_resource(&mut self, resource: &str) {
         self.resources.entry(resource.to_owned()).or_default();
     }
 
-    pub fn knows(&self, resource: &str) -> bool {
+    pub fn has_resource(&self, resource: &str) -> bool {
         self.resources.contains_key(resource)
     }
 
-    pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
+    pub fn resource_names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.resources.keys().map(String::as_str)
     }
 
     /// Registers a new plugin for a resource and returns its number. The previous devices stay until it lists its own.
-    pub fn succeed(&mut self, resource: &str) -> u64 {
+    pub fn register_plugin(&mut self, resource: &str) -> u64 {
         let resource = self.resources.entry(resource.to_owned()).or_default();
         resource.registration_id += 1;
         resource.registration_id
     }
 
-    fn of(&mut self, resource: &str, registration_id: u64) -> Option<&mut Resource> {
+    fn resource_of_registration(&mut self, resource: &str, registration_id: u64) -> Option<&mut Resource> {
         self.resources.get_mut(resource).filter(|resource| resource.registration_id == registration_id)
     }
 
     /// Replaces the devices of a resource.
-    pub fn list(&mut self, resource: &str, registration_id: u64, devices: Vec<Device>) {
-        if let Some(resource) = self.of(resource, registration_id) {
+    pub fn set_devices(&mut self, resource: &str, registration_id: u64, devices: Vec<Device>) {
+        if let Some(resource) = self.resource_of_registration(resource, registration_id) {
             resource.devices = devices.into_iter().map(|device| (device.id.clone(), device)).collect_btree();
             resource.is_served = true;
         }
     }
 
     /// Marks the devices of a disconnected plugin as unusable.
-    pub fn lose(&mut self, resource: &str, registration_id: u64) {
-        if let Some(resource) = self.of(resource, registration_id) {
+    pub fn mark_disconnected(&mut self, resource: &str, registration_id: u64) {
+        if let Some(resource) = self.resource_of_registration(resource, registration_id) {
             resource.is_served = false;
         }
     }
 
     /// Drops the devices of a plugin whose grace period is over.
-    pub fn forget(&mut self, resource: &str, registration_id: u64) {
-        if let Some(resource) = self.of(resource, registration_id).filter(|resource| !resource.is_served) {
+    pub fn remove_stale_devices(&mut self, resource: &str, registration_id: u64) {
+        if let Some(resource) =
+            self.resource_of_registration(resource, registration_id).filter(|resource| !resource.is_served)
+        {
             resource.devices.clear();
         }
     }
@@ -148,7 +150,7 @@ impl DeviceAllocations {
     }
 
     /// The candidates for a request, or why it cannot be satisfied.
-    pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
+    pub fn candidates(&self, request: &DeviceRequest<'_>) -> Result<CandidateDevices, AllocationError> {
         let DeviceRequest { resource: name, count, reusable, .. } = *request;
         let Some(resource) = self.resources.get(name) else {
             return Err(AllocationError::Unregistered { resource: name.to_owned() });
@@ -156,12 +158,12 @@ impl DeviceAllocations {
         if resource.usable().next().is_none() {
             return Err(AllocationError::NoHealthyDevices { resource: name.to_owned() });
         }
-        let reused: Ids = reusable.iter().take(count).cloned().collect_btree();
+        let reused: DeviceIds = reusable.iter().take(count).cloned().collect_btree();
         let in_use =
             self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
         let in_use: BTreeSet<&String> = in_use.flat_map(|allocation| &allocation.ids).collect_btree();
         let free = resource.usable().map(|device| &device.id).filter(|id| !in_use.contains(id));
-        let free: Ids = free.cloned().collect_btree();
+        let free: DeviceIds = free.cloned().collect_btree();
         let needed = count - reused.len();
         if free.len() < needed {
             return Err(AllocationError::NotEnoughDevices {
@@ -170,16 +172,16 @@ impl DeviceAllocations {
                 available: free.len(),
             });
         }
-        Ok(Offer { reused, free })
+        Ok(CandidateDevices { reused, free })
     }
 
     /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
-    pub fn take(
+    pub fn allocate(
         &mut self,
         request: &DeviceRequest<'_>,
         preferred: &[String],
-    ) -> Result<Ids, AllocationError> {
-        let Offer { reused, free } = self.offer(request)?;
+    ) -> Result<DeviceIds, AllocationError> {
+        let CandidateDevices { reused, free } = self.candidates(request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
         let mut ids = reused;
         for id in preferred.chain(&free) {
@@ -196,7 +198,11 @@ impl DeviceAllocations {
     }
 
     /// Records the plugin's response to `Allocate`.
-    pub fn equip(&mut self, request: &DeviceRequest<'_>, response: ContainerAllocateResponse) {
+    pub fn set_allocate_response(
+        &mut self,
+        request: &DeviceRequest<'_>,
+        response: ContainerAllocateResponse,
+    ) {
         let container = self.pods.get_mut(request.uid).and_then(|pod| pod.get_mut(request.container));
         if let Some(allocation) = container.and_then(|container| container.get_mut(request.resource)) {
             allocation.response = response;
@@ -204,16 +210,16 @@ impl DeviceAllocations {
     }
 
     /// A pod's allocations; `None` if it was not admitted yet.
-    pub fn holdings(&self, uid: &str) -> Option<&PodAllocations> {
+    pub fn pod_allocations(&self, uid: &str) -> Option<&PodAllocations> {
         self.pods.get(uid)
     }
 
     /// Marks the pod as admitted, even if it has no devices.
-    pub fn settle(&mut self, uid: &str) {
+    pub fn mark_admitted(&mut self, uid: &str) {
         self.pods.entry(uid.to_owned()).or_default();
     }
 
-    pub fn hold(&mut self, uid: String, pod_allocations: PodAllocations) {
+    pub fn restore_pod(&mut self, uid: String, pod_allocations: PodAllocations) {
         self.pods.insert(uid, pod_allocations);
     }
 
@@ -230,7 +236,7 @@ impl DeviceAllocations {
         let each = allocation.flat_map(|(name, allocation)| allocation.ids.iter().map(move |id| (name, id)));
         each.map(|(name, id)| {
             let known = self.resources.get(name).and_then(|resource| resource.devices.get(id));
-            reported(name, id, known)
+            to_container_devices(name, id, known)
         })
         .collect()
     }
@@ -260,13 +266,13 @@ impl DeviceAllocations {
     /// All healthy devices, allocated or not.
     pub fn usable(&self) -> Vec<ContainerDevices> {
         let each = self.resources.iter().flat_map(|(name, resource)| {
-            resource.usable().map(move |device| reported(name, &device.id, Some(device)))
+            resource.usable().map(move |device| to_container_devices(name, &device.id, Some(device)))
         });
         each.collect()
     }
 }
 
-fn reported(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
+fn to_container_devices(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
     ContainerDevices {
         resource_name: resource.to_owned(),
         device_ids: vec![id.to_owned()],
@@ -280,7 +286,7 @@ mod tests {
 
     const GPU: &str = "example.com/gpu";
 
-    fn ids(text: &str) -> Ids {
+    fn ids(text: &str) -> DeviceIds {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
@@ -296,12 +302,12 @@ mod tests {
 
     fn allocations(text: &str) -> DeviceAllocations {
         let mut allocations = DeviceAllocations::default();
-        let registration_id = allocations.succeed(GPU);
-        allocations.list(GPU, registration_id, devices(text));
+        let registration_id = allocations.register_plugin(GPU);
+        allocations.set_devices(GPU, registration_id, devices(text));
         allocations
     }
 
-    fn request<'a>(uid: &'a str, count: usize, reusable: &'a Ids) -> DeviceRequest<'a> {
+    fn request<'a>(uid: &'a str, count: usize, reusable: &'a DeviceIds) -> DeviceRequest<'a> {
         DeviceRequest { uid, container: "c", resource: GPU, count, reusable }
     }
 
@@ -327,11 +333,13 @@ mod tests {
         for (in_use, reusable, count, preferred, expected) in cases {
             let mut allocations = allocations("a b c d e!");
             let allocation = Allocation { ids: ids(in_use), ..Allocation::default() };
-            allocations
-                .hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), allocation)].into())].into());
+            allocations.restore_pod(
+                "other".to_owned(),
+                [("c".to_owned(), [(GPU.to_owned(), allocation)].into())].into(),
+            );
             let reusable = ids(reusable);
             let preferred: Vec<_> = preferred.split_whitespace().map(str::to_owned).collect();
-            let found = allocations.take(&request("u", count, &reusable), &preferred);
+            let found = allocations.allocate(&request("u", count, &reusable), &preferred);
             let expected = expected
                 .map(ids)
                 .map_err(|figures| format!("requested number of devices unavailable for {GPU}. {figures}"));
@@ -343,10 +351,10 @@ mod tests {
     #[test]
     fn devices_are_exclusive_until_released() {
         let mut allocations = allocations("a b");
-        let none = Ids::new();
-        assert_eq!(allocations.take(&request("u", 1, &none), &[]).ok(), Some(ids("a")));
-        assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]).ok(), Some(ids("b")));
-        assert!(allocations.take(&request("w", 1, &none), &[]).is_err());
+        let none = DeviceIds::new();
+        assert_eq!(allocations.allocate(&request("u", 1, &none), &[]).ok(), Some(ids("a")));
+        assert_eq!(allocations.allocate(&request("v", 1, &none), &["a".to_owned()]).ok(), Some(ids("b")));
+        assert!(allocations.allocate(&request("w", 1, &none), &[]).is_err());
         assert_eq!(figures(&allocations), (2, 2), "what is used counts all the same");
         let health = |allocations: &DeviceAllocations| {
             let reported = allocations
@@ -358,14 +366,14 @@ mod tests {
             reported.collect::<Vec<_>>()
         };
         assert_eq!(health(&allocations), ["b Healthy"]);
-        allocations.list(GPU, 1, devices("a b!"));
+        allocations.set_devices(GPU, 1, devices("a b!"));
         assert_eq!(health(&allocations), ["b Unhealthy"]);
-        allocations.lose(GPU, 1);
+        allocations.mark_disconnected(GPU, 1);
         assert_eq!(health(&allocations), ["b Unknown"]);
-        allocations.list(GPU, 1, devices("a b"));
+        allocations.set_devices(GPU, 1, devices("a b"));
         allocations.release("u");
-        assert_eq!(allocations.take(&request("w", 1, &none), &[]).ok(), Some(ids("a")));
-        assert_eq!(allocations.devices_of("w", "c"), [reported(GPU, "a", None)]);
+        assert_eq!(allocations.allocate(&request("w", 1, &none), &[]).ok(), Some(ids("a")));
+        assert_eq!(allocations.devices_of("w", "c"), [to_container_devices(GPU, "a", None)]);
         assert!(
             allocations.devices_of("w", "other").is_empty() && allocations.devices_of("u", "c").is_empty()
         );
@@ -374,22 +382,22 @@ mod tests {
     #[test]
     fn counts_follow_health_and_registration() {
         let mut allocations = allocations("a b! c");
-        let none = Ids::new();
+        let none = DeviceIds::new();
         assert_eq!((figures(&allocations), allocations.usable().len()), ((3, 2), 2));
-        allocations.lose(GPU, 1);
+        allocations.mark_disconnected(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "it may come back");
         let refused = format!("no healthy devices present; cannot allocate unhealthy devices {GPU}");
-        assert_eq!(allocations.take(&request("u", 1, &none), &[]).unwrap_err().to_string(), refused);
-        assert_eq!(allocations.succeed(GPU), 2);
-        allocations.forget(GPU, 1);
+        assert_eq!(allocations.allocate(&request("u", 1, &none), &[]).unwrap_err().to_string(), refused);
+        assert_eq!(allocations.register_plugin(GPU), 2);
+        allocations.remove_stale_devices(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "there is another one already");
-        allocations.list(GPU, 2, devices("a"));
-        allocations.list(GPU, 1, devices("x y z"));
-        allocations.lose(GPU, 1);
-        allocations.forget(GPU, 2);
+        allocations.set_devices(GPU, 2, devices("a"));
+        allocations.set_devices(GPU, 1, devices("x y z"));
+        allocations.mark_disconnected(GPU, 1);
+        allocations.remove_stale_devices(GPU, 2);
         assert_eq!(figures(&allocations), (1, 1), "what is there is not forgotten");
-        allocations.lose(GPU, 2);
-        allocations.forget(GPU, 2);
+        allocations.mark_disconnected(GPU, 2);
+        allocations.remove_stale_devices(GPU, 2);
         assert_eq!(figures(&allocations), (0, 0), "the node goes on saying that there is none");
     }
 }

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use transport::retry::Backoff;
 
-use self::allocations::{DeviceAllocations, DeviceRequest, Ids, PodAllocations};
+use self::allocations::{DeviceAllocations, DeviceIds, DeviceRequest, PodAllocations};
 use self::messages::ContainerDevices;
 use self::plugin::Plugin;
 use crate::config::Config;
@@ -66,11 +66,11 @@ pub(crate) struct DeviceManager {
 }
 
 /// Whether the pod requests an extended resource, which may be a plugin's.
-pub(crate) fn are_wanted(pod: &Pod) -> bool {
-    all_containers(pod).any(|container| wanted(container).next().is_some())
+pub(crate) fn are_requested(pod: &Pod) -> bool {
+    all_containers(pod).any(|container| requested_devices(container).next().is_some())
 }
 
-fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
+fn requested_devices(container: &Container) -> impl Iterator<Item = (String, usize)> {
     let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let requested = Resources::of(limits).extended.into_iter().filter(|(name, _)| is_extended(name));
     requested
@@ -85,7 +85,7 @@ impl DeviceManager {
         match std::fs::read_to_string(&checkpoint_path) {
             Ok(text) => {
                 for name in text.lines() {
-                    state.allocations.add(name);
+                    state.allocations.add_resource(name);
                 }
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -112,7 +112,7 @@ impl DeviceManager {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut DeviceAllocations)) {
+    fn update_and_notify(&self, change: impl FnOnce(&mut DeviceAllocations)) {
         let mut state = self.lock();
         change(&mut state.allocations);
         let current = state.allocations.amounts();
@@ -135,7 +135,7 @@ impl DeviceManager {
     }
 
     fn write_checkpoint(&self) {
-        let text: String = self.lock().allocations.names().flat_map(|name| [name, "\n"]).collect();
+        let text: String = self.lock().allocations.resource_names().flat_map(|name| [name, "\n"]).collect();
         if let Err(error) = host::files::write_atomic(&self.checkpoint_path, text.as_bytes(), 0o600) {
             tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity");
         }
@@ -157,11 +157,11 @@ impl DeviceManager {
     pub async fn restore(&self, runtime: &dyn Runtime) {
         let mut backoff = RETRY;
         loop {
-            match held(runtime).await {
+            match read_allocations(runtime).await {
                 Ok(by_pod) => {
                     let mut state = self.lock();
                     for (uid, pod_allocations) in by_pod {
-                        state.allocations.hold(uid, pod_allocations);
+                        state.allocations.restore_pod(uid, pod_allocations);
                     }
                     return;
                 }
@@ -177,21 +177,21 @@ impl DeviceManager {
     /// plugin ever advertised are ignored.
     pub async fn admit(&self, pod: &Pod) -> Result<(), AllocationError> {
         let uid = uid(pod);
-        if self.lock().allocations.holdings(uid).is_some() {
+        if self.lock().allocations.pod_allocations(uid).is_some() {
             return Ok(());
         }
-        let mut attempt = Attempt { devices: self, uid, failed: true };
+        let mut attempt = AdmissionRollback { devices: self, uid, failed: true };
         let init_container_count = spec(pod).init_containers.as_ref().map_or(0, Vec::len);
-        let mut reusable: BTreeMap<String, Ids> = BTreeMap::new();
+        let mut reusable: BTreeMap<String, DeviceIds> = BTreeMap::new();
         for (position, container) in all_containers(pod).enumerate() {
-            for (resource, count) in wanted(container) {
-                if !self.lock().allocations.knows(&resource) {
+            for (resource, count) in requested_devices(container) {
+                if !self.lock().allocations.has_resource(&resource) {
                     continue;
                 }
                 let reusable = reusable.entry(resource.clone()).or_default();
                 let request =
                     DeviceRequest { uid, container: &container.name, resource: &resource, count, reusable };
-                let allocated = self.give(&request).await?;
+                let allocated = self.allocate_devices(&request).await?;
                 // Later containers may reuse the devices of an init container, unless it is a sidecar.
                 if position < init_container_count && !is_sidecar(container) {
                     reusable.extend(allocated);
@@ -200,27 +200,29 @@ impl DeviceManager {
                 }
             }
         }
-        self.lock().allocations.settle(uid);
+        self.lock().allocations.mark_admitted(uid);
         attempt.failed = false;
         Ok(())
     }
 
-    async fn give(&self, request: &DeviceRequest<'_>) -> Result<Ids, AllocationError> {
+    async fn allocate_devices(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, AllocationError> {
         self.wait_for_plugin(request.resource).await;
         let (offer, plugin) = {
             let state = self.lock();
             let plugin = state.plugins.get(request.resource).map(|(plugin, _)| plugin.clone());
-            (state.allocations.offer(request)?, plugin)
+            (state.allocations.candidates(request)?, plugin)
         };
         let plugin =
             plugin.ok_or_else(|| AllocationError::UnknownPlugin { resource: request.resource.to_owned() })?;
-        let preferred =
-            plugin.preferred(&offer, request.count).await.map_err(AllocationError::GetPreferredAllocation)?;
+        let preferred = plugin
+            .preferred_allocation(&offer, request.count)
+            .await
+            .map_err(AllocationError::GetPreferredAllocation)?;
         // The lock was released for that call, so the devices are chosen from those that are free now.
-        let ids = self.lock().allocations.take(request, &preferred)?;
+        let ids = self.lock().allocations.allocate(request, &preferred)?;
         let response = plugin.allocate(&ids).await.map_err(AllocationError::Allocate)?;
         let response = response.ok_or(AllocationError::EmptyResponse)?;
-        self.lock().allocations.equip(request, response);
+        self.lock().allocations.set_allocate_response(request, response);
         Ok(ids)
     }
 
@@ -235,13 +237,13 @@ impl DeviceManager {
 
     /// The settings that a container's devices need. Also calls `PreStartContainer`.
     pub async fn run_options(&self, pod: &Pod, container: &str) -> Result<DeviceRunOptions, ConfigError> {
-        let pod_allocations = self.lock().allocations.holdings(uid(pod)).cloned().unwrap_or_default();
+        let pod_allocations = self.lock().allocations.pod_allocations(uid(pod)).cloned().unwrap_or_default();
         let by_resource = pod_allocations.get(container);
         for (resource, allocation) in by_resource.into_iter().flatten() {
             let plugin = self.lock().plugins.get(resource).map(|(plugin, _)| plugin.clone());
             // The plugin has not registered again yet.
             let Some(plugin) = plugin else { continue };
-            plugin.before_start(&allocation.ids).await.map_err(|error| {
+            plugin.pre_start_container(&allocation.ids).await.map_err(|error| {
                 ConfigError::new(format!("device plugin PreStartContainer rpc failed with err: {error}"))
             })?;
         }
@@ -265,13 +267,13 @@ impl DeviceManager {
 }
 
 /// Rolls back an admission that fails or is cancelled.
-struct Attempt<'a> {
+struct AdmissionRollback<'a> {
     devices: &'a DeviceManager,
     uid: &'a str,
     failed: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for AdmissionRollback<'_> {
     fn drop(&mut self) {
         if self.failed {
             self.devices.release(self.uid);
@@ -281,7 +283,7 @@ impl Drop for Attempt<'_> {
 
 /// Serves a gRPC service at `kubelet.sock` in `directory`. The node keeps running if that fails.
 pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service) {
-    match listen(directory) {
+    match bind_kubelet_socket(directory) {
         Ok(listener) => {
             let server = grpc::serve(listener, service);
             context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(server));
@@ -293,7 +295,7 @@ pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service)
 }
 
 /// Removes all sockets in the directory and binds `kubelet.sock`, which tells plugins to register again.
-fn listen(directory: &Path) -> std::io::Result<UnixListener> {
+fn bind_kubelet_socket(directory: &Path) -> std::io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
     host::files::make_dir(directory, 0o750)?;
     for entry in std::fs::read_dir(directory)? {
@@ -306,7 +308,7 @@ fn listen(directory: &Path) -> std::io::Result<UnixListener> {
 }
 
 /// The allocations of pods with a ready sandbox. Other pods run nothing, and are admitted again.
-async fn held(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodAllocations>, cri::Error> {
+async fn read_allocations(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodAllocations>, cri::Error> {
     let mut by_pod: BTreeMap<String, PodAllocations> = BTreeMap::new();
     let mut sandboxes = runtime.sandboxes(None).await?;
     sandboxes.retain(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use grpc::{Connection, Error, Streaming};
 
-use super::allocations::{Ids, Offer};
+use super::allocations::{CandidateDevices, DeviceIds};
 use super::messages::*;
 
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ pub(super) struct Plugin {
 }
 
 impl Plugin {
-    pub async fn reach(socket: &Path) -> Result<Self, Error> {
+    pub async fn connect(socket: &Path) -> Result<Self, Error> {
         let connection = Connection::new(socket);
         let method = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
         let options = connection.unary(method, Empty {}, OPTIONS_TIMEOUT).await?;
@@ -29,12 +29,16 @@ impl Plugin {
     }
 
     /// Calls `ListAndWatch`.
-    pub async fn devices(&self) -> Result<Streaming<ListAndWatchResponse>, Error> {
+    pub async fn list_and_watch(&self) -> Result<Streaming<ListAndWatchResponse>, Error> {
         self.connection.stream("/v1beta1.DevicePlugin/ListAndWatch", Empty {}).await
     }
 
     /// Calls `GetPreferredAllocation`, if the plugin supports it.
-    pub async fn preferred(&self, offer: &Offer, count: usize) -> Result<Vec<String>, Error> {
+    pub async fn preferred_allocation(
+        &self,
+        offer: &CandidateDevices,
+        count: usize,
+    ) -> Result<Vec<String>, Error> {
         if !self.options.get_preferred_allocation_available || offer.reused.len() == count {
             return Ok(Vec::new());
         }
@@ -50,23 +54,26 @@ impl Plugin {
         Ok(response.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
-    pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
-        let request = AllocateRequest { container_requests: vec![request(ids)] };
+    pub async fn allocate(&self, ids: &DeviceIds) -> Result<Option<ContainerAllocateResponse>, Error> {
+        let request = AllocateRequest { container_requests: vec![container_allocate_request(ids)] };
         let method = "/v1beta1.DevicePlugin/Allocate";
         let response: AllocateResponse = self.connection.unary(method, request, ALLOCATE_TIMEOUT).await?;
         Ok(response.container_responses.into_iter().next())
     }
 
     /// Calls `PreStartContainer`, if the plugin requires it.
-    pub async fn before_start(&self, ids: &Ids) -> Result<(), Error> {
+    pub async fn pre_start_container(&self, ids: &DeviceIds) -> Result<(), Error> {
         if !self.options.pre_start_required {
             return Ok(());
         }
         let method = "/v1beta1.DevicePlugin/PreStartContainer";
-        self.connection.unary::<_, Empty>(method, request(ids), PRE_START_TIMEOUT).await.map(drop)
+        self.connection
+            .unary::<_, Empty>(method, container_allocate_request(ids), PRE_START_TIMEOUT)
+            .await
+            .map(drop)
     }
 }
 
-fn request(ids: &Ids) -> ContainerAllocateRequest {
+fn container_allocate_request(ids: &DeviceIds) -> ContainerAllocateRequest {
     ContainerAllocateRequest { devices_ids: ids.iter().cloned().collect() }
 }

@@ -21,10 +21,10 @@ const MAX_RESOURCES: usize = 512;
 
 pub(super) fn service(devices: Arc<DeviceManager>) -> Service {
     Service::default()
-        .unary("/v1beta1.Registration/Register", move |request| register(devices.clone(), request))
+        .unary("/v1beta1.Registration/Register", move |request| handle_register(devices.clone(), request))
 }
 
-fn check(request: &RegisterRequest) -> anyhow::Result<()> {
+fn validate_request(request: &RegisterRequest) -> anyhow::Result<()> {
     let RegisterRequest { version, endpoint, resource_name: name } = request;
     if version != VERSION {
         bail!(
@@ -59,72 +59,79 @@ impl DeviceManager {
         }
         check_name(resource)?;
         let removed = CancellationToken::new();
-        let connected = connect(self.clone(), resource.to_owned(), socket, removed.clone()).await;
+        let connected = connect_plugin(self.clone(), resource.to_owned(), socket, removed.clone()).await;
         connected.map_err(|status| anyhow!("{}", status.message()))?;
         Ok(removed.drop_guard())
     }
 }
 
-async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Result<Empty, Status> {
-    check(&request).map_err(|error| Status::unknown(error.to_string()))?;
+async fn handle_register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Result<Empty, Status> {
+    validate_request(&request).map_err(|error| Status::unknown(error.to_string()))?;
     let RegisterRequest { endpoint, resource_name: name, .. } = request;
     let socket = devices.directory.join(endpoint);
-    connect(devices, name, &socket, CancellationToken::new()).await.map(|()| Empty {})
+    connect_plugin(devices, name, &socket, CancellationToken::new()).await.map(|()| Empty {})
 }
 
 /// Follows a plugin's devices until it disconnects or `removed` is cancelled.
-async fn connect(
+async fn connect_plugin(
     devices: Arc<DeviceManager>,
     name: String,
     socket: &Path,
     removed: CancellationToken,
 ) -> Result<(), Status> {
-    let plugin = Plugin::reach(socket).await;
+    let plugin = Plugin::connect(socket).await;
     let plugin =
         plugin.map_err(|error| Status::unknown(format!("failed to get device plugin options: {error}")))?;
     let stop = devices.context.shutdown.child_token();
     let registration_id = {
         let mut state = devices.lock();
-        if !state.allocations.knows(&name) && state.allocations.names().len() == MAX_RESOURCES {
+        if !state.allocations.has_resource(&name) && state.allocations.resource_names().len() == MAX_RESOURCES
+        {
             return Err(Status::resource_exhausted("too many resources"));
         }
         // This stops watching the previous plugin, if any.
         state.plugins.insert(name.clone(), (plugin.clone(), stop.clone().drop_guard()));
-        state.allocations.succeed(&name)
+        state.allocations.register_plugin(&name)
     };
     tracing::info!(resource = name, "registered device plugin");
     devices.write_checkpoint();
-    let watch_task = follow(devices.clone(), name, plugin, registration_id, removed);
+    let watch_task = watch_plugin(devices.clone(), name, plugin, registration_id, removed);
     devices.context.tasks.spawn_boxed(stop.run_until_cancelled_owned(watch_task));
     Ok(())
 }
 
-async fn follow(
+async fn watch_plugin(
     devices: Arc<DeviceManager>,
     resource: String,
     plugin: Plugin,
     registration_id: u64,
     removed: CancellationToken,
 ) {
-    let detail = removed.run_until_cancelled(listen(&devices, &resource, &plugin, registration_id)).await;
+    let detail =
+        removed.run_until_cancelled(apply_device_lists(&devices, &resource, &plugin, registration_id)).await;
     let detail = detail.unwrap_or_else(|| "its registration socket was removed".to_owned());
     tracing::warn!(resource, detail, "device plugin disconnected");
-    devices.change(|allocations| allocations.lose(&resource, registration_id));
+    devices.update_and_notify(|allocations| allocations.mark_disconnected(&resource, registration_id));
     tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
-    devices.change(|allocations| allocations.forget(&resource, registration_id));
+    devices.update_and_notify(|allocations| allocations.remove_stale_devices(&resource, registration_id));
 }
 
 /// Applies device lists until the stream ends. Returns the reason.
-async fn listen(devices: &DeviceManager, resource: &str, plugin: &Plugin, registration_id: u64) -> String {
-    let mut lists = match plugin.devices().await {
+async fn apply_device_lists(
+    devices: &DeviceManager,
+    resource: &str,
+    plugin: &Plugin,
+    registration_id: u64,
+) -> String {
+    let mut lists = match plugin.list_and_watch().await {
         Ok(lists) => lists,
         Err(error) => return error.to_string(),
     };
     loop {
         match lists.next().await {
-            Ok(Some(list)) => {
-                devices.change(|allocations| allocations.list(resource, registration_id, list.devices))
-            }
+            Ok(Some(list)) => devices.update_and_notify(|allocations| {
+                allocations.set_devices(resource, registration_id, list.devices)
+            }),
             Ok(None) => return "the plugin closed its ListAndWatch stream".to_owned(),
             Err(error) => return error.to_string(),
         }
@@ -160,7 +167,10 @@ mod tests {
                 endpoint: endpoint.to_owned(),
                 resource_name: name.to_owned(),
             };
-            assert_eq!(check(&request).err().map(|error| error.to_string()).unwrap_or_default(), expected);
+            assert_eq!(
+                validate_request(&request).err().map(|error| error.to_string()).unwrap_or_default(),
+                expected
+            );
         }
     }
 }

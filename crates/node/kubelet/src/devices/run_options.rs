@@ -24,8 +24,8 @@ impl DeviceRunOptions {
     ) -> Self {
         let mut merged = ContainerAllocateResponse::default();
         for response in responses {
-            add(&mut merged.envs, &response.envs);
-            add(&mut merged.annotations, &response.annotations);
+            insert_missing(&mut merged.envs, &response.envs);
+            insert_missing(&mut merged.annotations, &response.annotations);
             for mount in &response.mounts {
                 if !merged.mounts.iter().any(|existing| existing.container_path == mount.container_path) {
                     merged.mounts.push(mount.clone());
@@ -69,14 +69,14 @@ impl DeviceRunOptions {
             permissions: device.permissions,
         }));
         config.cdi_devices.extend(cdi_devices.into_iter().map(|device| CdiDevice { name: device.name }));
-        add(&mut config.annotations, &annotations);
+        insert_missing(&mut config.annotations, &annotations);
         if let Some(checkpoint) = self.checkpoint {
             config.annotations.insert(DEVICES_ANNOTATION.to_owned(), checkpoint);
         }
     }
 }
 
-fn add(to: &mut BTreeMap<String, String>, additional: &BTreeMap<String, String>) {
+fn insert_missing(to: &mut BTreeMap<String, String>, additional: &BTreeMap<String, String>) {
     for (key, value) in additional {
         to.entry(key.clone()).or_insert_with(|| value.clone());
     }

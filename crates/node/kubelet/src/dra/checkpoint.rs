@@ -78,12 +78,12 @@ impl ClaimState {
         ClaimKey::new(&self.namespace, &self.name)
     }
 
-    pub fn message(&self) -> Claim {
+    pub fn to_grpc_claim(&self) -> Claim {
         Claim { namespace: self.namespace.clone(), uid: self.uid.clone(), name: self.name.clone() }
     }
 
     /// A device that both claims have for themselves.
-    pub fn conflict(&self, other: &Self) -> Option<&String> {
+    pub fn conflicting_device(&self, other: &Self) -> Option<&String> {
         let mut exclusive =
             self.allocated.iter().filter(|(_, is_exclusive)| **is_exclusive).map(|(device, _)| device);
         exclusive.find(|device| other.allocated.get(*device) == Some(&true))
@@ -146,7 +146,7 @@ impl Checkpoint {
         if let Some(damage) = &self.damage {
             bail!("{damage}; repair or remove it and restart the kubelet");
         }
-        if let Some(device) = self.claims.values().find_map(|other| claim.conflict(other)) {
+        if let Some(device) = self.claims.values().find_map(|other| claim.conflicting_device(other)) {
             bail!("device {device} is still prepared for another ResourceClaim");
         }
         self.save(claim)

@@ -63,7 +63,7 @@ impl DraManager {
         self.context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
             let wipe =
                 slices::wipe_abandoned(manager.context.client.clone(), &manager.node, &manager.plugins);
-            tokio::join!(wipe, manager.sweep());
+            tokio::join!(wipe, manager.retry_released_claims());
         }));
     }
 
@@ -71,11 +71,11 @@ impl DraManager {
         self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self, key: &ClaimKey) -> Option<ClaimState> {
+    fn claim_state(&self, key: &ClaimKey) -> Option<ClaimState> {
         self.checkpoint().get(key).cloned()
     }
 
-    fn keys(&self, include: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
+    fn claim_keys(&self, include: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
         self.checkpoint().iter().filter(|claim| include(claim)).map(ClaimState::key).collect()
     }
 
@@ -90,15 +90,17 @@ impl DraManager {
             let key = ClaimKey::new(namespace(pod), claim);
             let _lock = self.locks.lock(key.clone()).await;
             // A pod that has been admitted to a claim does not need the API server again.
-            let mut state =
-                match self.state(&key).filter(|state| state.pods.contains(uid(pod)) && !state.is_released) {
-                    Some(state) => state,
-                    None => self.add_pod(pod, &self.fetch(pod, reference, claim).await?).await?,
-                };
+            let mut state = match self
+                .claim_state(&key)
+                .filter(|state| state.pods.contains(uid(pod)) && !state.is_released)
+            {
+                Some(state) => state,
+                None => self.add_pod(pod, &self.fetch_reserved_claim(pod, reference, claim).await?).await?,
+            };
             if state.is_prepared {
                 continue;
             }
-            let message = state.message();
+            let message = state.to_grpc_claim();
             for (driver, driver_state) in
                 state.drivers.iter_mut().filter(|(_, driver_state)| !driver_state.skips_prepare)
             {
@@ -112,7 +114,7 @@ impl DraManager {
     }
 
     /// Reads a claim and checks that the pod may use it.
-    async fn fetch(
+    async fn fetch_reserved_claim(
         &self,
         pod: &Pod,
         reference: ClaimReference<'_>,
@@ -148,7 +150,7 @@ impl DraManager {
         host::files::make_dir(&directory, 0o750)
             .map_err(|error| anyhow!("{}: {error}", directory.display()))?;
         let mut new = ClaimState::of(claim);
-        match self.state(&new.key()) {
+        match self.claim_state(&new.key()) {
             Some(old) if old.uid != new.uid => {
                 bail!(
                     "old ResourceClaim with same name {} and different UID {} still exists (previous pod force-deleted?!)",
@@ -179,9 +181,9 @@ impl DraManager {
     /// Unprepares the claims of a pod that has stopped, unless other pods use them.
     pub async fn unprepare(&self, pod_uid: &str) -> anyhow::Result<()> {
         let mut result = Ok(());
-        for key in self.keys(|claim| claim.pods.contains(pod_uid)) {
+        for key in self.claim_keys(|claim| claim.pods.contains(pod_uid)) {
             let _lock = self.locks.lock(key.clone()).await;
-            let Some(mut state) = self.state(&key).filter(|state| state.pods.contains(pod_uid)) else {
+            let Some(mut state) = self.claim_state(&key).filter(|state| state.pods.contains(pod_uid)) else {
                 continue;
             };
             if state.pods.len() > 1 {
@@ -202,19 +204,19 @@ impl DraManager {
         }
         let mut result = Ok(());
         for (driver, _) in state.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_unprepare) {
-            result = result.and(self.plugins.unprepare(driver, &state.message()).await);
+            result = result.and(self.plugins.unprepare(driver, &state.to_grpc_claim()).await);
         }
         result?;
         self.checkpoint().remove(&state)
     }
 
     /// Retries released claims. A pod that disappeared while the kubelet was down has no worker that would.
-    async fn sweep(&self) {
+    async fn retry_released_claims(&self) {
         let mut registrations = self.plugins.registrations();
         loop {
-            for key in self.keys(|claim| claim.is_released) {
+            for key in self.claim_keys(|claim| claim.is_released) {
                 let _lock = self.locks.lock(key.clone()).await;
-                if let Some(state) = self.state(&key).filter(|state| state.is_released)
+                if let Some(state) = self.claim_state(&key).filter(|state| state.is_released)
                     && let Err(error) = self.unprepare_claim(state).await
                 {
                     tracing::warn!(
@@ -259,7 +261,8 @@ impl DraManager {
             if requests.is_empty() || reference == ClaimReference::NotNeeded {
                 continue;
             }
-            let state = reference.name().and_then(|claim| self.state(&ClaimKey::new(namespace(pod), claim)));
+            let state =
+                reference.name().and_then(|claim| self.claim_state(&ClaimKey::new(namespace(pod), claim)));
             let state = state
                 .filter(|state| state.has_devices && !state.is_released && state.pods.contains(uid(pod)));
             let state =

@@ -41,7 +41,7 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
         }
         for (driver, since) in &mut absent_since {
             if since.is_some_and(|since| since.elapsed() >= WIPING_DELAY) {
-                match timeout(REQUEST_TIMEOUT, wipe(&api, node, driver)).await {
+                match timeout(REQUEST_TIMEOUT, delete_driver_slices(&api, node, driver)).await {
                     Ok(Ok(())) => *since = None,
                     Ok(Err(error)) => tracing::warn!(%error, driver, "failed to delete ResourceSlices"),
                     Err(_) => tracing::warn!(driver, "timed out deleting ResourceSlices"),
@@ -82,7 +82,7 @@ async fn drivers_at_start(api: &Api<ResourceSlice>, node: &str) -> Vec<String> {
     }
 }
 
-async fn wipe(api: &Api<ResourceSlice>, node: &str, driver: &str) -> kube::Result<()> {
+async fn delete_driver_slices(api: &Api<ResourceSlice>, node: &str, driver: &str) -> kube::Result<()> {
     let parameters = ListParams::default().fields(&format!("spec.nodeName={node},spec.driver={driver}"));
     for slice in api.list(&parameters).await?.items {
         let name = slice.metadata.name.unwrap_or_default();

@@ -210,7 +210,7 @@ async fn a_claim_that_is_not_unprepared_blocks_its_name_and_its_devices() {
     let manager = node.manager();
     manager.start();
     let _plugin = node.register(&manager, V1);
-    while !manager.keys(|_| true).is_empty() {
+    while !manager.claim_keys(|_| true).is_empty() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     manager.prepare(&pod("new", "c")).await.unwrap();

@@ -9,7 +9,7 @@ use crate::podspec::qos_class;
 use crate::worker_registry::Eviction;
 
 /// The rejection of a pod that has not started yet, if the conditions call for one.
-pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
+pub(crate) fn pressure_rejection(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
     let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     if conditions.is_empty() || has_started || is_critical(pod) {
         return None;
@@ -63,10 +63,11 @@ mod tests {
             [Condition::DiskPressure, Condition::MemoryPressure].into(),
         ];
         for (pod, expected) in cases {
-            let found = states.each_ref().map(|conditions| refusal(conditions, &pod).is_some());
+            let found = states.each_ref().map(|conditions| pressure_rejection(conditions, &pod).is_some());
             assert_eq!(found, expected, "{pod:?}");
         }
-        let detail = refusal(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
+        let detail =
+            pressure_rejection(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
         assert_eq!(detail, "The node had condition: [DiskPressure MemoryPressure]. ");
     }
 }

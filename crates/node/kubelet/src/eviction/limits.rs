@@ -5,7 +5,7 @@ use host::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::{all_containers, spec};
-use crate::podspec::{limit, total_limit};
+use crate::podspec::{container_limit, total_limit};
 use crate::stats::PodDisks;
 
 const STORAGE: &str = "ephemeral-storage";
@@ -27,7 +27,7 @@ fn size_limit(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Quantity> {
     Quantity::parse(&limit.0).ok().filter(|limit| limit.units() > 0)
 }
 
-fn exceeds(used: DiskUsage, limit: i64) -> bool {
+fn exceeds_limit(used: DiskUsage, limit: i64) -> bool {
     i128::from(used.bytes) > i128::from(limit)
 }
 
@@ -49,14 +49,14 @@ pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimi
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };
         let found = disks.volumes.iter().find(|found| found.name == volume.name);
-        if found.is_some_and(|found| exceeds(found.used, limit.units())) {
+        if found.is_some_and(|found| exceeds_limit(found.used, limit.units())) {
             let message =
                 format!("Usage of EmptyDir volume {:?} exceeds the limit \"{limit}\". ", volume.name);
             return Some(ExceededLimit { signal: "emptydirfs.limit", message });
         }
     }
     if let Some(limit) = total_limit(pod, STORAGE)
-        && exceeds(disks.ephemeral(), limit)
+        && exceeds_limit(disks.ephemeral(), limit)
     {
         let limit = Quantity::from_units(limit, Notation::BinarySi);
         let message =
@@ -64,12 +64,12 @@ pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimi
         return Some(ExceededLimit { signal: "ephemeralpodfs.limit", message });
     }
     all_containers(pod).find_map(|container| {
-        let limit = limit(container, STORAGE)?;
+        let limit = container_limit(container, STORAGE)?;
         let part = |list: &std::collections::BTreeMap<String, DiskUsage>| {
             list.get(&container.name).copied().unwrap_or_default()
         };
         let used = part(&disks.logs) + part(&disks.layers);
-        exceeds(used, limit.units()).then(|| ExceededLimit {
+        exceeds_limit(used, limit.units()).then(|| ExceededLimit {
             signal: "ephemeralcontainerfs.limit",
             message: format!(
                 "Container {} exceeded its local ephemeral storage limit \"{limit}\". ",

@@ -24,9 +24,9 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use self::limits::{exceeded_limit, has_limits};
-use self::rank::{Candidate, ContainerUsage, PodUsage, message, rank};
-use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate};
-use crate::config::eviction::{Condition, Settings, Signal};
+use self::rank::{Candidate, ContainerUsage, PodUsage, eviction_message, rank_for_eviction};
+use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate_thresholds};
+use crate::config::eviction::{Condition, EvictionSettings, Signal};
 use crate::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::EVICTED;
@@ -35,7 +35,7 @@ use crate::pod::{is_critical, uid};
 use crate::stats::{ContainerSample, PodDisks, Stats, StatsError};
 use crate::worker_registry::{Eviction, WorkerRegistry};
 
-pub(crate) use self::admit::refusal;
+pub(crate) use self::admit::pressure_rejection;
 
 const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 /// The grace period of a hard eviction.
@@ -68,7 +68,7 @@ impl EvictionCounts {
 }
 
 pub(crate) struct EvictionManager {
-    pub settings: Settings,
+    pub settings: EvictionSettings,
     pub stats: Arc<Stats>,
     pub images: Arc<ImageGcManager>,
     pub events: EventRecorder,
@@ -91,7 +91,7 @@ impl EvictionManager {
     pub async fn run(self) {
         let mut history = ThresholdHistory::default();
         loop {
-            let evicted = self.look(&mut history).await.unwrap_or_else(|error| {
+            let evicted = self.synchronize(&mut history).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to evaluate eviction thresholds");
                 Vec::new()
             });
@@ -109,9 +109,9 @@ impl EvictionManager {
     }
 
     /// One evaluation. Returns the pods that it evicted.
-    async fn look(&self, history: &mut ThresholdHistory) -> Result<Vec<EvictedPod>, StatsError> {
-        let observations = self.observe().await?;
-        let verdict = evaluate(&self.settings, &observations, history, self.clock.now());
+    async fn synchronize(&self, history: &mut ThresholdHistory) -> Result<Vec<EvictedPod>, StatsError> {
+        let observations = self.observe_signals().await?;
+        let verdict = evaluate_thresholds(&self.settings, &observations, history, self.clock.now());
         self.conditions.send_if_modified(|current| {
             let changed = *current != verdict.conditions;
             current.clone_from(&verdict.conditions);
@@ -127,7 +127,7 @@ impl EvictionManager {
         }
     }
 
-    async fn observe(&self) -> Result<Observations, StatsError> {
+    async fn observe_signals(&self) -> Result<Observations, StatsError> {
         // Active page cache counts as used in reported statistics, here and upstream. It must not cause evictions,
         // because the kernel reclaims it on demand.
         let total_memory = host::system::memory_use()?.total;
@@ -135,7 +135,7 @@ impl EvictionManager {
         let used_by_pods = self.stats.all_pods()?.memory.held();
         let (used_pids, max_pids) = host::system::processes()?;
         let disk = host::system::disk(&self.data_dir)?;
-        let image_disk = self.images.disk().await.unwrap_or(disk);
+        let image_disk = self.images.image_fs_usage().await.unwrap_or(disk);
         let mut observations = Observations::from([
             (Signal::MemoryAvailable, Observation { available: available_memory, capacity: total_memory }),
             (
@@ -145,10 +145,10 @@ impl EvictionManager {
                     capacity: self.pods_memory,
                 },
             ),
-            (Signal::NodeFsAvailable, bytes(&disk)),
-            (Signal::NodeFsInodesFree, inodes(&disk)),
-            (Signal::ImageFsAvailable, bytes(&image_disk)),
-            (Signal::ImageFsInodesFree, inodes(&image_disk)),
+            (Signal::NodeFsAvailable, observe_bytes(&disk)),
+            (Signal::NodeFsInodesFree, observe_inodes(&disk)),
+            (Signal::ImageFsAvailable, observe_bytes(&image_disk)),
+            (Signal::ImageFsInodesFree, observe_inodes(&image_disk)),
             (
                 Signal::PidAvailable,
                 Observation { available: max_pids.saturating_sub(used_pids), capacity: max_pids },
@@ -159,7 +159,7 @@ impl EvictionManager {
         Ok(observations)
     }
 
-    fn pods(&self) -> Vec<Arc<Pod>> {
+    fn evictable_pods(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.pods.list();
         pods.retain(|pod| !pod_rules::status::is_terminal(pod) && !is_critical(pod));
         pods
@@ -168,7 +168,7 @@ impl EvictionManager {
     /// Evicts the pods that exceed an ephemeral storage limit. Returns them.
     async fn enforce_limits(&self) -> Result<Vec<EvictedPod>, StatsError> {
         let mut evicted = Vec::new();
-        for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
+        for pod in self.evictable_pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
             let Some(exceeded) = exceeded_limit(&pod, &disks) else { continue };
             let eviction = Eviction {
@@ -197,20 +197,22 @@ impl EvictionManager {
         if signal.condition() == Condition::DiskPressure && self.reclaim_unused_disk(signal).await {
             self.images.wait_for_deletions().await;
             let now = self.clock.now();
-            if evaluate(&self.settings, &self.observe().await?, &mut history.clone(), now).shortage.is_none()
+            if evaluate_thresholds(&self.settings, &self.observe_signals().await?, &mut history.clone(), now)
+                .shortage
+                .is_none()
             {
                 return Ok(None);
             }
         }
         let mut candidates = self.candidates(signal).await?;
-        rank(resource, &mut candidates);
+        rank_for_eviction(resource, &mut candidates);
         let grace = match shortage.threshold.grace {
             Some(period) if !period.is_zero() => self.settings.max_pod_grace.max(IMMEDIATE_GRACE),
             // A soft threshold without a grace period is a hard one.
             _ => IMMEDIATE_GRACE,
         };
         for candidate in &candidates {
-            let message = message(shortage, candidate);
+            let message = eviction_message(shortage, candidate);
             let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, disruption_target: true };
             if self.evict(&candidate.pod, eviction, signal.name()) {
                 return Ok(Some(EvictedPod { pod: candidate.pod.clone(), grace }));
@@ -223,7 +225,7 @@ impl EvictionManager {
     /// Removes the containers of finished pods, and then unused images. Returns whether there were any.
     async fn reclaim_unused_disk(&self, signal: Signal) -> bool {
         let is_node_fs = matches!(signal, Signal::NodeFsAvailable | Signal::NodeFsInodesFree);
-        if is_node_fs && self.images.is_apart().await {
+        if is_node_fs && self.images.has_dedicated_image_fs().await {
             return false;
         }
         let removed_containers = self.workers.remove_finished_containers(TERMINATION_TIMEOUT).await;
@@ -235,9 +237,9 @@ impl EvictionManager {
     /// its volume.
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
         let samples = self.stats.samples().await?;
-        let has_dedicated_image_fs = self.images.is_apart().await;
+        let has_dedicated_image_fs = self.images.has_dedicated_image_fs().await;
         let mut candidates = Vec::new();
-        for pod in self.pods() {
+        for pod in self.evictable_pods() {
             let Some(observed) = self.workers.observed(&pod) else { continue };
             let is_running = observed.borrow().has_running_containers();
             // Measured now: cached figures may be from before the culprit began to write.
@@ -246,7 +248,7 @@ impl EvictionManager {
                 Condition::MemoryPressure | Condition::PidPressure => PodDisks::default(),
             };
             let mut used = PodUsage {
-                disk: on_short_disk(&disks, signal, has_dedicated_image_fs),
+                disk: usage_on_pressured_disk(&disks, signal, has_dedicated_image_fs),
                 ..PodUsage::default()
             };
             let sample = samples.now.pods.iter().find(|sample| sample.uid == uid(&pod));
@@ -297,16 +299,16 @@ fn container_usage(sample: &ContainerSample, disks: &PodDisks) -> ContainerUsage
 }
 
 /// Reserved blocks are never available, so counting them as capacity could put a nearly empty disk under pressure.
-fn bytes(disk: &Disk) -> Observation {
+fn observe_bytes(disk: &Disk) -> Observation {
     Observation { available: disk.available, capacity: disk.total.saturating_sub(disk.reserved) }
 }
 
-fn inodes(disk: &Disk) -> Observation {
+fn observe_inodes(disk: &Disk) -> Observation {
     Observation { available: disk.inodes_free, capacity: disk.inodes }
 }
 
 /// A pod's usage of the signal's file system. With a dedicated imagefs, writable layers are on it.
-fn on_short_disk(disks: &PodDisks, signal: Signal, has_dedicated_image_fs: bool) -> DiskUsage {
+fn usage_on_pressured_disk(disks: &PodDisks, signal: Signal, has_dedicated_image_fs: bool) -> DiskUsage {
     let layers: DiskUsage = disks.layers.values().copied().sum();
     match signal {
         Signal::ImageFsAvailable | Signal::ImageFsInodesFree if has_dedicated_image_fs => layers,
@@ -325,9 +327,9 @@ mod tests {
     #[test]
     fn reserved_disk_blocks_do_not_cause_pressure() {
         let disk = Disk { total: 1000, reserved: 900, available: 11, ..Disk::default() };
-        let observations = Observations::from([(Signal::NodeFsAvailable, bytes(&disk))]);
-        let verdict = evaluate(
-            &Settings::default(),
+        let observations = Observations::from([(Signal::NodeFsAvailable, observe_bytes(&disk))]);
+        let verdict = evaluate_thresholds(
+            &EvictionSettings::default(),
             &observations,
             &mut ThresholdHistory::default(),
             jiff::Timestamp::UNIX_EPOCH,
@@ -351,7 +353,7 @@ mod tests {
         ];
         for (signal, has_dedicated_image_fs, bytes) in cases {
             assert_eq!(
-                on_short_disk(&disks, signal, has_dedicated_image_fs).bytes,
+                usage_on_pressured_disk(&disks, signal, has_dedicated_image_fs).bytes,
                 bytes,
                 "{signal:?} {has_dedicated_image_fs}"
             );

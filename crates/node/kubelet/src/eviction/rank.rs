@@ -37,7 +37,7 @@ pub(crate) struct Candidate {
 }
 
 /// Sorts into eviction order: usage above requests first, then lower priority, then the larger excess.
-pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
+pub(crate) fn rank_for_eviction(resource: &str, candidates: &mut [Candidate]) {
     candidates.stable_sort_by_cached_key(|candidate| eviction_order(resource, candidate));
 }
 
@@ -87,7 +87,7 @@ fn usage_above_request(resource: &str, pod: &Pod, used: &PodUsage) -> i128 {
     }
 }
 
-pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String {
+pub(crate) fn eviction_message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");
     let is_bytes = !matches!(resource, "inodes" | "pids");
@@ -95,7 +95,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         let notation = if is_bytes { Notation::BinarySi } else { Notation::DecimalSi };
         Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), notation).to_string()
     };
-    let threshold = shortage.threshold.amount.of(shortage.observation.capacity);
+    let threshold = shortage.threshold.amount.resolve(shortage.observation.capacity);
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
         format_amount(threshold),
@@ -120,7 +120,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         let Some(container) = all_containers(&candidate.pod).find(|container| container.name == *name) else {
             continue;
         };
-        let request = request(container, resource);
+        let request = container_request(container, resource);
         if i128::from(used) > i128::from(request.units()) {
             text.push_str(&format!(
                 "Container {name} was using {}, request is {request}, has larger consumption of {resource}. ",
@@ -131,7 +131,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
     text
 }
 
-fn request(container: &Container, resource: &str) -> Quantity {
+fn container_request(container: &Container, resource: &str) -> Quantity {
     let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     quantity(requests, resource).unwrap_or(Quantity::ZERO)
 }
@@ -178,7 +178,7 @@ mod tests {
             ("pids", "unimportant greediest modest greedy important unknown"),
         ];
         for (resource, order) in expected {
-            rank(resource, &mut all);
+            rank_for_eviction(resource, &mut all);
             let names: Vec<_> = all.iter().map(|candidate| name(&candidate.pod)).collect();
             assert_eq!(names.join(" "), order, "{resource}");
         }
@@ -193,7 +193,8 @@ mod tests {
             reclaim: Amount::Units(0),
         };
         let observation = Observation { available: 99 << 20, capacity: 1 << 30 };
-        let text = message(&MetThreshold { threshold, observation }, &candidate("p", 0, 1024, 3 << 20));
+        let text =
+            eviction_message(&MetThreshold { threshold, observation }, &candidate("p", 0, 1024, 3 << 20));
         assert_eq!(
             text,
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 99Mi. \
@@ -224,7 +225,8 @@ mod tests {
             grace: None,
             reclaim: Amount::Units(0),
         };
-        let text = message(&MetThreshold { threshold, observation: Observation::default() }, &candidate);
+        let text =
+            eviction_message(&MetThreshold { threshold, observation: Observation::default() }, &candidate);
         assert!(
             text.ends_with("Pod p was using 3Mi, request is 2Mi, has larger consumption of memory. "),
             "{text}"

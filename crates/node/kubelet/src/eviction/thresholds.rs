@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use small_code::CollectBTree;
 
-use crate::config::eviction::{Condition, Settings, Signal, Threshold};
+use crate::config::eviction::{Condition, EvictionSettings, Signal, Threshold};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
@@ -18,7 +18,7 @@ pub(crate) type Observations = BTreeMap<Signal, Observation>;
 
 /// Identifies a threshold. The most urgent one sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct ThresholdKey {
     signal: Signal,
     is_soft: bool,
 }
@@ -27,9 +27,9 @@ struct Key {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ThresholdHistory {
     /// Since when each threshold has been met.
-    met_since: BTreeMap<Key, Timestamp>,
+    met_since: BTreeMap<ThresholdKey, Timestamp>,
     /// Thresholds that cause evictions until their minimum reclaim is reached.
-    reclaiming: BTreeSet<Key>,
+    reclaiming: BTreeSet<ThresholdKey>,
     /// When each condition was last true.
     last_true_at: BTreeMap<Condition, Timestamp>,
 }
@@ -48,8 +48,8 @@ pub(crate) struct Verdict {
     pub shortage: Option<MetThreshold>,
 }
 
-pub(crate) fn evaluate(
-    settings: &Settings,
+pub(crate) fn evaluate_thresholds(
+    settings: &EvictionSettings,
     observations: &Observations,
     history: &mut ThresholdHistory,
     now: Timestamp,
@@ -57,10 +57,15 @@ pub(crate) fn evaluate(
     let mut met = BTreeMap::new();
     for threshold in &settings.thresholds {
         let Some(observation) = observations.get(&threshold.signal) else { continue };
-        let key = Key { signal: threshold.signal, is_soft: threshold.grace.is_some() };
-        let minimum_reclaim =
-            if history.reclaiming.contains(&key) { threshold.reclaim.of(observation.capacity) } else { 0 };
-        if observation.available < threshold.amount.of(observation.capacity).saturating_add(minimum_reclaim) {
+        let key = ThresholdKey { signal: threshold.signal, is_soft: threshold.grace.is_some() };
+        let minimum_reclaim = if history.reclaiming.contains(&key) {
+            threshold.reclaim.resolve(observation.capacity)
+        } else {
+            0
+        };
+        if observation.available
+            < threshold.amount.resolve(observation.capacity).saturating_add(minimum_reclaim)
+        {
             met.insert(key, MetThreshold { threshold: *threshold, observation: *observation });
         }
     }
@@ -73,7 +78,7 @@ pub(crate) fn evaluate(
     history
         .last_true_at
         .retain(|_, last_true_at| *last_true_at == now || *last_true_at + settings.transition > now);
-    let is_due = |key: &Key, shortage: &MetThreshold| {
+    let is_due = |key: &ThresholdKey, shortage: &MetThreshold| {
         shortage
             .threshold
             .grace
@@ -92,15 +97,15 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::eviction::Fields;
+    use crate::config::eviction::EvictionFields;
 
-    fn settings(hard: &str, soft: &str, reclaim: &str) -> Settings {
+    fn settings(hard: &str, soft: &str, reclaim: &str) -> EvictionSettings {
         let list = |text: &str| -> BTreeMap<String, String> {
             let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
         };
         let soft = list(soft);
-        let reported = Fields {
+        let reported = EvictionFields {
             allocatable_unenforced: false,
             hard: Some(list(hard)),
             soft_grace: soft.keys().map(|name| (name.clone(), Duration::from_secs(30))).collect(),
@@ -108,21 +113,24 @@ mod tests {
             minimum_reclaim: list(reclaim),
             merge_defaults: false,
         };
-        Settings { transition: Duration::from_secs(60), ..Settings::new(&reported).expect("sound") }
+        EvictionSettings {
+            transition: Duration::from_secs(60),
+            ..EvictionSettings::new(&reported).expect("sound")
+        }
     }
 
     /// Each step: the second, the available amounts out of 1000, the conditions, and the signal that causes an
     /// eviction.
     type Step<'a> = (i64, &'a [(Signal, u64)], &'a [Condition], Option<Signal>);
 
-    fn play(settings: &Settings, steps: &[Step<'_>]) {
+    fn play(settings: &EvictionSettings, steps: &[Step<'_>]) {
         let mut memory = ThresholdHistory::default();
         for (second, seen, conditions, shortage) in steps {
             let observation =
                 |&(signal, available): &(Signal, u64)| (signal, Observation { available, capacity: 1000 });
             let seen = seen.iter().map(observation).collect();
             let now = Timestamp::from_second(*second).expect("a time");
-            let verdict = evaluate(settings, &seen, &mut memory, now);
+            let verdict = evaluate_thresholds(settings, &seen, &mut memory, now);
             let found: Vec<_> = verdict.conditions.into_iter().collect();
             assert_eq!(found, *conditions, "at {second}");
             assert_eq!(verdict.shortage.map(|found| found.threshold.signal), *shortage, "at {second}");

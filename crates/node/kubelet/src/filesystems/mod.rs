@@ -30,7 +30,7 @@ pub(crate) enum Blank {
 }
 
 /// The parameters for staging a volume.
-pub(crate) struct Desired<'a> {
+pub(crate) struct MountSpec<'a> {
     /// Empty for any supported type.
     pub fs_type: &'a str,
     pub options: &'a [String],
@@ -40,7 +40,7 @@ pub(crate) struct Desired<'a> {
 }
 
 /// A program whose last argument is a path.
-pub(crate) fn tool(program: &str, arguments: &[&str], path: &Path) -> Command {
+pub(crate) fn tool_command(program: &str, arguments: &[&str], path: &Path) -> Command {
     Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).limit(TOOL_TIMEOUT)
 }
 
@@ -49,8 +49,8 @@ fn is_ext(fs_type: &str) -> bool {
 }
 
 /// The type of the file system or other content that has a known signature.
-async fn probe(runner: &dyn Runner, device: &Path) -> Result<Option<String>> {
-    let output = runner.output(&tool("blkid", &["-p", "-o", "export"], device)).await?;
+async fn probe_signature(runner: &dyn Runner, device: &Path) -> Result<Option<String>> {
+    let output = runner.output(&tool_command("blkid", &["-p", "-o", "export"], device)).await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     match (output.status, field("PTTYPE="), field("TYPE=")) {
@@ -66,7 +66,7 @@ async fn probe(runner: &dyn Runner, device: &Path) -> Result<Option<String>> {
 }
 
 pub(crate) async fn has_signature(runner: &dyn Runner, device: &Path) -> Result<bool> {
-    Ok(probe(runner, device).await?.is_some())
+    Ok(probe_signature(runner, device).await?.is_some())
 }
 
 /// Mounts a device of `size` bytes at `target`, after formatting it if it is blank.
@@ -74,7 +74,7 @@ pub(crate) async fn mount(
     runner: &dyn Runner,
     device: &Path,
     size: u64,
-    desired: &Desired<'_>,
+    desired: &MountSpec<'_>,
     target: &Path,
 ) -> Result<()> {
     let name = device.display();
@@ -91,7 +91,7 @@ pub(crate) async fn mount(
     let marker = target.with_file_name("formatting");
     let was_interrupted = !desired.attachment.is_empty()
         && std::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
-    let content = if was_interrupted { None } else { probe(runner, device).await? };
+    let content = if was_interrupted { None } else { probe_signature(runner, device).await? };
     let fs_type = match content {
         Some(found) => {
             ensure!(
@@ -101,7 +101,7 @@ pub(crate) async fn mount(
                 if desired_type.is_empty() { "a supported file system" } else { desired_type }
             );
             if is_ext(&found) && !is_read_only {
-                check(runner, device, size).await?;
+                check_and_repair(runner, device, size).await?;
             }
             found
         }
@@ -114,7 +114,7 @@ pub(crate) async fn mount(
             host::files::write_atomic(&marker, desired.attachment.as_bytes(), 0o600)?;
             tracing::info!(device = %name, kind = fs_type, "formatting a blank disk");
             let arguments: &[&str] = if is_ext(fs_type) { &["-F", "-m0"] } else { &["-f"] };
-            runner.run(&tool(&format!("mkfs.{fs_type}"), arguments, device)).await?;
+            runner.run(&tool_command(&format!("mkfs.{fs_type}"), arguments, device)).await?;
             fs_type.to_owned()
         }
     };
@@ -127,7 +127,9 @@ pub(crate) async fn mount(
     let base_option = if is_ext(&fs_type) { "defaults" } else { "nouuid" };
     let options: Vec<&str> =
         std::iter::once(base_option).chain(desired.options.iter().map(String::as_str)).collect();
-    runner.run(&tool("mount", &["-t", &fs_type, "-o", &options.join(",")], device).args([target])).await?;
+    runner
+        .run(&tool_command("mount", &["-t", &fs_type, "-o", &options.join(",")], device).args([target]))
+        .await?;
     Ok(())
 }
 
@@ -152,13 +154,14 @@ async fn require_blank(device: &Path, size: u64, allow_noise: bool) -> Result<()
 }
 
 /// Makes the repairs that are safe without a user, as a boot does.
-async fn check(runner: &dyn Runner, device: &Path, size: u64) -> Result<()> {
+async fn check_and_repair(runner: &dyn Runner, device: &Path, size: u64) -> Result<()> {
     // Still mounted in some container's namespace.
     if open_exclusively(device).is_err() {
         return Ok(());
     }
     let must_grow_now = !can_grow_ext_online() && is_ext_smaller_than(device, size)?;
-    let output = runner.output(&tool("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], device)).await?;
+    let output =
+        runner.output(&tool_command("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], device)).await?;
     ensure!(
         output.status < 4,
         "e2fsck could not repair {} (exit code {}): {}",
@@ -170,7 +173,7 @@ async fn check(runner: &dyn Runner, device: &Path, size: u64) -> Result<()> {
             .collect::<String>()
     );
     if must_grow_now {
-        runner.run(&tool("resize2fs", &[], device)).await?;
+        runner.run(&tool_command("resize2fs", &[], device)).await?;
     }
     Ok(())
 }
@@ -198,9 +201,9 @@ fn is_ext_smaller_than(device: &Path, size: u64) -> Result<bool> {
 /// Grows the file system that is mounted at `mount_point` to the size of its device.
 pub(crate) async fn grow(runner: &dyn Runner, device: &Path, size: u64, mount_point: &Path) -> Result<()> {
     if !is_ext(&host::mount::filesystem_of(mount_point)?) {
-        runner.run(&tool("xfs_growfs", &["-d"], mount_point)).await?;
+        runner.run(&tool_command("xfs_growfs", &["-d"], mount_point)).await?;
     } else if can_grow_ext_online() {
-        runner.run(&tool("resize2fs", &[], device)).await?;
+        runner.run(&tool_command("resize2fs", &[], device)).await?;
     } else {
         ensure!(
             !is_ext_smaller_than(device, size)?,

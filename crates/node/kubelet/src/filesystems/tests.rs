@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use host::process::{Command, Output, ProcessError, Runner};
 
-use super::{Blank, Desired, mount};
+use super::{Blank, MountSpec, mount};
 
 const SIZE: u64 = 1 << 20;
 
@@ -34,7 +34,7 @@ impl Runner for Programs {
 /// The programs that ran, and the error.
 async fn stage(directory: &Path, programs: Programs, attachment: &str, options: &[String]) -> String {
     let device = directory.join("disk");
-    let desired = Desired { fs_type: "xfs", options, blank: Blank::Zeroes, attachment };
+    let desired = MountSpec { fs_type: "xfs", options, blank: Blank::Zeroes, attachment };
     let result = mount(&programs, &device, SIZE, &desired, &directory.join("globalmount")).await;
     let run = programs.run.lock().expect("a lock").join(" ");
     format!("{run}: {}", result.map_or_else(|error| error.to_string(), |()| "mounted".to_owned()))

@@ -39,14 +39,14 @@ impl Compression {
             Self::Gzip => {
                 io::copy(&mut MultiGzDecoder::new(input), &mut output)?;
             }
-            Self::Zstd => zstd(input, &mut output)?,
+            Self::Zstd => decompress_zstd(input, &mut output)?,
         }
         output.output.write_all(&output.held)
     }
 }
 
 /// Decodes all frames. The decoder's limit on the window, 128 MiB, bounds the memory.
-fn zstd(mut input: impl BufRead, output: &mut impl Write) -> io::Result<()> {
+fn decompress_zstd(mut input: impl BufRead, output: &mut impl Write) -> io::Result<()> {
     while !input.fill_buf()?.is_empty() {
         let skipped = match StreamingDecoder::new(&mut input) {
             Ok(mut frame) => {

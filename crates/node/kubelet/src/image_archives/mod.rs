@@ -76,7 +76,7 @@ impl ArchiveImporter {
         let watches =
             Watch::new(&directory).and_then(|written| Ok((written, Watch::of_sockets(&directory)?)));
         let watches = watches.inspect_err(warn_not_watching).ok();
-        let imported = record.as_deref().map(read_marks).unwrap_or_default();
+        let imported = record.as_deref().map(read_fingerprints).unwrap_or_default();
         let names = ImportedNames::default();
         Self { loader, directory, imported, record, names, events, watches, failures: BTreeMap::new() }
     }
@@ -136,7 +136,7 @@ impl ArchiveImporter {
             if !is_archive || (scope == ImportScope::LinksOnly && !is_link(&path)) {
                 continue;
             }
-            let fingerprint = mark_of(&path);
+            let fingerprint = fingerprint_of(&path);
             let previous = self.failures.remove(&path).filter(|failure| failure.fingerprint == fingerprint);
             if self.imported.get(&path) == Some(&fingerprint) {
                 continue;
@@ -155,20 +155,20 @@ impl ArchiveImporter {
                     self.imported.insert(path, fingerprint);
                     imported_any = true;
                 }
-                Err(error) => self.report(path, fingerprint, attempts + 1, &error),
+                Err(error) => self.record_failure(path, fingerprint, attempts + 1, &error),
             }
         }
         if imported_any
             && let Some(record) = &self.record
-            && let Err(error) = write_marks(record, &self.imported)
+            && let Err(error) = write_fingerprints(record, &self.imported)
         {
             tracing::warn!(%error, "failed to record imported archives; they are imported again at the next start");
         }
         imported_any
     }
 
-    fn report(&mut self, path: PathBuf, fingerprint: String, attempts: u32, error: &anyhow::Error) {
-        if mark_of(&path) == fingerprint {
+    fn record_failure(&mut self, path: PathBuf, fingerprint: String, attempts: u32, error: &anyhow::Error) {
+        if fingerprint_of(&path) == fingerprint {
             let error = format!("{error:#}");
             tracing::error!(error, archive = ?path, "failed to import an image archive");
             let note = format!("Failed to import the image archive {path:?}: {error}");
@@ -196,7 +196,7 @@ fn is_link(path: &Path) -> bool {
 }
 
 /// Changes whenever the file does.
-fn mark_of(path: &Path) -> String {
+fn fingerprint_of(path: &Path) -> String {
     let fingerprint =
         path.metadata().and_then(|metadata| Ok(format!("{} {:?}", metadata.len(), metadata.modified()?)));
     fingerprint.unwrap_or_else(|error| error.to_string())
@@ -247,12 +247,12 @@ fn damaged_blob(input: impl io::Read) -> Option<String> {
     })
 }
 
-fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
+fn read_fingerprints(path: &Path) -> BTreeMap<PathBuf, String> {
     let text = std::fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-fn write_marks(path: &Path, fingerprints: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+fn write_fingerprints(path: &Path, fingerprints: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     host::files::write_atomic(path, &serde_json::to_vec(fingerprints).map_err(io::Error::other)?, 0o600)
 }
 

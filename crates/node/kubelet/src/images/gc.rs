@@ -33,7 +33,7 @@ struct Record {
 type Records = BTreeMap<String, Record>;
 
 /// Updates the records from the present and the used images.
-fn note(records: &mut Records, images: &[Image], used: &BTreeSet<String>, now: Timestamp) {
+fn update_records(records: &mut Records, images: &[Image], used: &BTreeSet<String>, now: Timestamp) {
     records.retain(|id, _| images.iter().any(|image| image.id == *id));
     for image in images {
         let record = records.entry(image.id.clone()).or_insert(Record { first_seen: now, last_used: None });
@@ -58,7 +58,7 @@ fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
 }
 
 /// The images that may be removed, least recently used first, and whether each is over the maximum age.
-fn candidates<'a>(
+fn removal_candidates<'a>(
     settings: &ImageSettings,
     records: &Records,
     images: &'a [Image],
@@ -81,7 +81,7 @@ fn candidates<'a>(
 }
 
 /// How many bytes must be freed, if any.
-fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
+fn bytes_over_threshold(settings: &ImageSettings, disk: &Disk) -> u64 {
     let capacity = disk.total.saturating_sub(disk.reserved);
     let free_at = |percent: u8| capacity / 100 * u64::from(100 - percent.min(100));
     // A high threshold of 100 disables the collection.
@@ -125,16 +125,17 @@ impl ImageGcManager {
 
     pub async fn run(self: Arc<Self>) {
         loop {
-            if let Err(error) = self.look().await {
+            if let Err(error) = self.collect_garbage().await {
                 tracing::debug!(%error, "image garbage collection failed");
             }
             tokio::time::sleep(GC_INTERVAL).await;
         }
     }
 
-    async fn look(&self) -> Result<(), cri::Error> {
-        let bytes_to_free = self.disk().await.map_or(0, |disk| excess(&self.settings, &disk));
-        let freed = self.remove(bytes_to_free).await?;
+    async fn collect_garbage(&self) -> Result<(), cri::Error> {
+        let bytes_to_free =
+            self.image_fs_usage().await.map_or(0, |disk| bytes_over_threshold(&self.settings, &disk));
+        let freed = self.free_space(bytes_to_free).await?;
         if freed < bytes_to_free {
             let note = format!(
                 "Failed to garbage collect required amount of images. Attempted to free {bytes_to_free} bytes, but only found \
@@ -146,15 +147,15 @@ impl ImageGcManager {
     }
 
     /// Removes images, and returns their total size.
-    async fn remove(&self, bytes_to_free: u64) -> Result<u64, cri::Error> {
+    async fn free_space(&self, bytes_to_free: u64) -> Result<u64, cri::Error> {
         let mut used = self.used_images().await?;
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
         let now = self.clock.now();
         let mut records = self.records.lock().await;
-        note(&mut records, &images, &used, now);
+        update_records(&mut records, &images, &used, now);
         let mut freed = 0;
-        for (image, is_too_old) in candidates(&self.settings, &records, &images, &used, now) {
+        for (image, is_too_old) in removal_candidates(&self.settings, &records, &images, &used, now) {
             // Only what is really removed counts, so an image that cannot be removed does not shield the next.
             if freed >= bytes_to_free && !is_too_old {
                 continue;
@@ -200,7 +201,7 @@ impl ImageGcManager {
 
     /// Removes all unused images of the minimum age. Returns whether there were any.
     pub async fn remove_unused(&self) -> bool {
-        match self.remove(u64::MAX).await {
+        match self.free_space(u64::MAX).await {
             Ok(freed) => freed > 0,
             Err(error) => {
                 tracing::warn!(%error, "failed to remove unused images");
@@ -210,7 +211,7 @@ impl ImageGcManager {
     }
 
     /// The mount point of imagefs, once the runtime has reported it.
-    async fn place(&self) -> Option<PathBuf> {
+    async fn image_fs_mount_point(&self) -> Option<PathBuf> {
         let mut mount_point = self.mount_point.lock().await;
         if mount_point.is_none() {
             let reported = self.runtime.filesystems().await.ok()?;
@@ -221,14 +222,14 @@ impl ImageGcManager {
     }
 
     /// The usage of imagefs, if it is known.
-    pub async fn disk(&self) -> Option<Disk> {
-        host::system::disk(&self.place().await?).ok()
+    pub async fn image_fs_usage(&self) -> Option<Disk> {
+        host::system::disk(&self.image_fs_mount_point().await?).ok()
     }
 
     /// Whether imagefs is separate from nodefs.
-    pub async fn is_apart(&self) -> bool {
+    pub async fn has_dedicated_image_fs(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
-        let Some(mount_point) = self.place().await else { return false };
+        let Some(mount_point) = self.image_fs_mount_point().await else { return false };
         let device = |path: &PathBuf| std::fs::metadata(path).map(|found| found.dev()).ok();
         device(&mount_point) != device(&self.data_dir)
     }
@@ -262,15 +263,15 @@ mod tests {
         images.extend(kept);
         let mut records = Records::new();
         let used = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-        note(&mut records, &images, &used(&["old", "older", "busy"]), time(0));
-        note(&mut records, &images, &used(&["old", "r.example/busy@sha256:0"]), time(100));
+        update_records(&mut records, &images, &used(&["old", "older", "busy"]), time(0));
+        update_records(&mut records, &images, &used(&["old", "r.example/busy@sha256:0"]), time(100));
         images.push(image("new", 10));
         let busy = used(&["busy"]);
-        note(&mut records, &images, &busy, time(200));
+        update_records(&mut records, &images, &busy, time(200));
         let sandbox = Some("r.example/nothing:1".to_owned());
         let settings = ImageSettings { sandbox, ..ImageSettings::default() };
         let listed = |settings: &ImageSettings| {
-            let found = candidates(settings, &records, &images, &busy, time(300));
+            let found = removal_candidates(settings, &records, &images, &busy, time(300));
             found.into_iter().map(|(image, is_too_old)| (image.id.as_str(), is_too_old)).collect::<Vec<_>>()
         };
         assert_eq!(
@@ -288,10 +289,10 @@ mod tests {
         let settings = ImageSettings::default();
         let cases = [(1000, 0), (151, 0), (150, 50), (0, 200)];
         for (available, expected) in cases {
-            assert_eq!(excess(&settings, &disk(available)), expected, "{available}");
+            assert_eq!(bytes_over_threshold(&settings, &disk(available)), expected, "{available}");
         }
-        assert_eq!(excess(&settings, &Disk::default()), 0);
-        assert_eq!(excess(&ImageSettings { high: 100, ..settings }, &disk(0)), 0);
+        assert_eq!(bytes_over_threshold(&settings, &Disk::default()), 0);
+        assert_eq!(bytes_over_threshold(&ImageSettings { high: 100, ..settings }, &disk(0)), 0);
     }
 
     /// A manager that has just seen these images for the first time.
@@ -335,7 +336,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_image_that_cannot_be_removed_does_not_shield_the_next() {
         let (manager, runtime) = manager_with(&["stuck:1", "unused:1", "unused:2"]).await;
-        assert_eq!(manager.remove(1).await.expect("the runtime responds"), 100);
+        assert_eq!(manager.free_space(1).await.expect("the runtime responds"), 100);
         assert_eq!(runtime.calls("remove image"), ["120 remove image stuck:1", "120 remove image unused:1"]);
     }
 }

@@ -24,7 +24,7 @@ use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
 use crate::containerd_config::Rewrites;
-use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig, repository};
+use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig, repository_of};
 use crate::events::EventRecorder;
 use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
@@ -52,9 +52,9 @@ impl PullBackoff {
 }
 
 /// A pod's UID and an image. One pod's lack of access must not delay other pods.
-type Key = (String, String);
+type BackoffKey = (String, String);
 
-fn key(pod: &Pod, image: &str) -> Key {
+fn backoff_key(pod: &Pod, image: &str) -> BackoffKey {
     (uid(pod).to_owned(), with_tag(image))
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct ImageManager {
     pull_rate: RateLimiter,
     pull_records: PullRecords,
     rewritten: RewrittenPulls,
-    backoffs: Mutex<BTreeMap<Key, PullBackoff>>,
+    backoffs: Mutex<BTreeMap<BackoffKey, PullBackoff>>,
     /// Held while an image is pulled.
     locks: KeyedLock<String>,
 }
@@ -99,7 +99,7 @@ impl<'a> ImageRequest<'a> {
         }
     }
 
-    fn event(&self, events: &EventRecorder, pod: &Pod, kind: EventType, reason: &str, note: &str) {
+    fn record_event(&self, events: &EventRecorder, pod: &Pod, kind: EventType, reason: &str, note: &str) {
         match self.container {
             Some(container) => events.container_event(pod, container, kind, reason, note),
             None => events.pod_event(pod, kind, reason, note),
@@ -114,7 +114,7 @@ pub(crate) fn with_tag(image: &str) -> String {
 }
 
 /// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
-fn is_reference(name: &str) -> bool {
+fn is_valid_reference(name: &str) -> bool {
     let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
     let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_valid_digest =
@@ -174,17 +174,17 @@ impl ImageManager {
         })
     }
 
-    fn backoff_error(&self, key: &Key, now: Timestamp) -> Option<String> {
+    fn backoff_error(&self, key: &BackoffKey, now: Timestamp) -> Option<String> {
         let backoffs = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
         let backoff = backoffs.get(key)?;
         (backoff.until()? > now).then(|| backoff.error.clone())
     }
 
     pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
-        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
+        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).get(&backoff_key(pod, image))?.until()
     }
 
-    fn failed(&self, key: Key, error: String, now: Timestamp) {
+    fn record_pull_failure(&self, key: BackoffKey, error: String, now: Timestamp) {
         let mut table = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
         // Expire the entries of deleted pods.
         table.retain(|_, backoff| {
@@ -196,21 +196,22 @@ impl ImageManager {
         entry.error = error;
     }
 
-    fn succeeded(&self, key: &Key) {
+    fn clear_backoff(&self, key: &BackoffKey) {
         self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
     }
 
     /// Pulls the image if its pull policy requires that, and returns the runtime's record of it.
-    pub async fn ensure(
+    pub async fn ensure_image(
         &self,
         pod: &Pod,
         request: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> Result<Image, Waiting> {
         let name = request.name;
-        let event = |kind, reason: &str, note: String| request.event(&self.events, pod, kind, reason, &note);
+        let event =
+            |kind, reason: &str, note: String| request.record_event(&self.events, pod, kind, reason, &note);
         // Under a mirror's alias, a pod could use an image that another pod's credentials are pulling.
-        if !is_reference(name) || Rewrites::is_alias(name) {
+        if !is_valid_reference(name) || Rewrites::is_alias(name) {
             let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: invalid reference format"
             );
@@ -227,7 +228,7 @@ impl ImageManager {
         if let Some(image) = self.usable_without_pull(pod, request).await? {
             return Ok(image);
         }
-        let key = key(pod, name);
+        let key = backoff_key(pod, name);
         if let Some(error) = self.backoff_error(&key, self.context.clock.now()) {
             event(EventType::Normal, "BackOff", format!("Back-off pulling image {name:?}"));
             event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
@@ -237,7 +238,7 @@ impl ImageManager {
         event(EventType::Normal, "Pulling", format!("Pulling image {name:?}"));
         match self.pull(pod, request, sandbox).await {
             Ok((image, took)) => {
-                self.succeeded(&key);
+                self.clear_backoff(&key);
                 let took = go_duration(took);
                 let waited = go_duration(started_at.elapsed());
                 let note = format!(
@@ -250,7 +251,7 @@ impl ImageManager {
             Err(error) => {
                 event(EventType::Warning, "Failed", format!("Failed to pull image {name:?}: {error}"));
                 event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-                self.failed(key, error.to_string(), self.context.clock.now());
+                self.record_pull_failure(key, error.to_string(), self.context.clock.now());
                 Err(Waiting::new("ErrImagePull", error.to_string()))
             }
         }
@@ -276,12 +277,12 @@ impl ImageManager {
         {
             let note =
                 format!("Container image {name:?} already present on machine and can be accessed by the pod");
-            request.event(&self.events, pod, EventType::Normal, "Pulled", &note);
+            request.record_event(&self.events, pod, EventType::Normal, "Pulled", &note);
             return Ok(Some(image));
         }
         if request.policy == Some("Never") {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
-            request.event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
+            request.record_event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
             return Err(Waiting::new("ErrImageNeverPull", message));
         }
         Ok(None)
@@ -315,29 +316,29 @@ impl ImageManager {
         let candidates = self.credentials(pod, &name).await;
         if candidates.iter().any(|credentials| credentials.holder.is_some()) {
             let present = self.runtime.image(&name).await?;
-            pull_records.begin(&name, present.as_ref()).map_err(|error| {
+            pull_records.record_intent(&name, present.as_ref()).map_err(|error| {
                 anyhow!("Failed to record image pull intent for container image {:?}: {error}", request.name)
             })?;
         }
-        match self.try_each(pod, request, sandbox, candidates).await {
+        match self.pull_with_each_credential(pod, request, sandbox, candidates).await {
             Ok(accepted) => {
                 let image = self.runtime.image(&name).await?;
                 let image = image.context("the runtime does not list the image that it pulled")?;
                 let took = started_at.elapsed();
                 let present = self.runtime.images().await?;
                 let holder = accepted.and_then(|accepted| accepted.holder);
-                pull_records.succeed(&name, &image, holder, &present)?;
+                pull_records.record_success(&name, &image, holder, &present)?;
                 Ok((image, took))
             }
             Err(error) => {
-                pull_records.fail(&name)?;
+                pull_records.record_failure(&name)?;
                 Err(error)
             }
         }
     }
 
     /// Tries each of the credentials, or none if there are none. Returns those that worked.
-    async fn try_each(
+    async fn pull_with_each_credential(
         &self,
         pod: &Pod,
         request: &ImageRequest<'_>,
@@ -354,7 +355,7 @@ impl ImageManager {
         }
         let report = |progress| {
             let note = format!("Pulling image {:?}: {progress}", request.name);
-            request.event(&self.events, pod, EventType::Normal, "Pulling", &note);
+            request.record_event(&self.events, pod, EventType::Normal, "Pulling", &note);
         };
         let mut errors = Vec::new();
         for credentials in candidates {
@@ -379,7 +380,7 @@ impl ImageManager {
     }
 
     /// Pulls, and reports progress periodically.
-    async fn follow(
+    async fn pull_with_progress(
         &self,
         name: &str,
         request: PullImageRequest,
@@ -392,7 +393,7 @@ impl ImageManager {
                 return response.map(drop);
             }
             delay *= 2;
-            match self.runtime.progress(&repository(name)).await {
+            match self.runtime.progress(&repository_of(name)).await {
                 Ok(Some(progress)) => report(progress),
                 Ok(None) => {}
                 // The pull continues regardless.
@@ -425,7 +426,7 @@ mod tests {
         for good in
             ["nginx", "nginx:1.22", "a/b/c:v1_2-x", "host.example:5000/a__b/c-d.e:T", "localhost/x", &digest]
         {
-            assert!(is_reference(good), "{good}");
+            assert!(is_valid_reference(good), "{good}");
         }
         let bad = [
             "",
@@ -444,7 +445,7 @@ mod tests {
             "a:1host/b:2",
         ];
         for bad in bad {
-            assert!(!is_reference(bad), "{bad}");
+            assert!(!is_valid_reference(bad), "{bad}");
         }
     }
 }

@@ -13,7 +13,7 @@ use cri::messages::Image;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
-use crate::credentials::repository;
+use crate::credentials::repository_of;
 
 /// Which pods may use an image from a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,9 @@ impl PullRecords {
     pub fn access(&self, name: &str, image: &str) -> Access {
         let records = self.lock();
         match records.pulled.get(image) {
-            Some(known) => known.get(&repository(name)).cloned().unwrap_or(Access::Holders(BTreeSet::new())),
+            Some(known) => {
+                known.get(&repository_of(name)).cloned().unwrap_or(Access::Holders(BTreeSet::new()))
+            }
             // The kubelet that pulled it exited before recording the credentials.
             None if records.pulling.contains(name) => Access::Holders(BTreeSet::new()),
             None => Access::Everybody,
@@ -68,12 +70,12 @@ impl PullRecords {
 
     /// Records the intent to pull with a pod's credentials. The pull must not start if this fails. `present` is the image
     /// that has this name now.
-    pub fn begin(&self, name: &str, present: Option<&Image>) -> io::Result<()> {
+    pub fn record_intent(&self, name: &str, present: Option<&Image>) -> io::Result<()> {
         let mut records = self.lock();
         // A preloaded image stays open to all while its name is pulled.
         if let Some(image) = present.filter(|_| records.pulling.is_empty()) {
             let names = image.repo_tags.iter().map(String::as_str).chain([name]);
-            let open = names.map(|name| (repository(name), Access::Everybody)).collect_btree();
+            let open = names.map(|name| (repository_of(name), Access::Everybody)).collect_btree();
             records.pulled.entry(image.id.clone()).or_insert(open);
         }
         records.pulling.insert(name.to_owned());
@@ -81,14 +83,14 @@ impl PullRecords {
     }
 
     /// Drops the intent of a failed pull.
-    pub fn fail(&self, name: &str) -> io::Result<()> {
+    pub fn record_failure(&self, name: &str) -> io::Result<()> {
         let mut records = self.lock();
         if records.pulling.remove(name) { self.write(&records) } else { Ok(()) }
     }
 
     /// Records a successful pull; `holder` identifies its credentials unless they are the node's. Drops the records of
     /// images that are no longer `present`.
-    pub fn succeed(
+    pub fn record_success(
         &self,
         name: &str,
         image: &Image,
@@ -98,12 +100,12 @@ impl PullRecords {
         let mut records = self.lock();
         records.pulling.remove(name);
         records.pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
-        let own = repository(name);
+        let own = repository_of(name);
         // Its other names were preloaded, unless they are being pulled.
         let is_new = |other: &String| {
-            *other == own || records.pulling.iter().any(|pulling| repository(pulling) == *other)
+            *other == own || records.pulling.iter().any(|pulling| repository_of(pulling) == *other)
         };
-        let others = image.repo_tags.iter().map(|tag| repository(tag)).filter(|other| !is_new(other));
+        let others = image.repo_tags.iter().map(|tag| repository_of(tag)).filter(|other| !is_new(other));
         let others = others.map(|other| (other, Access::Everybody)).collect_btree();
         let known = records.pulled.entry(image.id.clone()).or_insert(others);
         match (known.entry(own).or_insert(Access::Holders(BTreeSet::new())), holder) {
@@ -136,26 +138,26 @@ mod tests {
         let open = || PullRecords::open(directory.path().join("pulled")).expect("sound");
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it was here before");
-        pulled.begin("r.example/a:1", None).expect("written");
+        pulled.record_intent("r.example/a:1", None).expect("written");
         drop(pulled);
 
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), holders(&[]), "its origin is unknown");
         let here = [image("i", &["r.example/a:1", "local/a:1", "s.example/a:1"]), image("j", &[])];
-        pulled.begin("s.example/a:1", None).expect("written");
-        pulled.succeed("r.example/a:1", &here[0], Some("x".to_owned()), &here).expect("written");
-        pulled.succeed("r.example/a:2", &here[0], Some("y".to_owned()), &here).expect("written");
+        pulled.record_intent("s.example/a:1", None).expect("written");
+        pulled.record_success("r.example/a:1", &here[0], Some("x".to_owned()), &here).expect("written");
+        pulled.record_success("r.example/a:2", &here[0], Some("y".to_owned()), &here).expect("written");
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), holders(&["x", "y"]));
         assert_eq!(pulled.access("local/a:1", "i"), Access::Everybody);
         assert_eq!(pulled.access("s.example/a:1", "i"), holders(&[]), "that registry did not say yet");
-        pulled.succeed("r.example/a:1", &here[0], None, &here).expect("written");
+        pulled.record_success("r.example/a:1", &here[0], None, &here).expect("written");
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody);
 
-        pulled.succeed("r.example/b:1", &here[1], Some("x".to_owned()), &here[1..]).expect("written");
+        pulled.record_success("r.example/b:1", &here[1], Some("x".to_owned()), &here[1..]).expect("written");
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it went, and came by hand");
-        pulled.begin("r.example/c:1", None).expect("written");
-        pulled.fail("r.example/c:1").expect("written");
+        pulled.record_intent("r.example/c:1", None).expect("written");
+        pulled.record_failure("r.example/c:1").expect("written");
         assert_eq!(open().access("r.example/c:1", "k"), Access::Everybody);
         std::fs::write(directory.path().join("pulled"), "{").expect("written");
         assert!(
@@ -168,7 +170,7 @@ mod tests {
     fn a_preloaded_image_is_open_while_its_name_is_pulled_with_a_secret() {
         let directory = tempfile::tempdir().expect("a directory");
         let pulled = PullRecords::open(directory.path().join("pulled")).expect("sound");
-        pulled.begin("r.example/a:1", Some(&image("old", &["r.example/a:1"]))).expect("written");
+        pulled.record_intent("r.example/a:1", Some(&image("old", &["r.example/a:1"]))).expect("written");
         assert_eq!(pulled.access("r.example/a:1", "old"), Access::Everybody);
         assert_eq!(pulled.access("r.example/a:1", "new"), holders(&[]));
     }

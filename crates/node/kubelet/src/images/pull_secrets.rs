@@ -7,18 +7,18 @@ use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use super::ImageManager;
-use crate::credentials::{Credentials, of_secret, repository};
+use crate::credentials::{Credentials, credentials_in_secret, repository_of};
 use crate::object_cache::Cached;
 use crate::pod::{namespace, spec};
 
 impl ImageManager {
     /// Credentials for an image in the order in which they are tried: the pod's own come first.
     pub(super) async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Credentials> {
-        let repository = repository(image);
+        let repository = repository_of(image);
         let mut secret_auths = Vec::new();
         for reference in spec(pod).image_pull_secrets.iter().flatten() {
             match self.objects.secret(namespace(pod), &reference.name).await {
-                Cached::Found(secret) => secret_auths.extend(of_secret(&secret, &repository)),
+                Cached::Found(secret) => secret_auths.extend(credentials_in_secret(&secret, &repository)),
                 Cached::Missing | Cached::Unread => {
                     let note = format!(
                         "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",

@@ -11,7 +11,7 @@ use super::ImageManager;
 use crate::config::Config;
 use crate::containerd::Layout;
 use crate::containerd_config::Rewrites;
-use crate::credentials::repository;
+use crate::credentials::repository_of;
 use crate::keyed_lock::KeyedLock;
 use crate::runtime::Progress;
 
@@ -40,22 +40,22 @@ impl RewrittenPulls {
         let command = Command::new("ctr").args(["--address".as_ref(), self.socket.as_os_str()]);
         let command = command.args(["--namespace", "k8s.io", "images"]).args(arguments);
         let output = LinuxRunner.run(&command).await;
-        output.map(drop).map_err(|error| failure(format!("failed to rename the pulled image: {error}")))
+        output.map(drop).map_err(|error| pull_error(format!("failed to rename the pulled image: {error}")))
     }
 }
 
-fn failure(message: String) -> cri::Error {
+fn pull_error(message: String) -> cri::Error {
     cri::Error::Failed { code: "Unknown", message }
 }
 
 /// `:TAG` or `@DIGEST` of a name that has one. A digest wins.
-fn version(name: &str) -> &str {
+fn tag_or_digest(name: &str) -> &str {
     &name[name.find('@').or_else(|| name.rfind(':')).unwrap_or(name.len())..]
 }
 
 fn names_in<'a>(image: &'a Image, wanted: &'a str) -> impl Iterator<Item = &'a str> {
     let names = image.repo_tags.iter().chain(&image.repo_digests).map(String::as_str);
-    names.filter(move |name| repository(name) == wanted)
+    names.filter(move |name| repository_of(name) == wanted)
 }
 
 impl ImageManager {
@@ -67,8 +67,8 @@ impl ImageManager {
         report: impl Fn(Progress) + Copy,
     ) -> Result<(), cri::Error> {
         let rewrites = &self.rewritten.rewrites;
-        let Some(on_mirror) = rewrites.repository_on_mirror(&repository(name)) else {
-            return self.follow(name, request, report).await;
+        let Some(on_mirror) = rewrites.repository_on_mirror(&repository_of(name)) else {
+            return self.pull_with_progress(name, request, report).await;
         };
         let Err(error) = self.pull_and_rename(name, &on_mirror, request.clone(), report).await else {
             return Ok(());
@@ -77,8 +77,8 @@ impl ImageManager {
             return Err(error);
         }
         tracing::info!(%error, name, "failed to pull an image under its rewritten name; trying its own");
-        let outcome = self.follow(name, request, report).await;
-        outcome.map_err(|second| failure(format!("{second}; under its rewritten name: {error}")))
+        let outcome = self.pull_with_progress(name, request, report).await;
+        outcome.map_err(|second| pull_error(format!("{second}; under its rewritten name: {error}")))
     }
 
     async fn pull_and_rename(
@@ -89,16 +89,16 @@ impl ImageManager {
         report: impl Fn(Progress),
     ) -> Result<(), cri::Error> {
         let _lock = self.rewritten.locks.lock(on_mirror.to_owned()).await;
-        let rewritten = format!("{on_mirror}{}", version(name));
+        let rewritten = format!("{on_mirror}{}", tag_or_digest(name));
         request.image.get_or_insert_default().image.clone_from(&rewritten);
-        self.follow(&rewritten, request, report).await?;
+        self.pull_with_progress(&rewritten, request, report).await?;
         let pulled = self.runtime.image(&rewritten).await?;
-        let pulled = pulled.ok_or_else(|| failure(format!("the runtime does not list {rewritten}")))?;
-        let own = repository(name);
+        let pulled = pulled.ok_or_else(|| pull_error(format!("the runtime does not list {rewritten}")))?;
+        let own = repository_of(name);
         let mut removal = vec!["remove"];
         for alias in names_in(&pulled, on_mirror) {
             self.rewritten
-                .ctr_images(&["tag", "--force", alias, &format!("{own}{}", version(alias))])
+                .ctr_images(&["tag", "--force", alias, &format!("{own}{}", tag_or_digest(alias))])
                 .await?;
             removal.push(alias);
         }
@@ -114,6 +114,7 @@ impl ImageManager {
             }
         };
         let renamed = tokio::time::timeout(RENAME_TIMEOUT, renamed).await;
-        renamed.unwrap_or_else(|_| Err(failure(format!("the runtime does not list {rewritten} as {name}"))))
+        renamed
+            .unwrap_or_else(|_| Err(pull_error(format!("the runtime does not list {rewritten} as {name}"))))
     }
 }

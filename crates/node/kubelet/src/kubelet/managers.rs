@@ -25,7 +25,7 @@ use crate::object_cache::ObjectCache;
 use crate::pod_certificates::PodCertificateManager;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
-use crate::podspec::PodGroups;
+use crate::podspec::PodCgroupNames;
 use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
@@ -42,7 +42,7 @@ pub(crate) struct Kubelet {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) events: EventRecorder,
     pub(super) workers: WorkerRegistry,
-    pub(super) groups: PodGroups,
+    pub(super) groups: PodCgroupNames,
     pub(super) probe_counts: ProbeCounts,
     pub(super) imported_images: ImportedNames,
     pub(super) evictions: EvictionCounts,
@@ -67,7 +67,7 @@ impl Kubelet {
         let events = EventRecorder::new(&context, &config.node_name, config.timing.event_rate);
         let tokens = Arc::<TokenManager>::default();
         Self {
-            groups: config.groups(),
+            groups: config.pod_cgroup_names(),
             probe_counts: ProbeCounts::default(),
             imported_images: ImportedNames::default(),
             evictions: EvictionCounts::default(),

@@ -97,7 +97,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
             let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
             let containerd = containerd.with_additions(config.containerd_additions.clone());
             let containerd = if config.external_cni { containerd.with_external_cni() } else { containerd };
-            (containerd.layout().socket.clone(), Some(containerd.with_cgroups_by(config.cgroup_driver)))
+            (containerd.layout().socket.clone(), Some(containerd.with_cgroup_driver(config.cgroup_driver)))
         }
     };
     let shutdown = context.shutdown.clone();
@@ -108,7 +108,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     kubelet.cpus = Arc::new(cpus);
     if kubelet.config.host.iptables_util_chains {
-        kubelet.spawn(host_setup::keep_iptables_chains());
+        kubelet.spawn(host_setup::sync_iptables_chains());
     }
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
@@ -129,7 +129,7 @@ impl Kubelet {
         let own_node = node::informer(context, &config.node_name);
         let paths = config.paths();
         if config.pod_cidr.is_none() {
-            network::follow(&own_node, pod_cidr.clone());
+            network::watch_pod_cidr(&own_node, pod_cidr.clone());
         }
         self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
@@ -139,9 +139,9 @@ impl Kubelet {
         };
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
-        self.spawn(pleg::follow(context.clone(), runtime.clone(), output));
+        self.spawn(pleg::run(context.clone(), runtime.clone(), output));
         let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
-        let machine = crate::cpu_set::machine().map_err(Error::file("/proc"))?;
+        let machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {
             hierarchy: hierarchy.clone(),
             groups: self.groups.clone(),
@@ -164,25 +164,25 @@ impl Kubelet {
             pressure: pressure.clone(),
             shutting_down: shutting_down.clone(),
             devices: self.devices.amounts(),
-            volumes: self.csi.changes(),
+            volumes: self.csi.subscribe(),
             pod_cidr,
             own_node: own_node.clone(),
             status_computed_at,
             written: Freshness::default(),
         };
         self.spawn(manager.run());
-        self.serve(bound, &pods, stats, last_status_time);
+        self.start_server(bound, &pods, stats, last_status_time);
         // The sender is dropped only at shutdown.
         if imported.wait_for(|done| *done).await.is_err() {
             return Ok(());
         }
-        let runtime_name = self.runtime_name(healthy).await;
+        let runtime_name = self.wait_for_runtime(healthy).await;
         self.start_log_rotation();
         self.start_cpu_manager();
         self.devices.restore(runtime.as_ref()).await;
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
-        node::enforce(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
+        node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
         let conditions = NodeConditions { pressure, shutting_down };
         SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
@@ -225,7 +225,7 @@ impl Kubelet {
             let restorer = HostPortRestorer {
                 runtime: self.runtime.clone(),
                 plugins: self.config.cni_plugins.clone(),
-                addresses: containerd.layout().addresses(),
+                addresses: containerd.layout().ipam_dir(),
                 pod_cidr: pod_cidr.clone(),
             };
             let mut imported = imported.clone();
@@ -275,7 +275,7 @@ impl Kubelet {
 
     /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.
     fn start_plugins(&self, own_node: &Informer<Node>) {
-        self.spawn(crate::csi::registration::keep_csi_node(self.csi.clone(), own_node.clone()));
+        self.spawn(crate::csi::registration::reconcile_csi_node(self.csi.clone(), own_node.clone()));
         self.csi.resume_unstaging();
         self.dra.start();
         self.devices.serve();
@@ -358,7 +358,7 @@ impl Kubelet {
             },
             resources: NodeResources {
                 swap: host_setup::swap_limit(config, hierarchy).map_err(Error::file("/proc/swaps"))?,
-                ..node::resources(config, machine, disk.total)
+                ..node::allocatable_resources(config, machine, disk.total)
             },
         })
     }
@@ -378,7 +378,7 @@ impl Kubelet {
         receiver
     }
 
-    fn serve(
+    fn start_server(
         &self,
         bound: Option<BoundServer>,
         pods: &Informer<Pod>,
@@ -405,20 +405,20 @@ impl Kubelet {
             evictions: self.evictions.clone(),
             user_namespaced: self.user_namespaced.clone(),
             version: self.config.version.clone(),
-            config: Arc::new(self.config.published()),
+            config: Arc::new(self.config.to_configz()),
         };
         self.spawn(server::serve(listener, acceptor, state));
     }
 
     /// Waits for the runtime's name, which prefixes the container IDs in pod statuses. Also adopts its cgroup driver.
-    async fn runtime_name(&self, mut health: watch::Receiver<RuntimeHealth>) -> String {
+    async fn wait_for_runtime(&self, mut health: watch::Receiver<RuntimeHealth>) -> String {
         let mut backoff = RETRY;
         loop {
             if health.wait_for(|health| *health == RuntimeHealth::Up).await.is_ok() {
                 match futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver()) {
                     Ok((version, driver)) => {
                         if let Some(driver) = driver {
-                            self.groups.follow_runtime(driver);
+                            self.groups.adopt_runtime_driver(driver);
                         }
                         self.groups.name_containers_as(&version.runtime_name);
                         return version.runtime_name;

@@ -24,13 +24,13 @@ const SAFE_SYSCTLS: [&str; 12] = [
 pub(crate) const SYSCTL_FORBIDDEN: &str = "SysctlForbidden";
 pub(crate) const REJECTED: &str = "Pod was rejected: ";
 
-pub(super) fn refusal(pod: &Pod, node: &NodeFacts) -> Option<String> {
+pub(super) fn sysctl_rejection(pod: &Pod, node: &NodeFacts) -> Option<String> {
     let context = spec(pod).security_context.as_ref()?;
-    let found = context.sysctls.iter().flatten().find_map(|sysctl| forbidden(pod, node, sysctl))?;
+    let found = context.sysctls.iter().flatten().find_map(|sysctl| why_forbidden(pod, node, sysctl))?;
     Some(format!("forbidden sysctl: {found}"))
 }
 
-fn forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String> {
+fn why_forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String> {
     // Both notations are understood.
     let name = sysctl.name.replace('/', ".");
     let allowed = |pattern: &String| match pattern.strip_suffix('*') {

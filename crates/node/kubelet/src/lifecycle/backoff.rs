@@ -19,7 +19,7 @@ pub struct Backoff {
 impl Backoff {
     /// The earliest restart of a container that exited at `finished`.
     pub fn until(&self, finished: Timestamp) -> Option<Timestamp> {
-        if expired(finished, self.raised_at?) { None } else { Some(finished + self.delay) }
+        if has_expired(finished, self.raised_at?) { None } else { Some(finished + self.delay) }
     }
 
     pub fn delay(&self) -> Duration {
@@ -29,7 +29,7 @@ impl Backoff {
     /// The backoff after a restart at `now` of a container that exited at `finished`.
     pub fn next(&self, finished: Timestamp, now: Timestamp) -> Self {
         let delay = match self.raised_at {
-            Some(raised_at) if !expired(finished, raised_at) => (self.delay * 2).min(CRASH_BACKOFF_MAX),
+            Some(raised_at) if !has_expired(finished, raised_at) => (self.delay * 2).min(CRASH_BACKOFF_MAX),
             _ => CRASH_BACKOFF_INITIAL,
         };
         Self { delay, raised_at: Some(now) }
@@ -41,7 +41,7 @@ impl Backoff {
     }
 }
 
-fn expired(finished: Timestamp, raised: Timestamp) -> bool {
+fn has_expired(finished: Timestamp, raised: Timestamp) -> bool {
     let limit = SignedDuration::try_from(CRASH_BACKOFF_MAX * 2).expect("ten minutes fit");
     finished.duration_since(raised) > limit
 }

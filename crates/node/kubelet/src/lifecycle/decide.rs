@@ -5,13 +5,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
-use super::admit::refusal;
+use super::admit::sysctl_rejection;
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, next_restart_count};
-use super::resize::{Change, change, resize};
-use super::restart::{Restart, init_restarts, replaces_failed, restarts};
-use super::status::{deadline, phase_of};
+use super::resize::{ResizeMethod, propose_resize, required_resize};
+use super::restart::{RestartPolicy, restarts, restarts_after_kill, should_restart_init};
+use super::status::{active_deadline, phase_of};
 use super::{
-    Action, Backoff, Container, Decision, EVICTED, Inputs, Op, Probe, RuntimePod, Sandbox, State, living,
+    Action, Backoff, Decision, EVICTED, Inputs, Operation, ProbeKind, RuntimeContainer, RuntimePod, Sandbox,
+    State, running_container_names,
 };
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted,
@@ -26,24 +27,24 @@ const SANDBOX_CHANGED: &str = "Pod sandbox changed, it will be killed and re-cre
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
     let is_being_removed = inputs.gone || is_deleted(inputs.pod);
-    if is_being_removed || is_over(inputs) {
-        end(inputs, is_being_removed, &mut decision);
+    if is_being_removed || has_finished(inputs) {
+        terminate_pod(inputs, is_being_removed, &mut decision);
         return decision;
     }
-    if let Some(deadline) = deadline(inputs) {
+    if let Some(deadline) = active_deadline(inputs) {
         decision.wake_at(deadline);
     }
-    run(inputs, &mut decision);
+    sync_pod(inputs, &mut decision);
     start_one_at_a_time(inputs, &mut decision);
-    collect(inputs, &mut decision);
+    remove_superseded(inputs, &mut decision);
     decision
 }
 
 /// Whether the pod has finished by itself. Containers that still run, such as sidecars, are then stopped.
-pub fn is_over(inputs: &Inputs<'_>) -> bool {
+pub fn has_finished(inputs: &Inputs<'_>) -> bool {
     is_terminal(inputs.pod)
-        || refusal(inputs.pod, inputs.node).is_some()
-        || deadline(inputs).is_some_and(|deadline| deadline <= inputs.now)
+        || sysctl_rejection(inputs.pod, inputs.node).is_some()
+        || active_deadline(inputs).is_some_and(|deadline| deadline <= inputs.now)
         || matches!(phase_of(inputs), "Succeeded" | "Failed")
 }
 
@@ -61,7 +62,7 @@ fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
 
 /// Proposes the next step of a pod's termination: stop its containers, then its sandboxes, and release its volumes. A pod that is
 /// being removed is then deleted from the API, and last from the runtime.
-fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
+fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
     for op in inputs.worker_state.in_flight.keys() {
         if matches!(op, Op::Admit | Op::Start(_) | Op::Volumes) {
             decision.actions.push(Action::Cancel(op.clone()));
@@ -71,17 +72,19 @@ fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
         inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
     kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
     let is_blocking =
-        |op: &Op| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
-    if !living(inputs.runtime).is_empty() || inputs.worker_state.in_flight.keys().any(is_blocking) {
+        |op: &Operation| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
+    if !running_container_names(inputs.runtime).is_empty()
+        || inputs.worker_state.in_flight.keys().any(is_blocking)
+    {
         return;
     }
-    let ids = unstopped(inputs);
+    let ids = unstopped_sandboxes(inputs);
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
     // Does not wait for the teardown, which a CSI driver can hold up.
     if !is_being_removed && must_free_disk(inputs) && !inputs.runtime.containers.is_empty() {
-        propose(inputs, collect_all(inputs.runtime), decision);
+        propose(inputs, remove_all_action(inputs.runtime), decision);
     }
     if !inputs.worker_state.torn_down {
         return propose(inputs, Action::Teardown, decision);
@@ -95,7 +98,7 @@ fn end(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
     if inputs.runtime.containers.is_empty() && inputs.runtime.sandboxes.is_empty() {
         decision.actions.push(Action::Finish);
     } else {
-        propose(inputs, collect_all(inputs.runtime), decision);
+        propose(inputs, remove_all_action(inputs.runtime), decision);
     }
 }
 
@@ -106,7 +109,7 @@ fn must_free_disk(inputs: &Inputs<'_>) -> bool {
     inputs.worker_state.reclaims_disk || reason == Some(EVICTED)
 }
 
-fn collect_all(runtime: &RuntimePod) -> Action {
+fn remove_all_action(runtime: &RuntimePod) -> Action {
     Action::RemoveDead {
         containers: runtime.containers.iter().map(|container| container.id.clone()).collect(),
         sandboxes: runtime.sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect(),
@@ -114,7 +117,7 @@ fn collect_all(runtime: &RuntimePod) -> Action {
 }
 
 /// Sandboxes that are ready, or whose network is not torn down yet.
-fn unstopped(inputs: &Inputs<'_>) -> Vec<String> {
+fn unstopped_sandboxes(inputs: &Inputs<'_>) -> Vec<String> {
     let needs_stop =
         |sandbox: &&Sandbox| sandbox.ready || !inputs.worker_state.stopped_sandboxes.contains(&sandbox.id);
     inputs.runtime.sandboxes.iter().filter(needs_stop).map(|sandbox| sandbox.id.clone()).collect()
@@ -129,7 +132,7 @@ enum StopCause {
 /// Regular containers stop together; then sidecars, one at a time in reverse order. No sidecar waits for its turn beyond
 /// `kill_deadline`, so that each does not add its minimum grace period to the pod's.
 fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, decision: &mut Decision) {
-    let running = living(inputs.runtime);
+    let running = running_container_names(inputs.runtime);
     let sidecars: Vec<_> =
         init_containers(inputs.pod).iter().filter(|container| is_sidecar(container)).collect();
     let is_sidecar_name = |name: &str| sidecars.iter().any(|sidecar| sidecar.name == name);
@@ -147,7 +150,9 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
         decision.wake_at(kill_deadline);
     }
     for name in &stopping {
-        for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
+        for container in
+            inputs.runtime.instances_of(name).filter(|container| container.state == State::Running)
+        {
             let reason = match cause {
                 StopCause::PodTerminating => {
                     KillReason { message: format!("Stopping container {name}"), replace: false }
@@ -157,7 +162,7 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
                     replace: resumes_in_new_sandbox(inputs.pod, name),
                 },
             };
-            kill(inputs, container, kill_deadline, reason, decision);
+            kill_container(inputs, container, kill_deadline, reason, decision);
         }
     }
     for sidecar in sidecars.iter().filter(|sidecar| !stopping.contains(&sidecar.name.as_str())) {
@@ -169,7 +174,7 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
 /// interrupted, so a Job must not count it as complete.
 fn resumes_in_new_sandbox(pod: &Pod, name: &str) -> bool {
     let mut containers = spec(pod).containers.iter();
-    containers.any(|container| container.name == name && replaces_failed(pod, container))
+    containers.any(|container| container.name == name && restarts_after_kill(pod, container))
 }
 
 /// A sidecar's preStop hook runs when termination begins, and only its signal waits for its turn. A proxy drains its
@@ -181,9 +186,10 @@ fn run_pre_stop_hook_early(
     decision: &mut Decision,
 ) {
     let has_hook = sidecar.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some());
-    let running = inputs.runtime.newest(&sidecar.name).filter(|instance| instance.state == State::Running);
+    let running =
+        inputs.runtime.newest_instance(&sidecar.name).filter(|instance| instance.state == State::Running);
     let Some(instance) = running.filter(|_| has_hook) else { return };
-    if inputs.worker_state.container(&sidecar.name).pre_stopped_id.as_ref() == Some(&instance.id) {
+    if inputs.worker_state.container_record(&sidecar.name).pre_stopped_id.as_ref() == Some(&instance.id) {
         return;
     }
     let grace = Duration::try_from(kill_deadline.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
@@ -198,9 +204,9 @@ struct KillReason {
 }
 
 /// Stops a container by `kill_deadline`. One that is already stopping is affected only by an earlier limit.
-fn kill(
+fn kill_container(
     inputs: &Inputs<'_>,
-    container: &Container,
+    container: &RuntimeContainer,
     kill_deadline: Timestamp,
     reason: KillReason,
     decision: &mut Decision,
@@ -236,7 +242,7 @@ pub(super) fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decisi
 }
 
 /// The counterpart of upstream's `computePodActions`, for a pod that should be running.
-fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
+fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.worker_state.awaits_devices {
         return propose(inputs, Action::Admit, decision);
     }
@@ -249,33 +255,33 @@ fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
     let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || is_reachable(sandbox);
     // Earlier versions ran pods with `hostUsers: false` as the host's users.
     let isolated = |sandbox: &&Sandbox| !sandbox.host_users || spec(inputs.pod).host_users != Some(false);
-    let Some(active) = inputs.runtime.active().filter(usable).filter(isolated) else {
-        return renew_sandbox(inputs, decision);
+    let Some(active) = inputs.runtime.ready_sandbox().filter(usable).filter(isolated) else {
+        return recreate_sandbox(inputs, decision);
     };
-    stop_strays(inputs, active, decision);
-    add_ephemeral(inputs, active, decision);
-    if initialise(inputs, active, decision) {
+    kill_containers_of_old_sandboxes(inputs, active, decision);
+    sync_ephemeral_containers(inputs, active, decision);
+    if sync_init_containers(inputs, active, decision) {
         for container in &spec(inputs.pod).containers {
-            keep(inputs, active, container, restarts, decision);
+            sync_container(inputs, active, container, restarts, decision);
         }
     }
-    resize(inputs, decision);
+    propose_resize(inputs, decision);
 }
 
 /// Without a usable sandbox nothing can run: stop what is left, then create a new one.
-fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
+fn recreate_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.worker_state.in_flight.contains_key(&Op::Sandbox) {
         return;
     }
-    if !living(inputs.runtime).is_empty() {
+    if !running_container_names(inputs.runtime).is_empty() {
         let kill_deadline = inputs.now + grace_period(inputs.pod);
         return kill_all(inputs, kill_deadline, StopCause::SandboxDied, decision);
     }
-    let is_blocking = |op: &Op| matches!(op, Op::Start(_) | Op::Kill(_));
+    let is_blocking = |op: &Operation| matches!(op, Op::Start(_) | Op::Kill(_));
     if inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
-    let ids = unstopped(inputs);
+    let ids = unstopped_sandboxes(inputs);
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
@@ -295,28 +301,29 @@ fn needs_sandbox(inputs: &Inputs<'_>) -> bool {
 
 fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     // A pod that may not restart has one sandbox in its life.
-    match inputs.runtime.newest(&container.name) {
+    match inputs.runtime.newest_instance(&container.name) {
         Some(newest) if newest.state == State::Exited => {
             restarts(inputs.pod, container, newest.exit_code) || inputs.worker_state.is_replaced(newest)
         }
         // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
-        None => Restart::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
+        None => RestartPolicy::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
         Some(_) => true,
     }
 }
 
 /// Containers of earlier sandboxes may not run beside the present one.
-fn stop_strays(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
+fn kill_containers_of_old_sandboxes(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
     let kill_deadline = inputs.now + grace_period(inputs.pod);
-    let stray = |container: &&Container| container.sandbox != active.id && container.state == State::Running;
+    let stray =
+        |container: &&RuntimeContainer| container.sandbox != active.id && container.state == State::Running;
     for container in inputs.runtime.containers.iter().filter(stray) {
         let reason = KillReason { message: SANDBOX_CHANGED.to_owned(), replace: false };
-        kill(inputs, container, kill_deadline, reason, decision);
+        kill_container(inputs, container, kill_deadline, reason, decision);
     }
 }
 
 /// Ephemeral containers are started once, however far the others are, and never again.
-fn add_ephemeral(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
+fn sync_ephemeral_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
     let status = inputs.pod.status.as_ref();
     let statuses =
         status.and_then(|status| status.ephemeral_container_statuses.as_deref()).unwrap_or_default();
@@ -324,27 +331,26 @@ fn add_ephemeral(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision)
         // The runtime may have forgotten one that the API remembers.
         let has_run =
             statuses.iter().any(|status| status.name == ephemeral.name && status.container_id.is_some());
-        if !has_run || inputs.runtime.newest(&ephemeral.name).is_some() {
-            keep(inputs, active, &as_container(ephemeral), |_, _, _| false, decision);
+        if !has_run || inputs.runtime.newest_instance(&ephemeral.name).is_some() {
+            sync_container(inputs, active, &as_container(ephemeral), |_, _, _| false, decision);
         }
     }
 }
 
 /// Advances the init containers. Returns whether the regular ones may run.
-fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> bool {
-    let regular_began = spec(inputs.pod)
-        .containers
-        .iter()
-        .any(|container| inputs.runtime.named(&container.name).any(|instance| instance.sandbox == active.id));
+fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> bool {
+    let regular_began = spec(inputs.pod).containers.iter().any(|container| {
+        inputs.runtime.instances_of(&container.name).any(|instance| instance.sandbox == active.id)
+    });
     let in_sandbox = |container: &ContainerSpec| {
-        inputs.runtime.newest(&container.name).filter(|instance| instance.sandbox == active.id)
+        inputs.runtime.newest_instance(&container.name).filter(|instance| instance.sandbox == active.id)
     };
     // Those before it have completed, even if the runtime no longer has them.
     let furthest = init_containers(inputs.pod).iter().rposition(|container| in_sandbox(container).is_some());
     for (position, container) in init_containers(inputs.pod).iter().enumerate() {
         let current = in_sandbox(container);
         if is_sidecar(container) {
-            keep(inputs, active, container, init_restarts, decision);
+            sync_container(inputs, active, container, should_restart_init, decision);
             if !regular_began && !current.is_some_and(|instance| has_started(inputs, container, instance)) {
                 return false;
             }
@@ -356,7 +362,7 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
         match current {
             Some(instance) if instance.state == State::Exited && instance.exit_code == 0 => {}
             _ => {
-                keep(inputs, active, container, init_restarts, decision);
+                sync_container(inputs, active, container, should_restart_init, decision);
                 return false;
             }
         }
@@ -364,23 +370,23 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
     true
 }
 
-fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container) -> bool {
+fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &RuntimeContainer) -> bool {
     if instance.state != State::Running || inputs.worker_state.is_starting(&container.name) {
         return false;
     }
     container.startup_probe.is_none()
-        || inputs.worker_state.probed(instance).is_some_and(|results| results.started)
+        || inputs.worker_state.probe_results(instance).is_some_and(|results| results.started)
 }
 
 /// Whether a container that exited with this code runs again.
-type Restarts = fn(&Pod, &ContainerSpec, i32) -> bool;
+type ShouldRestart = fn(&Pod, &ContainerSpec, i32) -> bool;
 
 /// Starts a container that should be running, and stops one that has failed its probes.
-fn keep(
+fn sync_container(
     inputs: &Inputs<'_>,
     active: &Sandbox,
     container: &ContainerSpec,
-    restarts: Restarts,
+    restarts: ShouldRestart,
     decision: &mut Decision,
 ) {
     let name = &container.name;
@@ -388,13 +394,13 @@ fn keep(
     if busy.iter().any(|op| inputs.worker_state.in_flight.contains_key(op)) {
         return;
     }
-    let newest = inputs.runtime.newest(name);
+    let newest = inputs.runtime.newest_instance(name);
     let exited = newest.filter(|instance| instance.state == State::Exited);
     match newest {
         Some(instance) if instance.state == State::Running => {
             // `stop_strays` handles a container of an old sandbox; its successor waits until it has exited.
             if instance.sandbox == active.id {
-                heed(inputs, container, instance, decision);
+                kill_if_outdated_or_unhealthy(inputs, container, instance, decision);
             }
             return;
         }
@@ -422,26 +428,26 @@ fn keep(
         None if has_finished_for_good(inputs.pod, container, restarts) => return,
         None => {}
     }
-    start(inputs, active, container, exited, decision);
+    start_container(inputs, active, container, exited, decision);
 }
 
 /// Whether a container that the runtime does not have has run, and may not run again. An init container that succeeded
 /// starts over with the sandbox.
-fn has_finished_for_good(pod: &Pod, container: &ContainerSpec, restarts: Restarts) -> bool {
+fn has_finished_for_good(pod: &Pod, container: &ContainerSpec, restarts: ShouldRestart) -> bool {
     let Some(ended) = last_termination(pod, &container.name) else { return false };
     let starts_over = ended.exit_code == 0 && init_containers(pod).contains(container);
     !starts_over && !restarts(pod, container, ended.exit_code)
 }
 
 /// Starts a container once its backoff is over and the pod's volumes are set up.
-fn start(
+fn start_container(
     inputs: &Inputs<'_>,
     active: &Sandbox,
     container: &ContainerSpec,
-    exited: Option<&Container>,
+    exited: Option<&RuntimeContainer>,
     decision: &mut Decision,
 ) {
-    let record = inputs.worker_state.container(&container.name);
+    let record = inputs.worker_state.container_record(&container.name);
     let finished = exited.and_then(|instance| instance.finished_at);
     let restart_backoff = crash_backoff(inputs, container, exited);
     let crash_until = finished.and_then(|finished| restart_backoff.until(finished));
@@ -470,37 +476,54 @@ fn start(
 pub(super) fn crash_backoff(
     inputs: &Inputs<'_>,
     container: &ContainerSpec,
-    ended: Option<&Container>,
+    ended: Option<&RuntimeContainer>,
 ) -> Backoff {
     let has_changed = ended.is_some_and(|ended| {
-        is_outdated(container, ended) || change(inputs.worker_state, container, ended).is_some()
+        is_outdated(container, ended) || required_resize(inputs.worker_state, container, ended).is_some()
     });
     if has_changed {
         Backoff::default()
     } else {
-        inputs.worker_state.container(&container.name).restart_backoff
+        inputs.worker_state.container_record(&container.name).restart_backoff
     }
 }
 
-fn is_outdated(container: &ContainerSpec, instance: &Container) -> bool {
+fn is_outdated(container: &ContainerSpec, instance: &RuntimeContainer) -> bool {
     !instance.hash.is_empty() && instance.hash != container_hash(container)
 }
 
 /// Stops a container that must be replaced, or that has failed its probes.
-fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container, decision: &mut Decision) {
+fn kill_if_outdated_or_unhealthy(
+    inputs: &Inputs<'_>,
+    container: &ContainerSpec,
+    instance: &RuntimeContainer,
+    decision: &mut Decision,
+) {
     let name = &container.name;
     let kill_deadline = inputs.now + grace_period(inputs.pod);
     // As upstream, an init container runs to its end, and only a later instance gets the new image.
     let runs_to_completion = !is_sidecar(container) && init_containers(inputs.pod).contains(container);
     if is_outdated(container, instance) && !runs_to_completion {
         let message = format!("Container {name} definition changed, will be restarted");
-        return kill(inputs, instance, kill_deadline, KillReason { message, replace: true }, decision);
+        return kill_container(
+            inputs,
+            instance,
+            kill_deadline,
+            KillReason { message, replace: true },
+            decision,
+        );
     }
-    if change(inputs.worker_state, container, instance) == Some(Change::Restart) {
+    if required_resize(inputs.worker_state, container, instance) == Some(Change::Restart) {
         let message = format!("Container {name} resize requires restart");
-        return kill(inputs, instance, kill_deadline, KillReason { message, replace: true }, decision);
+        return kill_container(
+            inputs,
+            instance,
+            kill_deadline,
+            KillReason { message, replace: true },
+            decision,
+        );
     }
-    let Some(failed) = inputs.worker_state.probed(instance).and_then(|results| results.failed) else {
+    let Some(failed) = inputs.worker_state.probe_results(instance).and_then(|results| results.failed) else {
         return;
     };
     let (probe_type, probe) = match failed {
@@ -511,21 +534,21 @@ fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container, de
     let probe_grace = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
     let kill_deadline =
         probe_grace.map_or(kill_deadline, |probe_grace| inputs.now + clamped_seconds(probe_grace));
-    let replace = replaces_failed(inputs.pod, container);
+    let replace = restarts_after_kill(inputs.pod, container);
     let suffix = if replace { ", will be restarted" } else { "" };
     let message = format!("Container {name} failed {probe_type} probe{suffix}");
-    kill(inputs, instance, kill_deadline, KillReason { message, replace }, decision);
+    kill_container(inputs, instance, kill_deadline, KillReason { message, replace }, decision);
 }
 
 /// Keeps, for each name, the newest container and the one before it; of dead sandboxes, the newest.
-fn collect(inputs: &Inputs<'_>, decision: &mut Decision) {
+fn remove_superseded(inputs: &Inputs<'_>, decision: &mut Decision) {
     if decision.actions.iter().any(|action| matches!(action, Action::RemoveDead { .. })) {
         return;
     }
     let runtime: &RuntimePod = inputs.runtime;
-    let superseded = |container: &&Container| {
+    let superseded = |container: &&RuntimeContainer| {
         container.state != State::Running
-            && runtime.named(&container.name).position(|other| other.id == container.id) > Some(1)
+            && runtime.instances_of(&container.name).position(|other| other.id == container.id) > Some(1)
     };
     let containers: Vec<_> =
         runtime.containers.iter().filter(superseded).map(|container| container.id.clone()).collect();

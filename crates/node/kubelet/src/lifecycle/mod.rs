@@ -22,7 +22,7 @@ use small_code::{CollectBTree, StableSort};
 
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
 pub use backoff::Backoff;
-pub use decide::{decide, is_over};
+pub use decide::{decide, has_finished};
 pub use status::pod_status;
 pub(crate) use status::{delay_terminal_phase, go_duration};
 pub(crate) use transitions::keep_terminated_states;
@@ -55,7 +55,7 @@ pub enum State {
 
 /// One instance of a container in the runtime. Each restart creates another.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Container {
+pub struct RuntimeContainer {
     pub id: String,
     pub name: String,
     pub sandbox: String,
@@ -88,15 +88,16 @@ pub struct Container {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuntimePod {
     pub sandboxes: Vec<Sandbox>,
-    pub containers: Vec<Container>,
+    pub containers: Vec<RuntimeContainer>,
 }
 
 impl RuntimePod {
     pub fn sort(&mut self) {
         self.sandboxes
             .stable_sort_by(|a, b| (b.attempt, b.created_at, &b.id).cmp(&(a.attempt, a.created_at, &a.id)));
-        let age =
-            |container: &Container| (container.restart_count, container.created_at, container.id.clone());
+        let age = |container: &RuntimeContainer| {
+            (container.restart_count, container.created_at, container.id.clone())
+        };
         self.containers.stable_sort_by_key(|container| std::cmp::Reverse(age(container)));
     }
 
@@ -104,16 +105,16 @@ impl RuntimePod {
         self.containers.iter().any(|container| container.state == State::Running)
     }
 
-    pub fn newest(&self, name: &str) -> Option<&Container> {
+    pub fn newest_instance(&self, name: &str) -> Option<&RuntimeContainer> {
         self.containers.iter().find(|container| container.name == name)
     }
 
-    pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Container> + 'a {
+    pub fn instances_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a RuntimeContainer> + 'a {
         self.containers.iter().filter(move |container| container.name == name)
     }
 
     /// The sandbox that containers can be started in.
-    pub fn active(&self) -> Option<&Sandbox> {
+    pub fn ready_sandbox(&self) -> Option<&Sandbox> {
         self.sandboxes.first().filter(|sandbox| sandbox.ready)
     }
 }
@@ -140,11 +141,11 @@ pub struct ProbeResults {
     /// Its readiness probe succeeds, or it has none.
     pub ready: bool,
     /// The liveness or startup probe that has failed.
-    pub failed: Option<Probe>,
+    pub failed: Option<ProbeKind>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Probe {
+pub enum ProbeKind {
     /// A failure restarts the container.
     Liveness,
     /// A failure removes the pod from its Services.
@@ -185,7 +186,7 @@ pub struct ResizeState {
 
 /// An asynchronous operation on a pod. At most one of each runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Op {
+pub enum Operation {
     /// The part of admission that calls device plugins.
     Admit,
     Volumes,
@@ -198,7 +199,7 @@ pub enum Op {
     Delete,
 }
 
-impl std::fmt::Display for Op {
+impl std::fmt::Display for Operation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Admit => f.write_str("allocate devices"),
@@ -220,8 +221,8 @@ pub struct WorkerState {
     /// By container name.
     pub containers: BTreeMap<String, ContainerRecord>,
     /// Operations in progress; for kills, with their deadline.
-    pub in_flight: BTreeMap<Op, Option<Timestamp>>,
-    pub retry_at: BTreeMap<Op, Timestamp>,
+    pub in_flight: BTreeMap<Operation, Option<Timestamp>>,
+    pub retry_at: BTreeMap<Operation, Timestamp>,
     /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
     pub stopped_sandboxes: BTreeSet<String>,
     /// A sandbox whose IP address is from an earlier pod CIDR of the node.
@@ -242,11 +243,11 @@ pub struct WorkerState {
 }
 
 impl WorkerState {
-    pub fn container(&self, name: &str) -> ContainerRecord {
+    pub fn container_record(&self, name: &str) -> ContainerRecord {
         self.containers.get(name).cloned().unwrap_or_default()
     }
 
-    pub fn is_replaced(&self, container: &Container) -> bool {
+    pub fn is_replaced(&self, container: &RuntimeContainer) -> bool {
         let record = self.containers.get(&container.name);
         record.and_then(|record| record.replaced_id.as_deref()) == Some(container.id.as_str())
     }
@@ -257,7 +258,7 @@ impl WorkerState {
     }
 
     /// The probe results of this container instance.
-    pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
+    pub fn probe_results(&self, container: &RuntimeContainer) -> Option<&ProbeResults> {
         let results = self.containers.get(&container.name)?.probe_results.as_ref()?;
         (results.id == container.id).then_some(results)
     }
@@ -340,7 +341,7 @@ pub enum Action {
         /// The current limits of the pod's cgroup.
         before: Limits,
     },
-    Cancel(Op),
+    Cancel(Operation),
     /// Remove dead containers and sandboxes.
     RemoveDead {
         containers: Vec<String>,
@@ -354,7 +355,7 @@ pub enum Action {
 
 impl Action {
     /// The operation that it runs as; `None` if it completes immediately.
-    pub fn op(&self) -> Option<Op> {
+    pub fn op(&self) -> Option<Operation> {
         Some(match self {
             Self::Admit => Op::Admit,
             Self::PrepareVolumes => Op::Volumes,
@@ -385,7 +386,7 @@ impl Decision {
     }
 }
 
-fn living(runtime: &RuntimePod) -> BTreeSet<&str> {
+fn running_container_names(runtime: &RuntimePod) -> BTreeSet<&str> {
     let running = runtime.containers.iter().filter(|container| container.state == State::Running);
     running.map(|container| container.name.as_str()).collect_btree()
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequir
 use serde::Serialize;
 use small_code::CollectBTree;
 
-use super::{Action, Container, Decision, Inputs, Op, RuntimePod, State, WorkerState};
+use super::{Action, Decision, Inputs, Operation, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{init_containers, is_sidecar, spec};
 use crate::podspec::{pod_limits, quantity};
 
@@ -19,7 +19,7 @@ pub type Grants = BTreeMap<String, ResourceRequirements>;
 const POD_LEVEL: &str = "";
 
 /// The resources in the pod's spec.
-pub fn requested(pod: &Pod) -> Grants {
+pub fn desired_resources(pod: &Pod) -> Grants {
     let all = init_containers(pod).iter().chain(&spec(pod).containers);
     let to_entry =
         |container: &ContainerSpec| (container.name.clone(), container.resources.clone().unwrap_or_default());
@@ -29,10 +29,12 @@ pub fn requested(pod: &Pod) -> Grants {
 
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
 /// status.
-pub fn granted_before(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerState) -> Grants {
-    let mut grants = requested(pod);
+pub fn restore_grants(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerState) -> Grants {
+    let mut grants = desired_resources(pod);
     for (name, resources) in &mut grants {
-        if let Some(actual) = runtime.newest(name).and_then(|instance| has(worker_state, instance)) {
+        if let Some(actual) =
+            runtime.newest_instance(name).and_then(|instance| actual_resources(worker_state, instance))
+        {
             resources.clone_from(actual);
         }
     }
@@ -44,7 +46,7 @@ pub fn granted_before(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerStat
 }
 
 /// The pod with its granted resources in place of those in its spec.
-pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
+pub fn with_granted_resources(pod: &Pod, grants: &Grants) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
@@ -58,15 +60,15 @@ pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
     pod
 }
 
-pub fn is_same(one: &Grants, other: &Grants) -> bool {
+pub fn grants_are_equal(one: &Grants, other: &Grants) -> bool {
     let mut pairs = one.values().zip(other.values());
     one.keys().eq(other.keys()) && pairs.all(|(one, other)| changed_resources(one, other).is_empty())
 }
 
 /// The container's actual resources, if known.
-pub(super) fn has<'a>(
+pub(super) fn actual_resources<'a>(
     worker_state: &'a WorkerState,
-    instance: &'a Container,
+    instance: &'a RuntimeContainer,
 ) -> Option<&'a ResourceRequirements> {
     let record = worker_state.containers.get(&instance.name);
     match record.and_then(|record| record.resized.as_ref()) {
@@ -97,18 +99,18 @@ fn changed_resources(one: &ResourceRequirements, other: &ResourceRequirements) -
 
 /// How a resize is applied to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ResizeMethod {
     InPlace,
     /// As its `resizePolicy` requires.
     Restart,
 }
 
-pub(super) fn change(
+pub(super) fn required_resize(
     worker_state: &WorkerState,
     container: &ContainerSpec,
-    instance: &Container,
-) -> Option<Change> {
-    let actual = has(worker_state, instance)?;
+    instance: &RuntimeContainer,
+) -> Option<ResizeMethod> {
+    let actual = actual_resources(worker_state, instance)?;
     let unset = ResourceRequirements::default();
     let changed = changed_resources(actual, container.resources.as_ref().unwrap_or(&unset));
     let policies = container.resize_policy.as_deref().unwrap_or_default();
@@ -124,27 +126,28 @@ pub(super) fn change(
     }
 }
 
-fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Change)> {
+fn required_resizes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a RuntimeContainer, ResizeMethod)> {
     let runtime = inputs.runtime;
     let worker_state = inputs.worker_state;
     let sidecars = init_containers(inputs.pod).iter().filter(|container| is_sidecar(container));
     sidecars.chain(&spec(inputs.pod).containers).filter_map(move |container| {
-        let instance = runtime.newest(&container.name).filter(|instance| instance.state == State::Running)?;
-        change(worker_state, container, instance).map(|change| (instance, change))
+        let instance =
+            runtime.newest_instance(&container.name).filter(|instance| instance.state == State::Running)?;
+        required_resize(worker_state, container, instance).map(|change| (instance, change))
     })
 }
 
 /// Whether any container does not have its granted resources yet.
-pub fn is_under_way(inputs: &Inputs<'_>) -> bool {
+pub fn is_resize_in_progress(inputs: &Inputs<'_>) -> bool {
     inputs.worker_state.in_flight.contains_key(&Op::Resize)
         || inputs.worker_state.limits.is_some_and(|limits| limits != pod_limits(inputs.pod))
-        || changes(inputs).next().is_some()
+        || required_resizes(inputs).next().is_some()
 }
 
 /// Proposes the actions of a resize. Restarts come first, because they may free resources.
-pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
+pub(super) fn propose_resize(inputs: &Inputs<'_>, decision: &mut Decision) {
     let mut ids = Vec::new();
-    for (instance, change) in changes(inputs) {
+    for (instance, change) in required_resizes(inputs) {
         match change {
             Change::InPlace => ids.push(instance.id.clone()),
             Change::Restart => return,
@@ -162,7 +165,7 @@ pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
 }
 
 /// The limits of the pod's cgroup during a resize: wide enough for both the old and the new.
-pub fn meanwhile(before: &Limits, after: &Limits) -> Limits {
+pub fn limits_during_resize(before: &Limits, after: &Limits) -> Limits {
     // No limit on either side means no limit.
     let wider = |one: Option<i64>, other: Option<i64>| one.zip(other).map(|(one, other)| one.max(other));
     Limits {
@@ -192,7 +195,7 @@ struct Entry<'a> {
 }
 
 /// The message of a resize event: what happened, and the pod's requested resources.
-pub fn event<'a>(pod: &'a Pod, stage: &str, error: &'a str) -> String {
+pub fn resize_event_message<'a>(pod: &'a Pod, stage: &str, error: &'a str) -> String {
     let entries = |containers: &'a [ContainerSpec]| -> Vec<Entry<'a>> {
         let to_entry = |container: &'a ContainerSpec| Entry {
             name: &container.name,

@@ -5,13 +5,13 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use crate::pod::{is_sidecar, spec};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Restart {
+pub(super) enum RestartPolicy {
     Always,
     OnFailure,
     Never,
 }
 
-impl Restart {
+impl RestartPolicy {
     fn parse(text: Option<&str>) -> Option<Self> {
         match text? {
             "Always" => Some(Self::Always),
@@ -35,7 +35,9 @@ pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool
             return true;
         }
     }
-    match Restart::parse(container.restart_policy.as_deref()).unwrap_or_else(|| Restart::of_pod(pod)) {
+    match RestartPolicy::parse(container.restart_policy.as_deref())
+        .unwrap_or_else(|| RestartPolicy::of_pod(pod))
+    {
         Restart::Always => true,
         Restart::OnFailure => exit_code != 0,
         Restart::Never => false,
@@ -43,12 +45,12 @@ pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool
 }
 
 /// Whether a container that failed its probes is restarted.
-pub(super) fn replaces_failed(pod: &Pod, container: &Container) -> bool {
-    let own = Restart::parse(container.restart_policy.as_deref());
-    own.unwrap_or_else(|| Restart::of_pod(pod)) != Restart::Never
+pub(super) fn restarts_after_kill(pod: &Pod, container: &Container) -> bool {
+    let own = RestartPolicy::parse(container.restart_policy.as_deref());
+    own.unwrap_or_else(|| RestartPolicy::of_pod(pod)) != Restart::Never
 }
 
 /// Whether an init container that exited with `exit_code` is restarted. Only a sidecar is after it succeeded.
-pub(super) fn init_restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
+pub(super) fn should_restart_init(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     is_sidecar(container) || (exit_code != 0 && restarts(pod, container, exit_code))
 }

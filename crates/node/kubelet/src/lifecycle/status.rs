@@ -11,12 +11,12 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use small_code::StableSort;
 
-use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
+use super::admit::{REJECTED, SYSCTL_FORBIDDEN, sysctl_rejection};
 use super::decide::crash_backoff;
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, reported_status, unknown_termination};
-use super::resize::has;
-use super::restart::{init_restarts, restarts};
-use super::{Container, Inputs, ResizeState, State};
+use super::resize::actual_resources;
+use super::restart::{restarts, should_restart_init};
+use super::{Inputs, ResizeState, RuntimeContainer, State};
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted,
     is_host_network, is_sidecar, is_terminal, spec,
@@ -25,7 +25,7 @@ use crate::pod::{
 /// Bytes for the termination messages of all of a pod's containers.
 const MAX_MESSAGES_BYTES: usize = 12 << 10;
 
-pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
+pub(super) fn active_deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
     Some(start_time(inputs) + clamped_seconds(spec(inputs.pod).active_deadline_seconds?))
 }
 
@@ -41,16 +41,16 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         return PodStatus { observed_generation: inputs.pod.metadata.generation, ..old };
     }
     let statuses = container_statuses(inputs);
-    let mut phase = phase(inputs, &statuses);
+    let mut phase = phase_from_statuses(inputs, &statuses);
     let mut reason = old.reason.clone();
     let mut message = old.message.clone().filter(|_| reason.is_some());
     if is_terminal(inputs.pod) {
-        phase = old.phase.as_deref().map_or(phase, terminal_word);
-    } else if deadline(inputs).is_some_and(|time| time <= inputs.now) && !is_deleted(inputs.pod) {
+        phase = old.phase.as_deref().map_or(phase, as_terminal_phase);
+    } else if active_deadline(inputs).is_some_and(|time| time <= inputs.now) && !is_deleted(inputs.pod) {
         phase = "Failed";
         reason = Some("DeadlineExceeded".to_owned());
         message = Some("Pod was active on the node longer than the specified deadline".to_owned());
-    } else if let Some(refusal) = refusal(inputs.pod, inputs.node) {
+    } else if let Some(refusal) = sysctl_rejection(inputs.pod, inputs.node) {
         phase = "Failed";
         reason = Some(SYSCTL_FORBIDDEN.to_owned());
         message = Some(format!("{REJECTED}{refusal}"));
@@ -62,7 +62,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         let has_run = old.phase.as_deref() == Some("Running") || inputs.runtime.has_running_containers();
         phase = if has_run && statuses.has_regular_begun() { "Running" } else { "Pending" };
     }
-    let conditions = conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
+    let conditions = pod_conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
     let Statuses { init, mut regular, ephemeral } = statuses;
     regular.stable_sort_by(|one, other| one.name.cmp(&other.name));
@@ -110,7 +110,7 @@ fn is_torn_down(inputs: &Inputs<'_>) -> bool {
     is_deleted(inputs.pod) && inputs.worker_state.torn_down
 }
 
-fn terminal_word(phase: &str) -> &'static str {
+fn as_terminal_phase(phase: &str) -> &'static str {
     if phase == "Succeeded" { "Succeeded" } else { "Failed" }
 }
 
@@ -127,7 +127,7 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     }
     let current = inputs
         .runtime
-        .active()
+        .ready_sandbox()
         .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
         .unwrap_or_default();
     let terminating =
@@ -156,16 +156,16 @@ impl Statuses {
 
 /// Which of the pod's lists a container is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ContainerKind {
     Init,
     Regular,
     Ephemeral,
 }
 
-impl Kind {
+impl ContainerKind {
     fn restarts(self, pod: &Pod, container: &ContainerSpec, exit_code: i32) -> bool {
         match self {
-            Self::Init => init_restarts(pod, container, exit_code),
+            Self::Init => should_restart_init(pod, container, exit_code),
             Self::Regular => restarts(pod, container, exit_code),
             Self::Ephemeral => false,
         }
@@ -173,7 +173,7 @@ impl Kind {
 }
 
 fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
-    let statuses_of = |containers: &[ContainerSpec], kind: Kind| {
+    let statuses_of = |containers: &[ContainerSpec], kind: ContainerKind| {
         containers.iter().map(|container| container_status(inputs, container, kind)).collect()
     };
     let ephemeral = ephemeral_containers(inputs.pod).iter();
@@ -186,24 +186,28 @@ fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
     }
 }
 
-fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
+fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: ContainerKind) -> ContainerStatus {
     // A restart counts once the new container has started.
-    let is_restart = |instance: &&Container| instance.state == State::Created && instance.restart_count > 0;
-    let has_exited = inputs.runtime.named(&container.name).any(|instance| instance.state == State::Exited);
-    let mut instances =
-        inputs.runtime.named(&container.name).skip_while(|instance| has_exited && is_restart(instance));
+    let is_restart =
+        |instance: &&RuntimeContainer| instance.state == State::Created && instance.restart_count > 0;
+    let has_exited =
+        inputs.runtime.instances_of(&container.name).any(|instance| instance.state == State::Exited);
+    let mut instances = inputs
+        .runtime
+        .instances_of(&container.name)
+        .skip_while(|instance| has_exited && is_restart(instance));
     let newest = instances.next();
     let previous = instances.find(|earlier| earlier.state == State::Exited);
-    let Some(newest) = newest else { return absent(inputs, container, kind) };
+    let Some(newest) = newest else { return missing_container_status(inputs, container, kind) };
     let mut state = runtime_state(inputs, newest);
     let mut last_state = previous.map(|earlier| runtime_state(inputs, earlier)).unwrap_or_default();
     if newest.state == State::Exited
-        && let Some(waiting) = waiting(inputs, container, newest, kind)
+        && let Some(waiting) = restart_waiting_state(inputs, container, newest, kind)
     {
         last_state = std::mem::replace(&mut state, waiting);
     }
     let running = newest.state == State::Running && !inputs.worker_state.is_starting(&container.name);
-    let results = inputs.worker_state.probed(newest);
+    let results = inputs.worker_state.probe_results(newest);
     let is_long_running = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
     let started =
         running && (container.startup_probe.is_none() || results.is_some_and(|results| results.started));
@@ -218,18 +222,18 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         name: container.name.clone(),
         image: newest.image.clone(),
         image_id: newest.image_id.clone(),
-        container_id: Some(prefixed(inputs, &newest.id)),
+        container_id: Some(api_container_id(inputs, &newest.id)),
         restart_count: i32::try_from(newest.restart_count).unwrap_or(i32::MAX),
         ready,
         started: (kind != Kind::Ephemeral).then_some(started),
         state: Some(state),
         last_state: Some(last_state),
         // Reporting resources tells the API server that this node supports in-place resize.
-        resources: is_resizable.then(|| resources(inputs, container, newest)),
+        resources: is_resizable.then(|| reported_resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
         volume_mounts: volume_mounts(container, &newest.recursive_read_only),
         stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
-        user: newest.user.as_ref().map(user),
+        user: newest.user.as_ref().map(container_user),
         ..ContainerStatus::default()
     }
 }
@@ -253,19 +257,27 @@ fn volume_mounts(container: &ContainerSpec, recursive_paths: &[String]) -> Optio
     Some(statuses.collect())
 }
 
-fn user(user: &cri::messages::LinuxContainerUser) -> ContainerUser {
+fn container_user(user: &cri::messages::LinuxContainerUser) -> ContainerUser {
     let supplemental_groups = Some(user.supplemental_groups.clone()).filter(|groups| !groups.is_empty());
     ContainerUser { linux: Some(LinuxContainerUser { uid: user.uid, gid: user.gid, supplemental_groups }) }
 }
 
 /// The actual resources of a running container, or those that it would start with.
-fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &Container) -> ResourceRequirements {
-    let actual = has(inputs.worker_state, instance).filter(|_| instance.state == State::Running);
+fn reported_resources(
+    inputs: &Inputs<'_>,
+    container: &ContainerSpec,
+    instance: &RuntimeContainer,
+) -> ResourceRequirements {
+    let actual = actual_resources(inputs.worker_state, instance).filter(|_| instance.state == State::Running);
     actual.or(container.resources.as_ref()).cloned().unwrap_or_default()
 }
 
 /// The runtime has nothing under this name.
-fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
+fn missing_container_status(
+    inputs: &Inputs<'_>,
+    container: &ContainerSpec,
+    kind: ContainerKind,
+) -> ContainerStatus {
     let old = reported_status(inputs.pod, &container.name);
     let lost = last_termination(inputs.pod, &container.name);
     let has_begun = old.is_some_and(|old| old.container_id.is_some());
@@ -278,10 +290,10 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
     {
         return old.clone();
     }
-    let state = if is_finished && (lost.is_some() || !never_began(inputs, container)) {
+    let state = if is_finished && (lost.is_some() || !was_never_reached(inputs, container)) {
         unknown_state()
     } else {
-        let record = inputs.worker_state.container(&container.name);
+        let record = inputs.worker_state.container_record(&container.name);
         match record.waiting {
             Some(waiting) => waiting_state(&waiting.reason, &waiting.message),
             None => creating_state(inputs.pod),
@@ -304,17 +316,17 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
 
 /// Whether a container of a terminated pod never started because an earlier init container did not complete. It is not
 /// lost.
-fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
+fn was_never_reached(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     let init = init_containers(inputs.pod);
     let Some(last_init) = init.last() else { return false };
     let has_run = |container: &ContainerSpec| {
-        inputs.runtime.named(&container.name).any(|instance| instance.state != State::Created)
+        inputs.runtime.instances_of(&container.name).any(|instance| instance.state != State::Created)
             || last_termination(inputs.pod, &container.name).is_some()
     };
     if let Some(position) = init.iter().position(|other| other.name == container.name) {
         return position > 0 && !init[position..].iter().any(has_run);
     }
-    let exit_code = match inputs.runtime.newest(&last_init.name) {
+    let exit_code = match inputs.runtime.newest_instance(&last_init.name) {
         Some(instance) => (instance.state == State::Exited).then_some(instance.exit_code),
         None => last_termination(inputs.pod, &last_init.name).map(|ended| ended.exit_code),
     };
@@ -324,11 +336,11 @@ fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
 }
 
 /// The waiting state of an exited container that will be restarted.
-fn waiting(
+fn restart_waiting_state(
     inputs: &Inputs<'_>,
     container: &ContainerSpec,
-    newest: &Container,
-    kind: Kind,
+    newest: &RuntimeContainer,
+    kind: ContainerKind,
 ) -> Option<ContainerState> {
     if is_deleted(inputs.pod)
         || is_terminal(inputs.pod)
@@ -342,7 +354,7 @@ fn waiting(
     if !restarts_by_policy && !is_replaced {
         return None;
     }
-    let record = inputs.worker_state.container(&container.name);
+    let record = inputs.worker_state.container_record(&container.name);
     let restart_backoff = crash_backoff(inputs, container, Some(newest));
     let until = newest.finished_at.and_then(|finished| restart_backoff.until(finished));
     // While it is being started, it is still reported as backing off.
@@ -376,7 +388,7 @@ fn waiting_state(reason: &str, message: &str) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..ContainerState::default() }
 }
 
-fn runtime_state(inputs: &Inputs<'_>, instance: &Container) -> ContainerState {
+fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerState {
     let time = |time: Option<Timestamp>| time.map(|time| Time(whole_second(time)));
     match instance.state {
         State::Running => {
@@ -394,7 +406,7 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &Container) -> ContainerState {
             let message = &instance.message
                 [..instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
             let terminated = ContainerStateTerminated {
-                container_id: Some(prefixed(inputs, &instance.id)),
+                container_id: Some(api_container_id(inputs, &instance.id)),
                 exit_code: if lost { UNKNOWN_EXIT_CODE } else { instance.exit_code },
                 reason: Some(reason.to_owned()),
                 message: (!message.is_empty()).then(|| message.to_owned()),
@@ -407,7 +419,7 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &Container) -> ContainerState {
     }
 }
 
-fn prefixed(inputs: &Inputs<'_>, id: &str) -> String {
+fn api_container_id(inputs: &Inputs<'_>, id: &str) -> String {
     format!("{}://{id}", inputs.node.runtime_name)
 }
 
@@ -428,11 +440,11 @@ pub(crate) fn go_duration(duration: Duration) -> String {
 }
 
 pub(super) fn phase_of(inputs: &Inputs<'_>) -> &'static str {
-    phase(inputs, &container_statuses(inputs))
+    phase_from_statuses(inputs, &container_statuses(inputs))
 }
 
 /// The phase that follows from the containers alone, as in upstream's `getPhase`.
-fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
+fn phase_from_statuses(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
     let pod = inputs.pod;
     if let Some(verdict) = init_phase(pod, statuses) {
         return verdict;
@@ -449,8 +461,10 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
             stopped += 1;
             succeeded += usize::from(terminated.exit_code == 0);
             // Its successor may have been created already.
-            let ended =
-                inputs.runtime.named(&container.name).find(|instance| instance.state != State::Created);
+            let ended = inputs
+                .runtime
+                .instances_of(&container.name)
+                .find(|instance| instance.state != State::Created);
             restartable |= restarts(pod, container, terminated.exit_code)
                 || ended.is_some_and(|ended| inputs.worker_state.is_replaced(ended));
         } else {
@@ -471,10 +485,10 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
         return "Running";
     }
     // The exit codes of sidecars do not affect the phase.
-    finished(stopped == succeeded)
+    terminal_phase(stopped == succeeded)
 }
 
-fn finished(all_succeeded: bool) -> &'static str {
+fn terminal_phase(all_succeeded: bool) -> &'static str {
     if all_succeeded { "Succeeded" } else { "Failed" }
 }
 
@@ -500,7 +514,7 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
         }
         match latest_termination(status) {
             Some(ended) if ended.exit_code == 0 => {}
-            Some(ended) if !init_restarts(pod, container, ended.exit_code) && !is_running(status) => {
+            Some(ended) if !should_restart_init(pod, container, ended.exit_code) && !is_running(status) => {
                 return Some("Failed");
             }
             _ if has_regular_begun => {}
@@ -521,46 +535,46 @@ const KUBELET_CONDITIONS: [&str; 7] = [
     "PodResizeInProgress",
 ];
 
-struct Verdict<'a> {
+struct ConditionState<'a> {
     kind: &'static str,
     is_true: bool,
     reason: &'a str,
     message: String,
 }
 
-impl<'a> Verdict<'a> {
-    fn yes(kind: &'static str) -> Self {
+impl<'a> ConditionState<'a> {
+    fn met(kind: &'static str) -> Self {
         Self { kind, is_true: true, reason: "", message: String::new() }
     }
 
-    fn no(kind: &'static str, reason: &'a str, message: String) -> Self {
+    fn unmet(kind: &'static str, reason: &'a str, message: String) -> Self {
         Self { kind, is_true: false, reason, message }
     }
 }
 
-fn conditions(
+fn pod_conditions(
     inputs: &Inputs<'_>,
     statuses: &Statuses,
     phase: &str,
     old: &[PodCondition],
 ) -> Vec<PodCondition> {
-    let containers = containers_ready(inputs, statuses, phase);
+    let containers = containers_ready_condition(inputs, statuses, phase);
     let verdicts = [
         sandbox_condition(inputs),
-        initialized(inputs, statuses, phase),
-        ready(inputs, &containers, old),
+        initialized_condition(inputs, statuses, phase),
+        ready_condition(inputs, &containers, old),
         containers,
-        Verdict::yes("PodScheduled"),
+        ConditionState::met("PodScheduled"),
     ];
-    let verdicts = verdicts.into_iter().chain(resizing(&inputs.worker_state.resizing));
-    let mut all: Vec<_> = verdicts.map(|verdict| condition(inputs, verdict, old)).collect();
+    let verdicts = verdicts.into_iter().chain(resize_conditions(&inputs.worker_state.resizing));
+    let mut all: Vec<_> = verdicts.map(|verdict| to_pod_condition(inputs, verdict, old)).collect();
     all.extend(
         old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str())).cloned(),
     );
     all
 }
 
-fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) -> PodCondition {
+fn to_pod_condition(inputs: &Inputs<'_>, verdict: ConditionState<'_>, old: &[PodCondition]) -> PodCondition {
     let status = if verdict.is_true { "True" } else { "False" };
     let before = old.iter().find(|condition| condition.type_ == verdict.kind);
     let unchanged = before.filter(|before| before.status == status);
@@ -577,9 +591,13 @@ fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) ->
 }
 
 /// `PodResizePending` and `PodResizeInProgress`, which are present only while true.
-fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
-    let true_condition =
-        |kind, reason, message: &str| Verdict { kind, is_true: true, reason, message: message.to_owned() };
+fn resize_conditions(resizing: &ResizeState) -> impl Iterator<Item = ConditionState<'_>> {
+    let true_condition = |kind, reason, message: &str| ConditionState {
+        kind,
+        is_true: true,
+        reason,
+        message: message.to_owned(),
+    };
     let pending = resizing.pending.as_ref();
     let pending =
         pending.map(|pending| true_condition("PodResizePending", &pending.reason, &pending.message));
@@ -590,16 +608,16 @@ fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
     pending.into_iter().chain(progress)
 }
 
-fn sandbox_condition(inputs: &Inputs<'_>) -> Verdict<'static> {
-    let active = inputs.runtime.active();
+fn sandbox_condition(inputs: &Inputs<'_>) -> ConditionState<'static> {
+    let active = inputs.runtime.ready_sandbox();
     let is_true = active.is_some_and(|sandbox| is_host_network(inputs.pod) || !sandbox.ips.is_empty());
-    Verdict { kind: "PodReadyToStartContainers", is_true, reason: "", message: String::new() }
+    ConditionState { kind: "PodReadyToStartContainers", is_true, reason: "", message: String::new() }
 }
 
-fn initialized(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict<'static> {
+fn initialized_condition(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> ConditionState<'static> {
     let kind = "Initialized";
     if phase == "Succeeded" {
-        return Verdict { kind, is_true: true, reason: "PodCompleted", message: String::new() };
+        return ConditionState { kind, is_true: true, reason: "PodCompleted", message: String::new() };
     }
     let has_regular_begun = statuses.has_regular_begun();
     let incomplete: Vec<_> = init_containers(inputs.pod)
@@ -612,17 +630,21 @@ fn initialized(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict
         .map(|(container, _)| container.name.as_str())
         .collect();
     if incomplete.is_empty() {
-        return Verdict::yes(kind);
+        return ConditionState::met(kind);
     }
     let message = format!("containers with incomplete status: [{}]", incomplete.join(" "));
-    Verdict::no(kind, "ContainersNotInitialized", message)
+    ConditionState::unmet(kind, "ContainersNotInitialized", message)
 }
 
-fn containers_ready(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict<'static> {
+fn containers_ready_condition(
+    inputs: &Inputs<'_>,
+    statuses: &Statuses,
+    phase: &str,
+) -> ConditionState<'static> {
     let kind = "ContainersReady";
     match phase {
-        "Succeeded" => return Verdict::no(kind, "PodCompleted", String::new()),
-        "Failed" => return Verdict::no(kind, "PodFailed", String::new()),
+        "Succeeded" => return ConditionState::unmet(kind, "PodCompleted", String::new()),
+        "Failed" => return ConditionState::unmet(kind, "PodFailed", String::new()),
         _ => {}
     }
     let sidecars = init_containers(inputs.pod).iter().zip(&statuses.init);
@@ -633,18 +655,22 @@ fn containers_ready(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Ve
         .map(|status| status.name.as_str())
         .collect();
     if unready.is_empty() {
-        return Verdict::yes(kind);
+        return ConditionState::met(kind);
     }
-    Verdict::no(
+    ConditionState::unmet(
         kind,
         "ContainersNotReady",
         format!("containers with unready status: [{}]", unready.join(" ")),
     )
 }
 
-fn ready<'a>(inputs: &Inputs<'_>, containers: &Verdict<'a>, old: &[PodCondition]) -> Verdict<'a> {
+fn ready_condition<'a>(
+    inputs: &Inputs<'_>,
+    containers: &ConditionState<'a>,
+    old: &[PodCondition],
+) -> ConditionState<'a> {
     if !containers.is_true {
-        return Verdict::no("Ready", containers.reason, containers.message.clone());
+        return ConditionState::unmet("Ready", containers.reason, containers.message.clone());
     }
     let gates = spec(inputs.pod).readiness_gates.iter().flatten();
     let unmet_gates: Vec<_> = gates
@@ -664,7 +690,7 @@ fn ready<'a>(inputs: &Inputs<'_>, containers: &Verdict<'a>, old: &[PodCondition]
         })
         .collect();
     if unmet_gates.is_empty() {
-        return Verdict::yes("Ready");
+        return ConditionState::met("Ready");
     }
-    Verdict::no("Ready", "ReadinessGatesNotReady", unmet_gates.join(", "))
+    ConditionState::unmet("Ready", "ReadinessGatesNotReady", unmet_gates.join(", "))
 }

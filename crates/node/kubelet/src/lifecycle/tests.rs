@@ -46,7 +46,7 @@ fn runtime(text: &str) -> RuntimePod {
             _ => State::Unknown,
         };
         let exited = state == State::Exited;
-        pod.containers.push(Container {
+        pod.containers.push(RuntimeContainer {
             id: word(&detail, "id").map_or_else(|| format!("{}{n}", detail[0]), str::to_owned),
             name: detail[0].to_owned(),
             sandbox: word(&detail, "in").unwrap_or("s0").to_owned(),
@@ -72,7 +72,7 @@ fn runtime(text: &str) -> RuntimePod {
     pod
 }
 
-fn op(detail: &[&str]) -> Op {
+fn op(detail: &[&str]) -> Operation {
     match detail {
         ["admit", ..] => Op::Admit,
         ["volumes", ..] => Op::Volumes,
@@ -102,7 +102,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
             "deleted" => worker_state.deleted = true,
             "narrow" => worker_state.limits = Some(Limits::default()),
             "replaced" => {
-                let id = seen.named(rest[0]).last().expect("it is there").id.clone();
+                let id = seen.instances_of(rest[0]).last().expect("it is there").id.clone();
                 worker_state.containers.entry(rest[0].to_owned()).or_default().replaced_id = Some(id);
             }
             "ending" => worker_state.terminating_since = number(rest, "ago").map(|ago| at(-ago)),
@@ -131,7 +131,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
                 found.retry_at = number(rest, "in").map(at);
             }
             "probed" => {
-                let id = seen.newest(rest[0]).expect("it is there").id.clone();
+                let id = seen.newest_instance(rest[0]).expect("it is there").id.clone();
                 let has = |what: &str| rest.contains(&what);
                 let failed = has("failed").then_some(Probe::Liveness);
                 let results = ProbeResults { id, started: has("started"), ready: has("ready"), failed };

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodStatus};
 
-use super::restart::{Restart, restarts};
+use super::restart::{RestartPolicy, restarts};
 use crate::pod::{init_containers, spec};
 
 /// Keeps the state that the API has in `reported` for each container that may not leave it, such as an init container of an
@@ -17,7 +17,7 @@ pub(crate) fn keep_terminated_states(reported: &Pod, status: &mut PodStatus) {
         named_restarts(&spec(reported).containers, name, exit_code)
     });
     keep_in_list(&old.init_container_statuses, &mut status.init_container_statuses, &|name, exit_code| {
-        Restart::of_pod(reported) == Restart::Always
+        RestartPolicy::of_pod(reported) == Restart::Always
             || named_restarts(init_containers(reported), name, exit_code)
     });
 }

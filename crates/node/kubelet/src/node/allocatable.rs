@@ -7,13 +7,13 @@ use host::system::Machine;
 
 use crate::config::{Config, Reserved};
 use crate::events::EventRecorder;
-use crate::podspec::PodGroups;
+use crate::podspec::PodCgroupNames;
 
 /// Sets the limits. If a cgroup already uses more, it records an event and the node runs without them.
-pub(crate) async fn enforce(
+pub(crate) async fn enforce_allocatable(
     config: &Config,
     machine: &Machine,
-    names: &PodGroups,
+    names: &PodCgroupNames,
     groups: &Groups,
     hierarchy: &Hierarchy,
     events: &EventRecorder,
@@ -30,7 +30,7 @@ pub(crate) async fn enforce(
             report_failure(&group, error);
         }
     }
-    let group = names.all();
+    let group = names.kubepods();
     if config.reserved == Reserved::default() || !config.enforcement.limits_pods() {
         // An earlier configuration may have left limits.
         let unlimited = Limits { memory: Some(-1), pids: Some(-1), ..Limits::default() };
@@ -45,7 +45,7 @@ pub(crate) async fn enforce(
         let (_, max_pids) = host::system::processes()?;
         let pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
         let pids = pids.filter(|_| config.reserved.pids > 0);
-        groups.apply(&group, &Limits { pids, ..limits(&config.reserved, machine) }).await
+        groups.apply(&group, &Limits { pids, ..allocatable_limits(&config.reserved, machine) }).await
     };
     match apply.await {
         Ok(()) => events.node_event(
@@ -68,7 +68,7 @@ fn reservation_limits(reserved: &Reserved) -> Limits {
     }
 }
 
-fn limits(reserved: &Reserved, machine: &Machine) -> Limits {
+fn allocatable_limits(reserved: &Reserved, machine: &Machine) -> Limits {
     let millis = (machine.cpus as u64 * 1000).saturating_sub(reserved.cpu_millis);
     Limits {
         cpu_shares: Some(millis * 1024 / 1000),
@@ -85,7 +85,7 @@ mod tests {
     fn pods_get_the_rest() {
         let machine = Machine { cpus: 2, memory: 8 << 30, ..Machine::default() };
         let reserved = Reserved { cpu_millis: 500, memory: 1 << 30, ..Reserved::default() };
-        let found = limits(&reserved, &machine);
+        let found = allocatable_limits(&reserved, &machine);
         assert_eq!((found.cpu_shares, found.memory, found.cpu_quota), (Some(1536), Some(7 << 30), None));
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::api::request;
+use crate::api::with_request_timeout;
 
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
@@ -30,7 +30,7 @@ pub(super) async fn renew(
     loop {
         let Ok(Some(uid)) = uid.wait_for(Option::is_some).await.map(|uid| uid.clone()) else { return };
         let begun = Instant::now();
-        if let Err(error) = request(once(&context, &node, &uid, seconds)).await {
+        if let Err(error) = with_request_timeout(renew_or_create(&context, &node, &uid, seconds)).await {
             tracing::warn!(%error, "failed to renew the node Lease; retrying");
             backoff.wait().await;
         } else {
@@ -40,7 +40,7 @@ pub(super) async fn renew(
     }
 }
 
-async fn once(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<()> {
+async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<()> {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let now = context.clock.now();
     let spec = json!({

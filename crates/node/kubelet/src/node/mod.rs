@@ -27,7 +27,7 @@ use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, request};
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, with_request_timeout};
 use crate::config::Config;
 use crate::csi;
 use crate::devices::Amounts;
@@ -36,8 +36,8 @@ use crate::eviction::Conditions;
 use crate::pleg::RuntimeHealth;
 use crate::runtime::Runtime;
 
-pub(crate) use allocatable::enforce;
-pub(crate) use status::resources;
+pub(crate) use allocatable::enforce_allocatable;
+pub(crate) use status::allocatable_resources;
 
 /// The shorter interval while the runtime is up but its network is not ready yet.
 const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
@@ -50,7 +50,7 @@ const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-atta
 /// A restore of Skiff's store advances the resourceVersion by at least this, as upstream advises for a restore of etcd.
 const RESTORE_REVISION_JUMP: u64 = 1_000_000_000;
 
-pub(crate) struct Facts {
+pub(crate) struct NodeObservation {
     pub machine: Machine,
     pub disk: Disk,
     pub swap_bytes: u64,
@@ -114,22 +114,22 @@ impl NodeStatusManager {
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut was_unschedulable = false;
-        let mut status_changes = self.shown();
+        let mut status_changes = self.watch_status_changes();
         let mut reported_at: Option<tokio::time::Instant> = None;
         let mut backoff = FAST_UPDATE_BACKOFF;
         loop {
-            let facts = self.facts(&mut images).await;
+            let facts = self.observe_node(&mut images).await;
             if let Some(cached) = self.cached_node_if_fresh() {
                 known = cached;
             }
             node_uid.send_replace(known.metadata.uid.clone().filter(|_| !self.is_deleted(&known)));
             self.record_cordon(&known, &mut was_unschedulable);
-            let desired = self.status(&known, &facts);
+            let desired = self.desired_status(&known, &facts);
             let metadata = metadata::patch(&self.config, &facts.machine, &known.metadata);
             let due = self.is_deleted(&known)
                 || reported_at.is_none_or(|at| at.elapsed() >= timing.node_status_report);
             if due || metadata.is_some() || status::differs(known.status.as_ref(), &desired) {
-                match self.write(&known, &desired, metadata).await {
+                match self.patch_status(&known, &desired, metadata).await {
                     Ok(node) => {
                         self.record_transitions(&known, &node);
                         self.written.note((), node.metadata.resource_version.as_deref());
@@ -196,7 +196,7 @@ impl NodeStatusManager {
     async fn wait_for_new_node(&self, deleted: &Node, images: &mut Vec<Image>) -> Node {
         let name = &self.config.node_name;
         let problem = self.events.problem_reporter(&self.context, problem::NODE_DELETED);
-        let mut status_changes = self.shown();
+        let mut status_changes = self.watch_status_changes();
         let mut is_reported = false;
         loop {
             self.status_computed_at.send_replace(tokio::time::Instant::now());
@@ -222,7 +222,7 @@ impl NodeStatusManager {
     }
 
     /// Notifies whenever the Node's status changes in the API.
-    fn shown(&self) -> watch::Receiver<()> {
+    fn watch_status_changes(&self) -> watch::Receiver<()> {
         let (sender, status_changes) = watch::channel(());
         self.own_node.on_change(move |change: Change<'_, Node>| {
             if change.old.map(|node| &node.status) != change.new.map(|node| &node.status) {
@@ -243,17 +243,17 @@ impl NodeStatusManager {
         }
     }
 
-    fn status(&self, known: &Node, facts: &Facts) -> NodeStatus {
+    fn desired_status(&self, known: &Node, facts: &NodeObservation) -> NodeStatus {
         let port = self.config.server.as_ref().map(|(address, _)| address.port());
         let old = known.status.clone().unwrap_or_default();
         status::node_status(&self.config, &self.addresses, port, facts, &old, self.context.clock.now())
     }
 
-    async fn facts(&self, images: &mut Vec<Image>) -> Facts {
+    async fn observe_node(&self, images: &mut Vec<Image>) -> NodeObservation {
         self.status_computed_at.send_replace(tokio::time::Instant::now());
         let runtime = self.query_runtime(images).await;
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
-        let machine = crate::cpu_set::machine().unwrap_or_else(|error| {
+        let machine = crate::cpu_set::machine_with_online_cpus().unwrap_or_else(|error| {
             log("machine information", error);
             Machine::default()
         });
@@ -265,7 +265,7 @@ impl NodeStatusManager {
         let devices = self.devices.borrow().clone();
         let shutting_down = *self.shutting_down.borrow();
         let without_attachments = self.volumes.borrow().clone();
-        let volumes = csi::in_use(&self.config.paths(), &without_attachments);
+        let volumes = csi::volumes_in_use(&self.config.paths(), &without_attachments);
         let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);
@@ -273,7 +273,7 @@ impl NodeStatusManager {
         let swap_bytes = host::tunables::swap()
             .map_err(|error| log("the size of swap", error))
             .map_or(0, |(_, bytes)| bytes);
-        Facts {
+        NodeObservation {
             machine,
             disk,
             swap_bytes,
@@ -308,8 +308,8 @@ impl NodeStatusManager {
     async fn register(&self, images: &mut Vec<Image>) -> Node {
         let mut backoff = RETRY;
         loop {
-            let facts = self.facts(images).await;
-            match request(self.try_register(&facts)).await {
+            let facts = self.observe_node(images).await;
+            match with_request_timeout(self.try_register(&facts)).await {
                 Ok(node) => {
                     tracing::info!(node = self.config.node_name, "registered the node");
                     return node;
@@ -320,12 +320,12 @@ impl NodeStatusManager {
         }
     }
 
-    async fn try_register(&self, facts: &Facts) -> kube::Result<Node> {
+    async fn try_register(&self, facts: &NodeObservation) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
         if !self.config.register_node {
             return api.get(&self.config.node_name).await;
         }
-        let labels = status::labels(&self.config, &facts.machine);
+        let labels = status::node_labels(&self.config, &facts.machine);
         let mut annotations = cloud::annotations(&self.config).unwrap_or_default();
         annotations.insert(CONTROLLER_ATTACHES.to_owned(), "true".to_owned());
         let node = Node {
@@ -340,7 +340,7 @@ impl NodeStatusManager {
                 provider_id: self.config.provider_id.clone(),
                 ..NodeSpec::default()
             }),
-            status: Some(self.status(&Node::default(), facts)),
+            status: Some(self.desired_status(&Node::default(), facts)),
         };
         match api.create(&PostParams::default(), &node).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
@@ -364,7 +364,7 @@ impl NodeStatusManager {
         api.patch(&self.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
     }
 
-    async fn write(
+    async fn patch_status(
         &self,
         known: &Node,
         desired: &NodeStatus,
@@ -372,7 +372,7 @@ impl NodeStatusManager {
     ) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
         let mut patch = status::patch(desired);
-        for name in known.status.iter().flat_map(|stored| status::withdrawn(stored, desired)) {
+        for name in known.status.iter().flat_map(|stored| status::withdrawn_resources(stored, desired)) {
             patch["status"]["allocatable"][name] = serde_json::Value::Null;
             patch["status"]["capacity"][name] = serde_json::Value::Null;
         }
@@ -405,7 +405,7 @@ impl NodeStatusManager {
             let note = format!("Node {name} has been rebooted, boot id: {}", boot_id(now));
             self.events.node_event(EventType::Warning, "Rebooted", note);
         }
-        for reason in status::transitions(&status(before), &status(now)) {
+        for reason in status::transition_reasons(&status(before), &status(now)) {
             self.events.node_event(
                 EventType::Normal,
                 &reason,

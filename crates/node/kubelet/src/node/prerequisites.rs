@@ -29,11 +29,11 @@ pub(super) fn unmet(
         _ if config.runtime_endpoint.is_some() => {}
         None => programs.push(config.containerd.clone()),
         Some(status) => {
-            programs.extend(runtime_programs(&info(status, "config"), &config.containerd));
+            programs.extend(runtime_programs(&status_info(status, "config"), &config.containerd));
             // Until another pod network has installed itself, the runtime's condition says that it is missing.
             let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
             if !config.external_cni || conditions.any(|one| one.r#type == "NetworkReady" && one.status) {
-                problems.extend(missing_plugins(&info(status, "cniconfig"), is_executable));
+                problems.extend(missing_plugins(&status_info(status, "cniconfig"), is_executable));
             }
             if !imported && !images.iter().any(|image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE)) {
                 problems.push("the sandbox image has not been imported yet".to_owned());
@@ -47,7 +47,7 @@ pub(super) fn unmet(
 }
 
 /// An entry of the status; null if this containerd does not report it.
-fn info(status: &StatusResponse, key: &str) -> Value {
+fn status_info(status: &StatusResponse, key: &str) -> Value {
     status.info.get(key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 

@@ -17,7 +17,7 @@ use pod_rules::resources::is_extended;
 use serde_json::{Value, json};
 use small_code::{CollectBTree, StableSort};
 
-use super::{Facts, cloud};
+use super::{NodeObservation, cloud};
 use crate::config::Config;
 use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
@@ -25,12 +25,13 @@ use crate::podspec::NodeResources;
 const MAX_IMAGE_NAMES: usize = 5;
 
 /// Allocatable resources: capacity less reservations and hard eviction thresholds.
-pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
+pub(crate) fn allocatable_resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let reserved = &config.reserved;
     let pressure = &config.pressure;
     let allocatable = |signal, capacity, reserved: u64| {
-        capacity - pressure.kept_back(signal, capacity).saturating_add(reserved).min(capacity)
+        capacity
+            - pressure.hard_threshold_reservation(signal, capacity).saturating_add(reserved).min(capacity)
     };
     let huge_pages = machine.huge_pages.values().sum();
     NodeResources {
@@ -50,7 +51,7 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
     }
 }
 
-pub(super) fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
+pub(super) fn node_labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     let well_known = [
         ("kubernetes.io/hostname", config.node_name.as_str()),
@@ -67,7 +68,7 @@ pub(super) fn node_status(
     config: &Config,
     addresses: &[IpAddr],
     port: Option<u16>,
-    facts: &Facts,
+    facts: &NodeObservation,
     old: &NodeStatus,
     now: Timestamp,
 ) -> NodeStatus {
@@ -80,8 +81,8 @@ pub(super) fn node_status(
         allocatable.insert(name.clone(), Quantity(amount.allocatable.to_string()));
     }
     for (page_size, bytes) in &facts.machine.huge_pages {
-        let name = format!("hugepages-{}", binary(*page_size));
-        let amount = Quantity(binary(*bytes));
+        let name = format!("hugepages-{}", binary_quantity(*page_size));
+        let amount = Quantity(binary_quantity(*bytes));
         capacity.insert(name.clone(), amount.clone());
         allocatable.insert(name, amount);
     }
@@ -95,18 +96,18 @@ pub(super) fn node_status(
         addresses: cloud::addresses(config, addresses, old),
         capacity: Some(capacity),
         allocatable: Some(allocatable),
-        conditions: Some(conditions(facts, old, now)),
+        conditions: Some(node_conditions(facts, old, now)),
         daemon_endpoints: port.map(|port| NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(port) }),
         }),
-        images: Some(images(facts, config.max_status_images)),
+        images: Some(largest_images(facts, config.max_status_images)),
         volumes_in_use: volumes(facts, old),
         node_info: Some(node_info(config, facts, old)),
         ..NodeStatus::default()
     }
 }
 
-fn binary(bytes: u64) -> String {
+fn binary_quantity(bytes: u64) -> String {
     let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
     api_machinery::quantity::Quantity::from_units(bytes, Notation::BinarySi).to_string()
 }
@@ -129,7 +130,7 @@ fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>
 }
 
 /// `volumesInUse`. Entries of other volume plugins are preserved.
-fn volumes(facts: &Facts, old: &NodeStatus) -> Option<Vec<String>> {
+fn volumes(facts: &NodeObservation, old: &NodeStatus) -> Option<Vec<String>> {
     let Some(csi_volumes) = &facts.volumes else { return old.volumes_in_use.clone() };
     let old = old.volumes_in_use.as_ref();
     let others = old.into_iter().flatten().filter(|volume| !volume.starts_with("kubernetes.io/csi/"));
@@ -139,7 +140,7 @@ fn volumes(facts: &Facts, old: &NodeStatus) -> Option<Vec<String>> {
 
 type Amounts = BTreeMap<String, Quantity>;
 
-fn capacity_and_allocatable(config: &Config, facts: &Facts) -> (Amounts, Amounts) {
+fn capacity_and_allocatable(config: &Config, facts: &NodeObservation) -> (Amounts, Amounts) {
     let kibi = |bytes: u64| format!("{}Ki", bytes / 1024);
     let disk = facts.disk.total;
     let pods = config.max_pods.to_string();
@@ -147,14 +148,14 @@ fn capacity_and_allocatable(config: &Config, facts: &Facts) -> (Amounts, Amounts
         let list = [("cpu", cpu), ("memory", memory), ("ephemeral-storage", disk), ("pods", pods.clone())];
         list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect_btree::<Amounts>()
     };
-    let usable = resources(config, &facts.machine, disk);
+    let usable = allocatable_resources(config, &facts.machine, disk);
     let capacity = amounts(facts.machine.cpus.to_string(), kibi(facts.machine.memory), kibi(disk));
     let cpu = api_machinery::quantity::Quantity::from_millis(usable.cpu_millis).to_string();
     let memory = kibi(u64::try_from(usable.memory).unwrap_or(0));
     (capacity, amounts(cpu, memory, usable.ephemeral_storage.to_string()))
 }
 
-fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo {
+fn node_info(config: &Config, facts: &NodeObservation, old: &NodeStatus) -> NodeSystemInfo {
     let machine = &facts.machine;
     let known = old.node_info.as_ref().map(|info| info.container_runtime_version.clone());
     let runtime = match &facts.runtime {
@@ -183,7 +184,7 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
     }
 }
 
-fn images(facts: &Facts, max: usize) -> Vec<ContainerImage> {
+fn largest_images(facts: &NodeObservation, max: usize) -> Vec<ContainerImage> {
     let mut images: Vec<_> = facts.images.iter().collect();
     // The largest first, as upstream. The ID breaks ties, so that an unchanged list causes no write.
     images.stable_sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
@@ -204,18 +205,18 @@ struct Verdict {
     message: String,
 }
 
-fn conditions(facts: &Facts, old: &NodeStatus, now: Timestamp) -> Vec<NodeCondition> {
+fn node_conditions(facts: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<NodeCondition> {
     let verdicts = [
         pressure_verdict(facts, Condition::MemoryPressure),
         pressure_verdict(facts, Condition::DiskPressure),
         pressure_verdict(facts, Condition::PidPressure),
-        ready(facts),
+        ready_verdict(facts),
     ];
     let old = old.conditions.as_deref().unwrap_or_default();
-    verdicts.into_iter().map(|verdict| condition(verdict, old, now)).collect()
+    verdicts.into_iter().map(|verdict| to_node_condition(verdict, old, now)).collect()
 }
 
-fn pressure_verdict(facts: &Facts, condition: Condition) -> Verdict {
+fn pressure_verdict(facts: &NodeObservation, condition: Condition) -> Verdict {
     use Condition::{DiskPressure, MemoryPressure, PidPressure};
     let is_true = facts.pressure.contains(&condition);
     let (reason, message) = match condition {
@@ -231,7 +232,7 @@ fn pressure_verdict(facts: &Facts, condition: Condition) -> Verdict {
     Verdict { kind: condition.name(), is_true, reason, message: message.to_owned() }
 }
 
-fn ready(facts: &Facts) -> Verdict {
+fn ready_verdict(facts: &NodeObservation) -> Verdict {
     let not_ready =
         |message: String| Verdict { kind: "Ready", is_true: false, reason: "KubeletNotReady", message };
     if facts.shutting_down {
@@ -243,7 +244,7 @@ fn ready(facts: &Facts) -> Verdict {
     }
     match &facts.runtime {
         Err(error) => not_ready(format!("container runtime is down: {error}")),
-        Ok((_, status)) => match trouble(&status.status.clone().unwrap_or_default()) {
+        Ok((_, status)) => match runtime_not_ready_message(&status.status.clone().unwrap_or_default()) {
             Some(message) => not_ready(message),
             None => Verdict {
                 kind: "Ready",
@@ -256,7 +257,7 @@ fn ready(facts: &Facts) -> Verdict {
 }
 
 /// Why the runtime is not ready, from its conditions.
-fn trouble(status: &RuntimeStatus) -> Option<String> {
+fn runtime_not_ready_message(status: &RuntimeStatus) -> Option<String> {
     let failed = |kind: &str| {
         let found = status.conditions.iter().find(|condition| condition.r#type == kind);
         match found {
@@ -271,7 +272,7 @@ fn trouble(status: &RuntimeStatus) -> Option<String> {
     })
 }
 
-fn condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) -> NodeCondition {
+fn to_node_condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) -> NodeCondition {
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
     let status = if verdict.is_true { "True" } else { "False" };
     let before = old.iter().find(|condition| condition.type_ == verdict.kind && condition.status == status);
@@ -293,7 +294,7 @@ pub(super) fn is_ready(status: &NodeStatus) -> bool {
 }
 
 /// The event reasons for the conditions that changed between two statuses.
-pub(super) fn transitions(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
+pub(super) fn transition_reasons(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
     let is_true = |status: &NodeStatus, kind: &str| {
         let mut conditions = status.conditions.iter().flatten();
         conditions.any(|condition| condition.type_ == kind && condition.status == "True")
@@ -313,7 +314,7 @@ pub(super) fn differs(stored: Option<&NodeStatus>, desired: &NodeStatus) -> bool
     conditions_differ(stored, desired)
         || amounts_differ(stored.capacity.as_ref(), desired.capacity.as_ref())
         || amounts_differ(stored.allocatable.as_ref(), desired.allocatable.as_ref())
-        || !withdrawn(stored, desired).is_empty()
+        || !withdrawn_resources(stored, desired).is_empty()
         || other_fields_differ(stored, desired)
 }
 
@@ -366,7 +367,7 @@ fn other_fields_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
 
 /// Extended resources that are still allocatable although a client removed them from the capacity, and sizes of huge pages
 /// that the kernel no longer has.
-pub(super) fn withdrawn<'a>(stored: &'a NodeStatus, desired: &NodeStatus) -> Vec<&'a str> {
+pub(super) fn withdrawn_resources<'a>(stored: &'a NodeStatus, desired: &NodeStatus) -> Vec<&'a str> {
     let is_wanted = |name: &str| desired.allocatable.as_ref().is_some_and(|list| list.contains_key(name));
     let names = stored.allocatable.iter().flat_map(BTreeMap::keys).map(String::as_str);
     names.filter(|name| (is_extended(name) || name.starts_with("hugepages-")) && !is_wanted(name)).collect()
@@ -396,7 +397,7 @@ mod tests {
     use crate::devices::Amount;
     use crate::eviction::Conditions;
 
-    fn facts() -> Facts {
+    fn facts() -> NodeObservation {
         let condition =
             |kind: &str| RuntimeCondition { r#type: kind.into(), status: true, ..Default::default() };
         let status = RuntimeStatus { conditions: vec![condition("RuntimeReady"), condition("NetworkReady")] };
@@ -409,7 +410,7 @@ mod tests {
             Machine { cpus: 2, memory: 4 << 30, architecture: "amd64".into(), ..Machine::default() };
         let disk =
             Disk { total: 100 << 30, available: 50 << 30, reserved: 0, inodes: 1000, inodes_free: 900 };
-        Facts {
+        NodeObservation {
             volumes: Some(Vec::new()),
             machine,
             swap_bytes: 0,
@@ -423,11 +424,11 @@ mod tests {
         }
     }
 
-    fn status(facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
+    fn status(facts: &NodeObservation, old: &NodeStatus, second: i64) -> NodeStatus {
         reported(&Config::new("n", "/d"), facts, old, second)
     }
 
-    fn reported(config: &Config, facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
+    fn reported(config: &Config, facts: &NodeObservation, old: &NodeStatus, second: i64) -> NodeStatus {
         let now = Timestamp::from_second(second).expect("a time");
         node_status(config, &["192.0.2.1".parse().expect("an address")], Some(10250), facts, old, now)
     }
@@ -466,23 +467,23 @@ mod tests {
         let stored = &desired;
         let desired = status(&facts(), &desired, 0);
         assert!(differs(Some(stored), &desired));
-        assert_eq!(withdrawn(stored, &desired), ["x.io/dongle"]);
+        assert_eq!(withdrawn_resources(stored, &desired), ["x.io/dongle"]);
     }
 
     #[test]
     fn huge_pages_are_a_resource_and_not_allocatable_memory() {
         let config = Config::new("n", "/d");
         let mut facts = facts();
-        let before = resources(&config, &facts.machine, 0).memory;
+        let before = allocatable_resources(&config, &facts.machine, 0).memory;
         facts.machine.huge_pages = [(2 << 20, 64 << 20), (1 << 30, 0)].into();
-        assert_eq!(resources(&config, &facts.machine, 0).memory, before - (64 << 20));
+        assert_eq!(allocatable_resources(&config, &facts.machine, 0).memory, before - (64 << 20));
         let allocatable = status(&facts, &NodeStatus::default(), 0).allocatable.expect("amounts");
         assert_eq!([&allocatable["hugepages-2Mi"].0, &allocatable["hugepages-1Gi"].0], ["64Mi", "0"]);
     }
 
     #[test]
     fn each_problem_is_reported_in_its_condition() {
-        type Break = fn(&mut Facts);
+        type Break = fn(&mut NodeObservation);
         let cases: [(&str, &str, &str, Break); 6] = [
             ("Ready", "False", "node is shutting down", |facts| facts.shutting_down = true),
             ("Ready", "False", "container runtime is down: gone", |facts| {
@@ -534,10 +535,10 @@ mod tests {
         broken.pressure = [Condition::DiskPressure].into();
         broken.runtime = Err(anyhow::anyhow!("gone"));
         let bad = status(&broken, &good, 2);
-        assert_eq!(transitions(&NodeStatus::default(), &good), ["NodeReady"]);
-        assert_eq!(transitions(&good, &bad), ["NodeHasDiskPressure", "NodeNotReady"]);
-        assert_eq!(transitions(&bad, &good), ["NodeHasNoDiskPressure", "NodeReady"]);
-        assert!(transitions(&good, &good).is_empty());
+        assert_eq!(transition_reasons(&NodeStatus::default(), &good), ["NodeReady"]);
+        assert_eq!(transition_reasons(&good, &bad), ["NodeHasDiskPressure", "NodeNotReady"]);
+        assert_eq!(transition_reasons(&bad, &good), ["NodeHasNoDiskPressure", "NodeReady"]);
+        assert!(transition_reasons(&good, &good).is_empty());
     }
 
     #[test]
@@ -589,13 +590,13 @@ mod tests {
             .allocatable
             .get_or_insert_default()
             .insert("hugepages-1Gi".to_owned(), Quantity("2Gi".to_owned()));
-        assert_eq!(withdrawn(&stored, &desired), ["hugepages-1Gi"]);
+        assert_eq!(withdrawn_resources(&stored, &desired), ["hugepages-1Gi"]);
     }
 
     #[test]
     fn swap_is_reported_while_there_is_some() {
         let swap = |swap_bytes| {
-            patch(&status(&Facts { swap_bytes, ..facts() }, &NodeStatus::default(), 1))
+            patch(&status(&NodeObservation { swap_bytes, ..facts() }, &NodeStatus::default(), 1))
                 .pointer("/status/nodeInfo/swap")
                 .cloned()
         };

@@ -5,7 +5,7 @@ use clap::Args;
 
 use super::config_file::KubeletConfiguration;
 use super::shared::{PROGRAM, SharedFlags};
-use super::values::socket;
+use super::values::parse_socket;
 
 /// The kubelet's arguments in `skiff server` and `skiff agent`.
 #[derive(Args, Clone, Debug, Default)]
@@ -26,7 +26,7 @@ impl KubeletArgs {
             }
             api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
             let file = flags.configuration()?;
-            file.apply_inside(config)?;
+            file.apply_to_agent(config)?;
             flags.apply(&file, config)
         };
         apply().context("--kubelet-arg")
@@ -35,13 +35,13 @@ impl KubeletArgs {
 
 impl KubeletConfiguration {
     /// Applies the file to an agent's kubelet. A field that the agent sets itself is refused unless it has the agent's value.
-    fn apply_inside(&self, config: &mut crate::Config) -> Result<()> {
+    fn apply_to_agent(&self, config: &mut crate::Config) -> Result<()> {
         fn differs<T: PartialEq>(field: &Option<T>, own: &T) -> bool {
             field.as_ref().is_some_and(|value| value != own)
         }
         const CERTIFICATES: &str = "the agent obtains its certificates from the server, and renews them";
         const HEALTH: &str = "the agent's kubelet serves /healthz on port 10250 only";
-        let endpoint = self.container_runtime_endpoint.as_deref().map(socket).transpose()?;
+        let endpoint = self.container_runtime_endpoint.as_deref().map(parse_socket).transpose()?;
         let owned = [
             ("address", self.address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
             ("port", differs(&self.port, &10250), "the agent's kubelet listens on port 10250"),
@@ -83,7 +83,7 @@ mod tests {
         let report = |text: &str| {
             let mut config = crate::Config::new("n", "/d");
             let file = KubeletConfiguration::parse(&format!("{head}{text}")).expect("sound");
-            file.apply_inside(&mut config)
+            file.apply_to_agent(&mut config)
                 .and_then(|()| SharedFlags::default().apply(&file, &mut config))
                 .map(|()| config)
         };
@@ -103,7 +103,7 @@ mod tests {
                 enableDebuggingHandlers: false\nenableSystemLogHandler: false\ncpuCFSQuota: false\n\
                 resolvConf: ''\nmaxPods: 0\ncontainerRuntimeEndpoint: ''";
         let mut config = crate::Config::new("n", "/d");
-        KubeletConfiguration::parse(text).expect("valid").apply_inside(&mut config).expect("applied");
+        KubeletConfiguration::parse(text).expect("valid").apply_to_agent(&mut config).expect("applied");
         let enabled = config.endpoints;
         assert_eq!(
             [enabled.server, enabled.debugging, enabled.system_logs, config.cpu_cfs_quota],

@@ -12,9 +12,9 @@ use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;
 
-use super::values::{Bounded, CgroupName, Interval, set, size, socket};
+use super::values::{Bounded, CgroupName, Interval, override_with, parse_size, parse_socket};
 use crate::config::SwapBehavior;
-use crate::config::shutdown::{Fields, Period, Settings};
+use crate::config::shutdown::{PriorityGracePeriod, ShutdownFields, ShutdownSettings};
 use crate::log_links::POD_LOGS;
 
 /// The honoured fields of KubeletConfiguration.
@@ -243,57 +243,57 @@ impl KubeletConfiguration {
     }
 
     /// The graceful node shutdown settings.
-    pub fn shutdown(&self) -> Result<Settings> {
+    pub fn shutdown(&self) -> Result<ShutdownSettings> {
         let time = |field: &str, given: &Option<String>| {
             let time = given.as_deref().map(parse_setting).transpose();
             time.map(Option::unwrap_or_default).map_err(|message| anyhow!("{field}: {message}"))
         };
         let periods = self.shutdown_grace_period_by_pod_priority.iter();
-        let by_priority = periods.map(|period| Period {
+        let by_priority = periods.map(|period| PriorityGracePeriod {
             priority: period.priority,
             grace: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
         });
-        let configured = Fields {
+        let configured = ShutdownFields {
             grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
             critical: time("shutdownGracePeriodCriticalPods", &self.shutdown_grace_period_critical_pods)?,
             by_priority: by_priority.collect(),
         };
-        Ok(Settings::new(&configured)?)
+        Ok(ShutdownSettings::new(&configured)?)
     }
 
     /// Applies the file, except the serving and eviction settings, which are merged with flags elsewhere.
     pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
         if let Some(endpoint) = &self.container_runtime_endpoint {
-            config.runtime_endpoint = Some(socket(endpoint)?);
+            config.runtime_endpoint = Some(parse_socket(endpoint)?);
         }
         if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
             read_text("resolvConf", path)?;
         }
-        set(&mut config.resolv_conf, &self.resolv_conf);
-        set(&mut config.endpoints.server, &self.enable_server);
-        set(&mut config.endpoints.debugging, &self.enable_debugging_handlers);
-        set(&mut config.endpoints.system_logs, &self.enable_system_log_handler);
-        set(&mut config.cpu_cfs_quota, &self.cpu_cfs_quota);
-        set(&mut config.cluster_dns, &self.cluster_dns);
-        set(&mut config.cluster_domain, &self.cluster_domain);
-        set(&mut config.cgroup_root, &self.cgroup_root);
-        set(&mut config.cgroup_driver, &self.cgroup_driver.map(Driver::from));
-        set(&mut config.max_pods, &self.max_pods);
-        set(&mut config.container_log_max_size, &self.container_log_max_size()?);
-        set(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
-        set(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
-        set(&mut config.taints, &self.register_with_taints);
+        override_with(&mut config.resolv_conf, &self.resolv_conf);
+        override_with(&mut config.endpoints.server, &self.enable_server);
+        override_with(&mut config.endpoints.debugging, &self.enable_debugging_handlers);
+        override_with(&mut config.endpoints.system_logs, &self.enable_system_log_handler);
+        override_with(&mut config.cpu_cfs_quota, &self.cpu_cfs_quota);
+        override_with(&mut config.cluster_dns, &self.cluster_dns);
+        override_with(&mut config.cluster_domain, &self.cluster_domain);
+        override_with(&mut config.cgroup_root, &self.cgroup_root);
+        override_with(&mut config.cgroup_driver, &self.cgroup_driver.map(Driver::from));
+        override_with(&mut config.max_pods, &self.max_pods);
+        override_with(&mut config.container_log_max_size, &self.container_log_max_size()?);
+        override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
+        override_with(&mut config.taints, &self.register_with_taints);
         config.static_pod_path.clone_from(&self.static_pod_path);
         config.pod_logs_dir = Some(self.pod_logs_dir.clone().unwrap_or_else(|| POD_LOGS.into()));
         config.pod_cidr.clone_from(&self.pod_cidr);
-        set(&mut config.parallel_pulls, &self.parallel_pulls()?);
+        override_with(&mut config.parallel_pulls, &self.parallel_pulls()?);
         config.shutdown = self.shutdown()?;
         super::node_settings::apply(self, config)
     }
 
     /// `containerLogMaxSize` in bytes.
     pub fn container_log_max_size(&self) -> Result<Option<u64>> {
-        let given = self.container_log_max_size.as_deref().map(size).transpose();
+        let given = self.container_log_max_size.as_deref().map(parse_size).transpose();
         given.map_err(|message| anyhow!("containerLogMaxSize: {message}"))
     }
 }

@@ -14,7 +14,7 @@ pub(super) fn apply(
     config: &mut crate::Config,
 ) -> Result<()> {
     let settings = &mut config.cpu_manager;
-    super::values::set(&mut settings.reconcile_period, &file.cpu_manager_reconcile_period.0);
+    super::values::override_with(&mut settings.reconcile_period, &file.cpu_manager_reconcile_period.0);
     settings.static_policy = match file.cpu_manager_policy.as_str() {
         "" | "none" if options.is_empty() => None,
         "" | "none" => bail!("cpuManagerPolicyOptions: requires cpuManagerPolicy static"),

@@ -44,19 +44,19 @@ impl CredentialFlags {
             return Ok(Vec::new());
         };
         let mut providers = Vec::new();
-        for file in files(config)? {
+        for file in config_files(config)? {
             let text = read_yaml(FLAG, &file)?;
             let configured = CredentialProviderConfig::parse(&text)
                 .with_context(|| format!("{FLAG}: {}", file.display()))?;
             providers.extend(configured.providers);
         }
-        Provider::all(&providers, directory)
+        Provider::load_all(&providers, directory)
             .map_err(|message| anyhow!("{FLAG}: {}: {message}", config.display()))
     }
 }
 
 /// The file itself, or a directory's files sorted by name.
-fn files(path: &Path) -> Result<Vec<PathBuf>> {
+fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }

@@ -10,7 +10,7 @@ use clap::Args;
 use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
-use crate::config::eviction::{Fields, Settings};
+use crate::config::eviction::{EvictionFields, EvictionSettings};
 use crate::config::image_gc::ImageSettings;
 
 /// A name and a value, as in `memory.available<100Mi`.
@@ -60,23 +60,29 @@ pub struct EvictionFlags {
 impl EvictionFlags {
     /// Applies the settings. A flag overrides the file.
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
-        config.pressure = self.pressure(file)?;
-        config.images = self.images(file)?;
-        let kube = either(&self.kube_reserved, &file.kube_reserved);
-        super::reservations::apply(file, &kube, &either(&self.system_reserved, &file.system_reserved), config)
+        config.pressure = self.eviction_settings(file)?;
+        config.images = self.image_gc_settings(file)?;
+        let kube = flag_or_file(&self.kube_reserved, &file.kube_reserved);
+        super::reservations::apply(
+            file,
+            &kube,
+            &flag_or_file(&self.system_reserved, &file.system_reserved),
+            config,
+        )
     }
 
-    fn pressure(&self, file: &KubeletConfiguration) -> Result<Settings> {
+    fn eviction_settings(&self, file: &KubeletConfiguration) -> Result<EvictionSettings> {
         let mut soft_grace = BTreeMap::new();
-        for (signal, text) in either(&self.eviction_soft_grace_period, &file.eviction_soft_grace_period) {
-            soft_grace.insert(signal, time("evictionSoftGracePeriod", &text)?);
+        for (signal, text) in flag_or_file(&self.eviction_soft_grace_period, &file.eviction_soft_grace_period)
+        {
+            soft_grace.insert(signal, parse_duration_field("evictionSoftGracePeriod", &text)?);
         }
         let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect_btree());
-        let mut settings = Settings::new(&Fields {
+        let mut settings = EvictionSettings::new(&EvictionFields {
             hard: hard.or_else(|| file.eviction_hard.clone()),
-            soft: either(&self.eviction_soft, &file.eviction_soft),
+            soft: flag_or_file(&self.eviction_soft, &file.eviction_soft),
             soft_grace,
-            minimum_reclaim: either(&self.eviction_minimum_reclaim, &file.eviction_minimum_reclaim),
+            minimum_reclaim: flag_or_file(&self.eviction_minimum_reclaim, &file.eviction_minimum_reclaim),
             merge_defaults: file.merge_default_eviction_settings
                 || (file.extends_default_thresholds && self.eviction_hard.is_none()),
             allocatable_unenforced: file
@@ -92,7 +98,9 @@ impl EvictionFlags {
             }
         }
         let transition = file.eviction_pressure_transition_period.as_deref();
-        let transition = transition.map(|text| time("evictionPressureTransitionPeriod", text)).transpose()?;
+        let transition = transition
+            .map(|text| parse_duration_field("evictionPressureTransitionPeriod", text))
+            .transpose()?;
         // Zero selects the default in the file only.
         let transition = transition.filter(|period| !period.is_zero());
         if let Some(transition) = self.eviction_pressure_transition_period.or(transition) {
@@ -103,7 +111,7 @@ impl EvictionFlags {
         Ok(settings)
     }
 
-    fn images(&self, file: &KubeletConfiguration) -> Result<ImageSettings> {
+    fn image_gc_settings(&self, file: &KubeletConfiguration) -> Result<ImageSettings> {
         let defaults = ImageSettings::default();
         let high =
             self.image_gc_high_threshold.or(file.image_gc_high_threshold_percent).unwrap_or(defaults.high);
@@ -116,7 +124,9 @@ impl EvictionFlags {
         if low >= high {
             bail!("imageGCLowThresholdPercent: {low} must be less than imageGCHighThresholdPercent {high}");
         }
-        let age = |field, text: &Option<String>| text.as_deref().map(|text| time(field, text)).transpose();
+        let age = |field, text: &Option<String>| {
+            text.as_deref().map(|text| parse_duration_field(field, text)).transpose()
+        };
         let file_minimum_age =
             age("imageMinimumGCAge", &file.image_minimum_gc_age)?.filter(|age| !age.is_zero());
         let maximum_age =
@@ -131,25 +141,28 @@ impl EvictionFlags {
     }
 }
 
-pub(super) fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn flag_or_file(
+    flag: &Option<Vec<Pair>>,
+    file: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect_btree())
 }
 
-fn time(field: &str, text: &str) -> Result<Duration> {
+fn parse_duration_field(field: &str, text: &str) -> Result<Duration> {
     parse_setting(text).map_err(|message| anyhow::anyhow!("{field}: {message}"))
 }
 
 /// `signal<amount`
-fn below(text: &str) -> Result<(String, String)> {
-    pair(text, '<')
+fn parse_threshold(text: &str) -> Result<(String, String)> {
+    split_pair(text, '<')
 }
 
 /// `name=value`
-pub(super) fn equal(text: &str) -> Result<(String, String)> {
-    pair(text, '=')
+pub(super) fn parse_assignment(text: &str) -> Result<(String, String)> {
+    split_pair(text, '=')
 }
 
-fn pair(text: &str, separator: char) -> Result<(String, String)> {
+fn split_pair(text: &str, separator: char) -> Result<(String, String)> {
     let (name, value) = text
         .split_once(separator)
         .ok_or_else(|| anyhow!("{text:?} is not of the form name{separator}value"))?;
@@ -179,14 +192,16 @@ mod tests {
 
     #[test]
     fn flags_override_the_file_and_the_file_the_defaults() {
-        assert_eq!(config("", "").expect("sound").pressure, Settings::default());
+        assert_eq!(config("", "").expect("sound").pressure, EvictionSettings::default());
         let file = "evictionHard: {memory.available: 1Gi, nodefs.available: 10%}\n\
                     evictionSoft: {pid.available: 10%}\nevictionSoftGracePeriod: {pid.available: 1m30s}\n\
                     evictionPressureTransitionPeriod: 30s\nevictionMaxPodGracePeriod: 7\n\
                     kubeReserved: {cpu: 100m, memory: 1Gi}\nsystemReserved: {cpu: 150m}\n\
                     imageGCHighThresholdPercent: 90\nimageMaximumGCAge: 24h\n";
         let found = config("", file).expect("sound");
-        let kept = |config: &crate::Config| config.pressure.kept_back(Signal::MemoryAvailable, 1 << 40);
+        let kept = |config: &crate::Config| {
+            config.pressure.hard_threshold_reservation(Signal::MemoryAvailable, 1 << 40)
+        };
         assert_eq!(kept(&found), 1 << 30);
         assert_eq!((found.pressure.transition.as_secs(), found.pressure.max_pod_grace.as_secs()), (30, 7));
         assert_eq!((found.reserved.cpu_millis, found.reserved.memory), (250, 1 << 30));

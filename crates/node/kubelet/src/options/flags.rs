@@ -14,7 +14,7 @@ use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;
 use super::self_signed;
 use super::shared::SharedFlags;
-use super::values::{node_name, set, socket};
+use super::values::{node_name, override_with, parse_socket};
 
 /// Flags of `skiff kubelet`.
 #[derive(Args, Clone, Debug)]
@@ -112,7 +112,7 @@ impl KubeletFlags {
     }
 
     /// The configuration, from the flags and the file.
-    pub fn merged(
+    pub fn to_config(
         &self,
         file: &KubeletConfiguration,
         serving: Option<Arc<Identity>>,
@@ -123,11 +123,11 @@ impl KubeletFlags {
         file.apply(&mut config)?;
         config.node_ips = self.node_ips();
         if let Some(endpoint) = &self.container_runtime_endpoint {
-            config.runtime_endpoint = Some(socket(endpoint)?);
+            config.runtime_endpoint = Some(parse_socket(endpoint)?);
         }
-        set(&mut config.cluster_dns, &self.cluster_dns);
-        set(&mut config.cluster_domain, &self.cluster_domain);
-        set(&mut config.cgroup_root, &self.cgroup_root);
+        override_with(&mut config.cluster_dns, &self.cluster_dns);
+        override_with(&mut config.cluster_domain, &self.cluster_domain);
+        override_with(&mut config.cgroup_root, &self.cgroup_root);
         config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr).filter(|cidr| !cidr.is_empty());
         config.pod_mtu = self.network_plugin_mtu;
         self.shared.apply(file, &mut config)?;
@@ -205,7 +205,7 @@ impl KubeletFlags {
     }
 
     /// The address of the health endpoint, unless it is disabled.
-    pub fn health(&self, file: &KubeletConfiguration) -> Option<SocketAddr> {
+    pub fn healthz_address(&self, file: &KubeletConfiguration) -> Option<SocketAddr> {
         let port = self.healthz_port.or(file.healthz_port).unwrap_or(10248);
         let address = self.healthz_bind_address.or(file.healthz_bind_address);
         (port != 0).then(|| SocketAddr::new(address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port))
@@ -256,7 +256,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         given.tls_cert_file = None;
         let mut without_ca = file.clone();
         without_ca.authentication.x509.client_ca_file = None;
-        let config = given.merged(&without_ca, None).expect("merged");
+        let config = given.to_config(&without_ca, None).expect("merged");
         assert_eq!(
             (config.max_pods, config.node_name.as_str(), config.cluster_domain.as_str()),
             (9, "me", "from.file")
@@ -272,7 +272,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         assert!(!config.shutdown.is_empty());
         assert_eq!((config.container_log_max_size, config.container_log_max_files), (5 << 20, 3));
         given.tls_cert_file = Some("/cert".into());
-        let half = given.merged(&without_ca, None).expect_err("a certificate without a key");
+        let half = given.to_config(&without_ca, None).expect_err("a certificate without a key");
         assert!(half.to_string().contains("must be set together"), "{half}");
     }
 

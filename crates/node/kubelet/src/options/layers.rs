@@ -22,13 +22,13 @@ pub(super) fn load(
     directory: Option<&Path>,
     flags: Vec<Override>,
 ) -> Result<KubeletConfiguration> {
-    let base = file.map(|path| read("--config", path)).transpose()?;
+    let base = file.map(|path| read_layer("--config", path)).transpose()?;
     let (mut configuration, mut merged) =
         base.unwrap_or_else(|| (KubeletConfiguration::default(), json!({})));
     let has_default_thresholds = merged["evictionHard"].is_null();
     let drop_ins = directory.map(drop_ins).transpose()?.unwrap_or_default();
     for path in &drop_ins {
-        merged = merge::apply(&merged, &read("--config-dir", path)?.1);
+        merged = merge::apply(&merged, &read_layer("--config-dir", path)?.1);
     }
     let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
@@ -49,7 +49,7 @@ pub(super) fn load(
     })
 }
 
-fn read(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {
+fn read_layer(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {
     let text = read_yaml(flag, path)?;
     let alone = <KubeletConfiguration as ConfigFile>::parse(&text)
         .with_context(|| format!("{flag}: {}", path.display()))?;

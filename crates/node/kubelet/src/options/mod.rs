@@ -23,4 +23,4 @@ pub use credential_providers::CredentialFlags;
 pub use flags::{CloudNodeFlags, KubeletFlags};
 pub use images::RegistryFlags;
 pub use shared::PROGRAM;
-pub use values::{node_name, socket};
+pub use values::{node_name, parse_socket};

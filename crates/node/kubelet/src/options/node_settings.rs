@@ -7,7 +7,7 @@ use api_client::rate_limit::Rate;
 use transport::tls::TlsOptions;
 
 use super::config_file::KubeletConfiguration;
-use super::values::{non_empty, set};
+use super::values::{non_empty, override_with};
 use crate::config::{HostSettings, Timing};
 
 const DEFAULT_EVENT_BURST: u32 = 100;
@@ -23,20 +23,20 @@ pub(super) fn apply(file: &KubeletConfiguration, config: &mut crate::Config) -> 
         max_open_files: file.max_open_files.filter(|count| *count > 0),
         kubelet_cgroup: non_empty(&file.kubelet_cgroups.0),
     };
-    config.timing = timing(file)?;
+    config.timing = parse_timing(file)?;
     config.pod_pids_limit = file.pod_pids_limit.filter(|limit| *limit > 0);
     config.seccomp_default = file.seccomp_default;
     config.single_process_oom_kill = file.single_process_oom_kill;
     config.swap_behavior = file.memory_swap.swap_behavior;
-    set(&mut config.register_node, &file.register_node);
+    override_with(&mut config.register_node, &file.register_node);
     let max_images = file.node_status_max_images.map(|count| usize::try_from(count.0).unwrap_or(usize::MAX));
-    set(&mut config.max_status_images, &max_images);
+    override_with(&mut config.max_status_images, &max_images);
     let tls = TlsOptions::new(&file.tls_min_version, &file.tls_cipher_suites);
     config.tls = tls.map_err(anyhow::Error::msg).context("tlsMinVersion, tlsCipherSuites")?;
     Ok(())
 }
 
-fn timing(file: &KubeletConfiguration) -> Result<Timing> {
+fn parse_timing(file: &KubeletConfiguration) -> Result<Timing> {
     let default = Timing::default();
     let update = file.node_status_update_frequency.0;
     let lease = file.node_lease_duration_seconds;

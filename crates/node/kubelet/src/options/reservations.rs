@@ -18,8 +18,8 @@ pub(super) fn apply(
     system: &Amounts,
     config: &mut crate::Config,
 ) -> Result<()> {
-    let mut kube = parse("kubeReserved", kube)?;
-    let mut system = parse("systemReserved", system)?;
+    let mut kube = parse_reserved("kubeReserved", kube)?;
+    let mut system = parse_reserved("systemReserved", system)?;
     let kube_cgroup = &file.kube_reserved_cgroup.0;
     let system_cgroup = &file.system_reserved_cgroup.0;
     if !file.reserved_system_cpus.is_empty() {
@@ -62,7 +62,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-fn parse(field: &str, amounts: &Amounts) -> Result<Reserved> {
+fn parse_reserved(field: &str, amounts: &Amounts) -> Result<Reserved> {
     let mut reserved = Reserved::default();
     for (name, text) in amounts {
         let quantity = Quantity::parse(text).map_err(|error| anyhow!("{field}: {name}: {error}"))?;

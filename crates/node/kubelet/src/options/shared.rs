@@ -9,9 +9,9 @@ use field_support::flags::Program;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::config_file::KubeletConfiguration;
-use super::eviction::{EvictionFlags, either, equal};
+use super::eviction::{EvictionFlags, flag_or_file, parse_assignment};
 use super::field_flags::FieldFlags;
-use super::values::{non_empty, set, size, socket};
+use super::values::{non_empty, override_with, parse_size, parse_socket};
 
 /// Upstream's kubelet, and its flags that have no effect here.
 pub static PROGRAM: Program = Program {
@@ -71,31 +71,33 @@ impl SharedFlags {
 
     /// Applies the other flags over a configuration that `file` was applied to.
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
-        set(&mut config.max_pods, &self.max_pods);
+        override_with(&mut config.max_pods, &self.max_pods);
         if file.pods_per_core > 0 {
-            let cpus = crate::cpu_set::machine().context("podsPerCore: cannot count the CPUs")?.cpus;
+            let cpus = crate::cpu_set::machine_with_online_cpus()
+                .context("podsPerCore: cannot count the CPUs")?
+                .cpus;
             let limit = file.pods_per_core.saturating_mul(u32::try_from(cpus).unwrap_or(u32::MAX));
             config.max_pods = config.max_pods.min(limit);
         }
-        set(&mut config.container_log_max_size, &self.container_log_max_size);
-        set(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
-        set(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
-        set(&mut config.taints, &self.register_with_taints);
+        override_with(&mut config.container_log_max_size, &self.container_log_max_size);
+        override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
+        override_with(&mut config.taints, &self.register_with_taints);
         config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path.take());
         config.labels.extend(self.node_labels.iter().cloned());
         if let Some(endpoint) = non_empty(&file.image_service_endpoint)
-            && Some(socket(&endpoint).context("imageServiceEndpoint")?) != config.runtime_endpoint
+            && Some(parse_socket(&endpoint).context("imageServiceEndpoint")?) != config.runtime_endpoint
         {
             bail!("imageServiceEndpoint: not supported unless it equals containerRuntimeEndpoint");
         }
         self.eviction.apply(file, config)?;
-        let cpu_options = either(&self.cpu_manager_policy_options, &file.cpu_manager_policy_options);
+        let cpu_options = flag_or_file(&self.cpu_manager_policy_options, &file.cpu_manager_policy_options);
         super::cpu_manager::apply(file, &cpu_options, config)
     }
 }
 
 /// `key=value`
-fn label(text: &str) -> Result<(String, String)> {
+fn parse_label(text: &str) -> Result<(String, String)> {
     let (key, value) =
         text.split_once('=').ok_or_else(|| anyhow!("{text:?} is not of the form key=value"))?;
     let key = key.trim();
@@ -108,7 +110,7 @@ fn label(text: &str) -> Result<(String, String)> {
 }
 
 /// `key=value:Effect` or `key:Effect`
-fn taint(text: &str) -> Result<Taint> {
+fn parse_taint(text: &str) -> Result<Taint> {
     let bad = || anyhow!("{text:?} is not of the form key=value:NoSchedule");
     let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
     let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));

@@ -30,7 +30,7 @@ fn configure(files: &[(&str, &str)], args: &str) -> Result<Config, String> {
 fn nothing_changes_without_settings() {
     let config = configure(&[], "").expect("valid");
     let default = Config { pod_logs_dir: config.pod_logs_dir.clone(), ..Config::new("n", "/d") };
-    assert_eq!(config.published(), default.published());
+    assert_eq!(config.to_configz(), default.to_configz());
 }
 
 #[test]
@@ -50,7 +50,8 @@ fn drop_ins_override_the_file_in_order_and_flags_override_both() {
     assert_eq!((config.max_pods, config.pod_pids_limit, config.seccomp_default), (3, Some(2), false));
     assert_eq!((config.reserved.cpu_millis, config.reserved.memory), (2000, 1 << 30));
     assert_eq!(config.allowed_unsafe_sysctls, ["c"]);
-    let threshold = |config: &Config| config.pressure.kept_back(Signal::MemoryAvailable, 1 << 40);
+    let threshold =
+        |config: &Config| config.pressure.hard_threshold_reservation(Signal::MemoryAvailable, 1 << 40);
     assert_eq!(threshold(&config), threshold(&Config::new("n", "/d")));
     let args =
         "max-pods=8 config-dir=DIR/d --max-pods=9 pod-max-pids=-1 eviction-hard= allowed-unsafe-sysctls=";
@@ -151,13 +152,13 @@ fn a_single_file_keeps_its_scalars_as_written() {
 fn the_cpu_manager_is_configured_by_file_and_flags() {
     let file = "cpuManagerPolicy: static\nreservedSystemCPUs: 0\ncpuManagerReconcilePeriod: 5s\n\
                 cpuManagerPolicyOptions: {full-pcpus-only: true}";
-    let published = configure(&[("k", file)], "config=DIR/k").expect("valid").published();
+    let published = configure(&[("k", file)], "config=DIR/k").expect("valid").to_configz();
     let fields = ["cpuManagerPolicy", "reservedSystemCPUs", "cpuManagerReconcilePeriod"];
     assert_eq!(fields.map(|field| &published[field]), ["static", "0", "5s"]);
     assert_eq!(published["cpuManagerPolicyOptions"], serde_json::json!({"full-pcpus-only": "true"}));
     let args =
         "config=DIR/k cpu-manager-reconcile-period=1s cpu-manager-policy-options=strict-cpu-reservation=true";
-    let published = configure(&[("k", file)], args).expect("valid").published();
+    let published = configure(&[("k", file)], args).expect("valid").to_configz();
     assert_eq!(published["cpuManagerPolicyOptions"], serde_json::json!({"strict-cpu-reservation": "true"}));
 }
 
@@ -167,7 +168,7 @@ fn the_allocatable_memory_threshold_follows_the_nodes_while_it_is_enforced() {
         let thresholds = configure(&[], args).expect("valid").pressure.thresholds;
         let found =
             thresholds.iter().find(|threshold| threshold.signal == Signal::AllocatableMemoryAvailable);
-        found.map(|threshold| threshold.reclaim.of(0))
+        found.map(|threshold| threshold.reclaim.resolve(0))
     };
     assert_eq!(reclaim("eviction-minimum-reclaim=memory.available=1Ki"), Some(1024));
     assert_eq!(reclaim("enforce-node-allocatable=none"), None);

@@ -8,7 +8,7 @@ use api_machinery::quantity::Quantity;
 use serde::Deserialize;
 
 /// Overwrites the field if there is a value.
-pub(super) fn set<T: Clone>(field: &mut T, configured: &Option<T>) {
+pub(super) fn override_with<T: Clone>(field: &mut T, configured: &Option<T>) {
     if let Some(configured) = configured {
         field.clone_from(configured);
     }
@@ -69,7 +69,7 @@ impl TryFrom<String> for CgroupName {
     }
 }
 
-pub(super) fn size(text: &str) -> Result<u64> {
+pub(super) fn parse_size(text: &str) -> Result<u64> {
     let bytes = Quantity::parse(text).map(Quantity::units)?;
     u64::try_from(bytes)
         .ok()
@@ -78,7 +78,7 @@ pub(super) fn size(text: &str) -> Result<u64> {
 }
 
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.
-pub fn socket(text: &str) -> Result<PathBuf> {
+pub fn parse_socket(text: &str) -> Result<PathBuf> {
     let path = text.strip_prefix("unix://").unwrap_or(text);
     if !path.starts_with('/') {
         bail!("{text:?} is not a socket such as unix:///run/containerd/containerd.sock");
@@ -102,8 +102,8 @@ mod tests {
 
     #[test]
     fn sockets_are_written_as_upstream_writes_them() {
-        assert_eq!(socket("unix:///run/x.sock").expect("a socket"), Path::new("/run/x.sock"));
-        assert_eq!(socket("/run/x.sock").expect("a socket"), Path::new("/run/x.sock"));
-        assert!(socket("tcp://1.2.3.4:5").is_err());
+        assert_eq!(parse_socket("unix:///run/x.sock").expect("a socket"), Path::new("/run/x.sock"));
+        assert_eq!(parse_socket("/run/x.sock").expect("a socket"), Path::new("/run/x.sock"));
+        assert!(parse_socket("tcp://1.2.3.4:5").is_err());
     }
 }

@@ -27,9 +27,9 @@ use crate::devices::{self, DeviceManager};
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
-use crate::lifecycle::resize::{Grants, is_under_way};
+use crate::lifecycle::resize::{Grants, is_resize_in_progress};
 use crate::lifecycle::{
-    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, is_over,
+    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, has_finished,
     keep_terminated_states, pod_status,
 };
 use crate::node_info::NodeInfo;
@@ -37,7 +37,7 @@ use crate::object_cache::ObjectCache;
 use crate::pod::{full_name, is_mirror, is_terminal, uid, used_volumes};
 use crate::pod_setup::PodSetup;
 use crate::probes::{PodProbers, ProbeManager};
-use crate::runtime::{Runtime, observe};
+use crate::runtime::{Runtime, observe_pod};
 use crate::runtime_manager::RuntimeManager;
 use crate::static_pods::with_mirror;
 use crate::status_manager::{PodStatusWriter, StatusManager, WriteResult};
@@ -115,12 +115,12 @@ impl PodWorker {
         let (eviction_sender, eviction) = watch::channel(None);
         let (torn_down_sender, torn_down) = watch::channel(false);
         let started_at = Some(deps.clock.now());
-        let awaits_devices = !update.gone && devices::are_wanted(&update.pod);
+        let awaits_devices = !update.gone && devices::are_requested(&update.pod);
         let mut worker_state =
             WorkerState { started_at, deleted: update.gone, awaits_devices, ..WorkerState::default() };
-        resize::remember(&mut worker_state, update.pod.status.as_ref());
+        resize::restore_actual_resources(&mut worker_state, update.pod.status.as_ref());
         let probers = PodProbers::new(deps.probes.clone(), signals.clone());
-        deps.objects.follow(uid(&update.pod), &update.pod);
+        deps.objects.register_pod(uid(&update.pod), &update.pod);
         let device_updates = awaits_devices.then(|| deps.devices.updates());
         let worker = Self {
             deps,
@@ -169,13 +169,13 @@ impl PodWorker {
             let mut wake = None;
             // A decision on an outdated view of the runtime could start a container twice.
             if !self.is_runtime_stale {
-                match self.step() {
+                match self.sync_once() {
                     Step::Finished => break,
                     Step::Wait(time) => wake = time,
                 }
             }
             let wake = wake.into_iter().chain(self.observe_at).chain(self.status_writer.retry_at()).min();
-            if !self.wait(wake).await {
+            if !self.wait_for_wakeup(wake).await {
                 return;
             }
         }
@@ -187,7 +187,7 @@ impl PodWorker {
     }
 
     async fn observe_runtime(&mut self) {
-        match observe(self.deps.runtime.as_ref(), uid(&self.pod)).await {
+        match observe_pod(self.deps.runtime.as_ref(), uid(&self.pod)).await {
             Ok(runtime_pod) => {
                 let runtime_pod = Arc::new(runtime_pod);
                 self.worker_state.unreachable_sandbox = self.unreachable_sandbox(&runtime_pod);
@@ -207,56 +207,63 @@ impl PodWorker {
         let paths = &self.deps.setup.paths;
         let config_dir = crate::containerd::Layout::under(&paths.data_dir).cni_config;
         let is_outdated = |ips| crate::network::has_outdated_address(ips, &config_dir, &paths.ipam_dir());
-        runtime.active().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
+        runtime.ready_sandbox().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
     }
 
     /// Decides once, and starts the actions.
-    fn step(&mut self) -> Step {
+    fn sync_once(&mut self) -> Step {
         let Some(runtime) = self.runtime.clone() else { return Step::Wait(None) };
         let now = self.now();
         let eviction_in_force = self.rejection.clone().or_else(|| self.eviction.borrow().clone());
         let is_being_removed = self.gone || self.pod.metadata.deletion_timestamp.is_some();
         let terminating = is_being_removed
             || eviction_in_force.is_some()
-            || is_over(&self.inputs(&self.granted_pod, &runtime, now));
+            || has_finished(&self.inputs(&self.granted_pod, &runtime, now));
         if terminating && self.worker_state.terminating_since.is_none() {
             self.worker_state.terminating_since = Some(now);
         }
-        self.grant(&runtime, terminating);
+        self.update_grants(&runtime, terminating);
         let pod = match &eviction_in_force {
-            Some(eviction) => Arc::new(eviction.applied(&self.granted_pod, now)),
+            Some(eviction) => Arc::new(eviction.apply_to(&self.granted_pod, now)),
             None => self.granted_pod.clone(),
         };
         let deps = self.deps.clone();
         let pod_ips = deps.node.pod_ips(&pod, &runtime);
-        self.probers.adjust(&mut self.worker_state, &pod, &runtime, &pod_ips, terminating, now);
-        if self.worker_state.resizing.in_progress && !is_under_way(&self.inputs(&pod, &runtime, now)) {
-            self.resized();
+        self.probers.sync_probers(&mut self.worker_state, &pod, &runtime, &pod_ips, terminating, now);
+        if self.worker_state.resizing.in_progress && !is_resize_in_progress(&self.inputs(&pod, &runtime, now))
+        {
+            self.complete_resize();
         }
         let decision = decide(&self.inputs(&pod, &runtime, now));
-        let status = self.status(&pod, &runtime, &decision, now);
+        let status = self.status_to_report(&pod, &runtime, &decision, now);
         self.report_crash_loops(&status);
-        self.timings.phase(&self.pod, status.phase.as_deref(), now);
+        self.timings.record_phase(&self.pod, status.phase.as_deref(), now);
         if !self.gone && !self.worker_state.deleted {
-            self.status_writer.want(&deps.status, &self.pod, status, now);
+            self.status_writer.set_desired(&deps.status, &self.pod, status, now);
         }
-        if is_terminal(&self.pod) && self.status_writer.pending(&self.pod).is_none() {
+        if is_terminal(&self.pod) && self.status_writer.pending_patch(&self.pod).is_none() {
             self.final_status = None;
         }
         for action in decision.actions {
             if action == Action::Finish {
-                self.timings.operations(false, terminating);
+                self.timings.record_operations(false, terminating);
                 return Step::Finished;
             }
-            self.begin(action, &runtime, now);
+            self.start_action(action, &runtime, now);
         }
-        let refresh = if terminating { None } else { self.refresh(&runtime, now) };
-        self.timings.operations(!self.worker_state.in_flight.is_empty(), terminating);
+        let refresh = if terminating { None } else { self.refresh_volumes_if_due(&runtime, now) };
+        self.timings.record_operations(!self.worker_state.in_flight.is_empty(), terminating);
         Step::Wait(decision.wake.into_iter().chain(refresh).min())
     }
 
     /// The status to report. `pod` has its granted resources and its eviction.
-    fn status(&mut self, pod: &Pod, runtime: &RuntimePod, decision: &Decision, now: Timestamp) -> PodStatus {
+    fn status_to_report(
+        &mut self,
+        pod: &Pod,
+        runtime: &RuntimePod,
+        decision: &Decision,
+        now: Timestamp,
+    ) -> PodStatus {
         let inputs = self.inputs(pod, runtime, now);
         let mut status = self.final_status.clone().unwrap_or_else(|| pod_status(&inputs));
         let may_run = inputs.may_have_running_containers();
@@ -316,7 +323,7 @@ impl PodWorker {
     }
 
     /// Returns false when the kubelet shuts down.
-    async fn wait(&mut self, wake: Option<Timestamp>) -> bool {
+    async fn wait_for_wakeup(&mut self, wake: Option<Timestamp>) -> bool {
         let now = self.now();
         let remaining =
             wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
@@ -332,9 +339,9 @@ impl PodWorker {
                 return false;
             },
             () = self.signals.raised() => {}
-            done = self.operations.next() => self.complete(done),
-            response = self.status_writer.completed() => self.reported(response),
-            () = raised(&mut self.device_updates) => {}
+            done = self.operations.next() => self.handle_outcome(done),
+            response = self.status_writer.completed() => self.handle_status_write(response),
+            () = wait_for_notification(&mut self.device_updates) => {}
             () = timer => if self.observe_at.is_some_and(|time| time <= self.now()) {
                 self.is_runtime_stale = true;
             },
@@ -373,7 +380,7 @@ impl PodWorker {
 
     /// Adopts a version of the pod, unless it is older than the current one.
     fn update_pod(&mut self, pod: Arc<Pod>) {
-        if uid(&pod) != uid(&self.pod) || version(&pod) < version(&self.pod) {
+        if uid(&pod) != uid(&self.pod) || resource_version(&pod) < resource_version(&self.pod) {
             return;
         }
         let pod = if is_mirror(&pod) { Arc::new(with_mirror(&self.pod, &pod)) } else { pod };
@@ -392,7 +399,7 @@ impl PodWorker {
             self.worker_state.volumes_ready = false;
         }
         self.pod = pod;
-        self.deps.objects.follow(uid(&self.pod), &self.pod);
+        self.deps.objects.register_pod(uid(&self.pod), &self.pod);
     }
 
     /// Allows immediate retries, because the cause of the failures may have changed.
@@ -405,7 +412,7 @@ impl PodWorker {
         }
     }
 
-    fn reported(&mut self, response: WriteResult) {
+    fn handle_status_write(&mut self, response: WriteResult) {
         match response {
             // If the informer was faster, its copy is shared instead of keeping a second one.
             WriteResult::Written(pod)
@@ -422,7 +429,7 @@ impl PodWorker {
     /// Removes the pod's directories, and what managers keep for it.
     fn clean_up(&self) {
         let uid = uid(&self.pod);
-        self.deps.objects.forget(uid);
+        self.deps.objects.unregister_pod(uid);
         self.deps.projector.forget(uid);
         self.probers.forget(uid);
         self.deps.allocations.release(uid);
@@ -433,7 +440,7 @@ impl PodWorker {
 }
 
 /// Waits for a notification; forever if there is no receiver.
-async fn raised(receiver: &mut Option<watch::Receiver<()>>) {
+async fn wait_for_notification(receiver: &mut Option<watch::Receiver<()>>) {
     let Some(receiver) = receiver else { return std::future::pending().await };
     if receiver.changed().await.is_err() {
         std::future::pending().await
@@ -446,7 +453,7 @@ enum Step {
 }
 
 /// The resourceVersion as a number. A non-numeric one counts as newest, and a missing one as oldest.
-fn version(pod: &Pod) -> u64 {
+fn resource_version(pod: &Pod) -> u64 {
     let version = pod.metadata.resource_version.as_deref();
     version.map_or(0, |version| version.parse().unwrap_or(u64::MAX))
 }

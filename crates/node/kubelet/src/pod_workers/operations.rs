@@ -15,11 +15,11 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use super::PodWorker;
 use crate::devices::AllocationError;
 use crate::isolation::IsolationError;
-use crate::lifecycle::{Action, Backoff, Container, Op, ResizedInstance, RuntimePod, Waiting};
+use crate::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
 use crate::podspec::pod_limits;
 use crate::runtime_manager::{
-    AppliedResize, Kill, Resize, ResizedContainer, Start, StartGuard, TargetContainer,
+    AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer,
 };
 use crate::worker_registry::{Eviction, Signal};
 
@@ -55,40 +55,40 @@ pub(super) enum Outcome {
     Plain(anyhow::Result<()>),
 }
 
-pub(super) type Done = Result<(Id, Outcome), JoinError>;
+pub(super) type JoinedOperation = Result<(Id, Outcome), JoinError>;
 
 #[derive(Default)]
 pub(super) struct Operations {
     tasks: JoinSet<Outcome>,
-    running: BTreeMap<Op, AbortHandle>,
-    failures: BTreeMap<Op, u32>,
+    running: BTreeMap<Operation, AbortHandle>,
+    failures: BTreeMap<Operation, u32>,
     /// Of the latest start of each container.
-    start_guards: BTreeMap<Op, StartGuard>,
+    start_guards: BTreeMap<Operation, StartGuard>,
 }
 
 impl Operations {
     /// Waits for an operation to complete; forever if there is none.
-    pub async fn next(&mut self) -> Done {
+    pub async fn next(&mut self) -> JoinedOperation {
         match self.tasks.join_next_with_id().await {
             Some(done) => done,
             None => std::future::pending().await,
         }
     }
 
-    fn start(&mut self, op: Op, future: impl Future<Output = Outcome> + Send + 'static) {
+    fn start(&mut self, op: Operation, future: impl Future<Output = Outcome> + Send + 'static) {
         self.abort(&op);
         let handle = self.tasks.spawn_boxed(future);
         self.running.insert(op, handle);
     }
 
-    fn abort(&mut self, op: &Op) {
+    fn abort(&mut self, op: &Operation) {
         if let Some(handle) = self.running.remove(op) {
             handle.abort();
         }
     }
 
     /// The operation of a finished task, unless it was cancelled.
-    fn ended(&mut self, id: Id) -> Option<Op> {
+    fn take_finished(&mut self, id: Id) -> Option<Operation> {
         let op = self.running.iter().find(|(_, handle)| handle.id() == id).map(|(op, _)| op.clone())?;
         self.running.remove(&op);
         Some(op)
@@ -98,32 +98,32 @@ impl Operations {
         self.failures.clear();
     }
 
-    fn failed(&mut self, op: &Op) -> Duration {
+    fn next_retry_delay(&mut self, op: &Operation) -> Duration {
         let failures = self.failures.entry(op.clone()).or_default();
         *failures += 1;
         transport::retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(*failures - 1)
     }
 }
 
-fn with_ids(runtime: &RuntimePod, ids: &[String]) -> Vec<Container> {
+fn containers_with_ids(runtime: &RuntimePod, ids: &[String]) -> Vec<RuntimeContainer> {
     runtime.containers.iter().filter(|container| ids.contains(&container.id)).cloned().collect()
 }
 
-fn start_of(
+fn start_request(
     pod: &Pod,
     runtime: &RuntimePod,
     name: String,
     sandbox: String,
     attempt: u32,
     pod_ips: Vec<String>,
-) -> Start {
-    let id_of = |name: &str| runtime.newest(name).map(|container| container.id.clone());
+) -> StartRequest {
+    let id_of = |name: &str| runtime.newest_instance(name).map(|container| container.id.clone());
     let ephemeral = ephemeral_containers(pod).iter().find(|ephemeral| ephemeral.name == name);
     let target = ephemeral.and_then(|ephemeral| ephemeral.target_container_name.clone());
     let target =
         target.filter(|name| !name.is_empty()).map(|name| TargetContainer { id: id_of(&name), name });
-    let sandbox_attempt = runtime.active().map_or(0, |active| active.attempt);
-    Start {
+    let sandbox_attempt = runtime.ready_sandbox().map_or(0, |active| active.attempt);
+    StartRequest {
         previous: id_of(&name),
         name,
         sandbox,
@@ -137,7 +137,7 @@ fn start_of(
 
 impl PodWorker {
     /// Starts the task of an action, or cancels one.
-    pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) {
+    pub(super) fn start_action(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) {
         let deps = self.deps.clone();
         let pod = self.granted_pod.clone();
         if let Action::Cancel(op) = &action {
@@ -152,16 +152,16 @@ impl PodWorker {
             Action::Admit => self
                 .operations
                 .start(op.clone(), async move { Outcome::DevicesAllocated(deps.devices.admit(&pod).await) }),
-            Action::PrepareVolumes => self.prepare(ips),
+            Action::PrepareVolumes => self.start_volume_setup(ips),
             Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
             Action::StopSandboxes { ids } => self.start_stopping_sandboxes(ids),
             Action::Start { name, restart_count, sandbox, restart_backoff } => {
-                let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
+                let start = start_request(&pod, runtime, name, sandbox, restart_count, ips);
                 self.operations.start_guards.insert(op.clone(), start.guard.clone());
                 self.operations.start(op.clone(), async move {
                     Outcome::Started {
                         restart_backoff,
-                        result: deps.runtime_manager.start(&pod, &start).await,
+                        result: deps.runtime_manager.start_container(&pod, &start).await,
                     }
                 });
             }
@@ -173,33 +173,37 @@ impl PodWorker {
                 }
                 let is_already_stopping = record.pre_stopped_id.as_ref() == Some(&id)
                     || self.worker_state.in_flight.contains_key(&op);
-                let kill = Kill { name, id, grace, message, is_already_stopping };
+                let kill = KillRequest { name, id, grace, message, is_already_stopping };
                 let ip = ips.into_iter().next().unwrap_or_default();
-                self.plain(op.clone(), async move { deps.runtime_manager.kill(&pod, &kill, &ip).await });
+                self.start_plain_operation(op.clone(), async move {
+                    deps.runtime_manager.kill_container(&pod, &kill, &ip).await
+                });
             }
             Action::PreStop { name, id, grace } => {
                 kill_deadline = Some(now + grace);
                 self.begin_pre_stop(name, id, grace, ips);
             }
             Action::Resize { ids, before } => {
-                let resize = Resize { containers: with_ids(runtime, &ids), before };
+                let resize = ResizeRequest { containers: containers_with_ids(runtime, &ids), before };
                 let future = async move { deps.runtime_manager.resize(&pod, resize).await };
                 self.operations.start(op.clone(), async move { Outcome::Resized(future.await) });
             }
             Action::RemoveDead { containers, sandboxes } => {
-                let dead = with_ids(runtime, &containers);
-                self.plain(
-                    op.clone(),
-                    async move { deps.runtime_manager.collect(&pod, &dead, &sandboxes).await },
-                );
+                let dead = containers_with_ids(runtime, &containers);
+                self.start_plain_operation(op.clone(), async move {
+                    deps.runtime_manager.remove_dead(&pod, &dead, &sandboxes).await
+                });
             }
             Action::Teardown => {
-                self.plain(op.clone(), async move { deps.setup.teardown(uid(&pod)).await });
+                self.start_plain_operation(op.clone(), async move { deps.setup.teardown(uid(&pod)).await });
             }
             Action::Delete => {
                 // The final status is written before the pod is deleted.
-                let final_patch = self.status_writer.pending(&pod);
-                self.plain(op.clone(), async move { deps.status.delete(&pod, final_patch).await });
+                let final_patch = self.status_writer.pending_patch(&pod);
+                self.start_plain_operation(
+                    op.clone(),
+                    async move { deps.status.delete(&pod, final_patch).await },
+                );
             }
             Action::Cancel(_) | Action::Finish => {}
         }
@@ -211,7 +215,7 @@ impl PodWorker {
         let pod = self.granted_pod.clone();
         self.worker_state.containers.entry(name.clone()).or_default().pre_stopped_id = Some(id.clone());
         let op = Op::Kill(name.clone());
-        let kill = Kill {
+        let kill = KillRequest {
             message: format!("Stopping container {name}"),
             name,
             id,
@@ -219,8 +223,8 @@ impl PodWorker {
             is_already_stopping: false,
         };
         let ip = pod_ips.into_iter().next().unwrap_or_default();
-        self.plain(op, async move {
-            deps.runtime_manager.announce_stop(&pod, &kill, &ip).await;
+        self.start_plain_operation(op, async move {
+            deps.runtime_manager.begin_termination(&pod, &kill, &ip).await;
             Ok(())
         });
     }
@@ -233,7 +237,7 @@ impl PodWorker {
         });
     }
 
-    fn cancel_operation(&mut self, op: &Op) {
+    fn cancel_operation(&mut self, op: &Operation) {
         let may_abort = self.operations.start_guards.get(op).is_none_or(StartGuard::cancel);
         if may_abort {
             self.operations.abort(op);
@@ -244,7 +248,11 @@ impl PodWorker {
         }
     }
 
-    fn plain(&mut self, op: Op, future: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
+    fn start_plain_operation(
+        &mut self,
+        op: Operation,
+        future: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
         self.operations.start(op, async move { Outcome::Plain(future.await) });
     }
 
@@ -263,7 +271,7 @@ impl PodWorker {
         });
     }
 
-    fn prepare(&mut self, ips: Vec<String>) {
+    fn start_volume_setup(&mut self, ips: Vec<String>) {
         let deps = self.deps.clone();
         let pod = self.granted_pod.clone();
         self.refresh_volumes_at = None;
@@ -280,7 +288,11 @@ impl PodWorker {
     }
 
     /// Refreshes volumes if that is due; otherwise returns when it will be.
-    pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn refresh_volumes_if_due(
+        &mut self,
+        runtime: &Arc<RuntimePod>,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         let due = self.refresh_volumes_at?;
         // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
         let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.worker_state.in_flight.contains_key(op));
@@ -292,30 +304,30 @@ impl PodWorker {
         }
 
         let ips = self.deps.node.pod_ips(&self.pod, runtime);
-        self.prepare(ips);
+        self.start_volume_setup(ips);
         self.worker_state.in_flight.insert(Op::Volumes, None);
         None
     }
 
-    pub(super) fn complete(&mut self, done: Done) {
+    pub(super) fn handle_outcome(&mut self, done: JoinedOperation) {
         let (id, outcome) = done.unwrap_or_else(|error| (error.id(), Outcome::Plain(Err(error.into()))));
-        let Some(op) = self.operations.ended(id) else { return };
+        let Some(op) = self.operations.take_finished(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.worker_state.in_flight.remove(&op);
         // Setting up and refreshing volumes changes nothing in the runtime.
         self.is_runtime_stale |= op != Op::Volumes;
         let now = self.now();
         match outcome {
-            Outcome::DevicesAllocated(result) => self.admitted(result),
+            Outcome::DevicesAllocated(result) => self.handle_device_allocation(result),
             Outcome::Rejected { reason, message } => self.reject(reason, message),
             Outcome::Volumes(Ok(refresh)) => {
                 self.worker_state.volumes_ready = !self.has_new_volumes;
                 self.refresh_volumes_at = self.refresh_volumes_at.into_iter().chain(refresh).min();
-                self.succeeded(&op);
+                self.handle_success(&op);
             }
             Outcome::Volumes(Err(error)) => {
                 self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error.to_string());
-                let delay = self.operations.failed(&op);
+                let delay = self.operations.next_retry_delay(&op);
                 self.worker_state.retry_at.insert(op, now + delay);
                 // `lifecycle` retries only the first set-up, so a failed refresh is scheduled here.
                 if self.worker_state.volumes_ready {
@@ -326,17 +338,17 @@ impl PodWorker {
                 if let Op::Start(name) = &op {
                     self.worker_state.containers.entry(name.clone()).or_default().restart_backoff =
                         restart_backoff;
-                    self.started(name, result, now);
+                    self.handle_start_result(name, result, now);
                 }
             }
             Outcome::SandboxesStopped { ids, result: Ok(()) } => {
                 self.worker_state.stopped_sandboxes.extend(ids);
-                self.succeeded(&op);
+                self.handle_success(&op);
             }
             Outcome::SandboxesStopped { result: Err(error), .. } => {
                 let note = format!("error killing pod: failed to \"KillPodSandbox\": {error}");
                 self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedKillPod", note);
-                self.later(op, now);
+                self.schedule_retry(op, now);
             }
             Outcome::Resized(Ok(applied)) => {
                 self.worker_state.limits = Some(applied.pod_limits);
@@ -344,19 +356,19 @@ impl PodWorker {
                     self.worker_state.containers.entry(name).or_default().resized =
                         Some(ResizedInstance { id, resources });
                 }
-                self.succeeded(&op);
+                self.handle_success(&op);
             }
             Outcome::Resized(Err(error)) => {
-                self.not_resized(&error.to_string());
-                self.later(op, now);
+                self.record_resize_error(&error.to_string());
+                self.schedule_retry(op, now);
             }
-            Outcome::ClaimsFailed(error) => self.claims_failed(op, &error, now),
-            Outcome::Plain(Ok(())) => self.succeeded(&op),
-            Outcome::Plain(Err(error)) => self.failed(op, &error, now),
+            Outcome::ClaimsFailed(error) => self.handle_claims_failure(op, &error, now),
+            Outcome::Plain(Ok(())) => self.handle_success(&op),
+            Outcome::Plain(Err(error)) => self.handle_failure(op, &error, now),
         }
     }
 
-    fn succeeded(&mut self, op: &Op) {
+    fn handle_success(&mut self, op: &Operation) {
         self.operations.failures.remove(op);
         self.worker_state.retry_at.remove(op);
         match op {
@@ -372,7 +384,7 @@ impl PodWorker {
         }
     }
 
-    fn failed(&mut self, op: Op, error: &anyhow::Error, now: Timestamp) {
+    fn handle_failure(&mut self, op: Operation, error: &anyhow::Error, now: Timestamp) {
         let deps = &self.deps;
         let pod = &self.pod;
         match &op {
@@ -388,21 +400,21 @@ impl PodWorker {
                 tracing::warn!(%error, pod = crate::pod::full_name(pod), "failed to {op}; retrying")
             }
         }
-        self.later(op, now);
+        self.schedule_retry(op, now);
     }
 
-    fn claims_failed(&mut self, op: Op, error: &anyhow::Error, now: Timestamp) {
+    fn handle_claims_failure(&mut self, op: Operation, error: &anyhow::Error, now: Timestamp) {
         let note = format!("Failed to prepare dynamic resources: {error}");
         self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedPrepareDynamicResources", note);
-        self.later(op, now);
+        self.schedule_retry(op, now);
     }
 
-    fn later(&mut self, op: Op, now: Timestamp) {
-        let delay = self.operations.failed(&op);
+    fn schedule_retry(&mut self, op: Operation, now: Timestamp) {
+        let delay = self.operations.next_retry_delay(&op);
         self.worker_state.retry_at.insert(op, now + delay);
     }
 
-    fn started(&mut self, name: &str, result: Result<(), Waiting>, now: Timestamp) {
+    fn handle_start_result(&mut self, name: &str, result: Result<(), Waiting>, now: Timestamp) {
         let container = crate::pod::find_container(&self.pod, name);
         let image = container.and_then(|container| container.image.clone()).unwrap_or_default();
         let record = self.worker_state.containers.entry(name.to_owned()).or_default();
@@ -432,7 +444,7 @@ impl PodWorker {
     }
 
     /// Handles the result of device allocation. A failure rejects the pod.
-    fn admitted(&mut self, result: Result<(), AllocationError>) {
+    fn handle_device_allocation(&mut self, result: Result<(), AllocationError>) {
         self.worker_state.awaits_devices = false;
         let Err(error) = result else { return };
         self.reject(

@@ -9,17 +9,19 @@ use pod_rules::resources::{Resources, spec_requests};
 
 use super::PodWorker;
 use crate::allocation::{PendingResize, ResizeOutcome};
-use crate::lifecycle::resize::{Grants, as_granted, event, granted_before, is_same, requested};
+use crate::lifecycle::resize::{
+    Grants, desired_resources, grants_are_equal, resize_event_message, restore_grants, with_granted_resources,
+};
 use crate::lifecycle::{ResizeState, ResizedInstance, RuntimePod, Waiting, WorkerState};
 use crate::pod::{spec, uid};
 
 /// The requests that are allocated to a pod.
-pub(super) fn amount(pod: &Pod) -> Resources {
+pub(super) fn pod_requests(pod: &Pod) -> Resources {
     spec_requests(spec(pod))
 }
 
 /// Restores the actual resources of containers from the status that an earlier kubelet wrote.
-pub(super) fn remember(worker_state: &mut WorkerState, status: Option<&PodStatus>) {
+pub(super) fn restore_actual_resources(worker_state: &mut WorkerState, status: Option<&PodStatus>) {
     let Some(status) = status else { return };
     let init = status.init_container_statuses.iter().flatten();
     for container in status.container_statuses.iter().flatten().chain(init) {
@@ -33,38 +35,40 @@ pub(super) fn remember(worker_state: &mut WorkerState, status: Option<&PodStatus
 
 impl PodWorker {
     /// Requests a pending resize, and updates `self.granted_pod`.
-    pub(super) fn grant(&mut self, runtime: &RuntimePod, terminating: bool) {
-        let desired = requested(&self.pod);
+    pub(super) fn update_grants(&mut self, runtime: &RuntimePod, terminating: bool) {
+        let desired = desired_resources(&self.pod);
         let mut grants = match self.grants.take() {
             Some(grants) => grants,
             None => {
-                let grants = granted_before(&self.pod, runtime, &self.worker_state);
-                self.deps.allocations.record(uid(&self.pod), amount(&as_granted(&self.pod, &grants)));
+                let grants = restore_grants(&self.pod, runtime, &self.worker_state);
+                self.deps
+                    .allocations
+                    .record(uid(&self.pod), pod_requests(&with_granted_resources(&self.pod, &grants)));
                 grants
             }
         };
-        if is_same(&grants, &desired) {
+        if grants_are_equal(&grants, &desired) {
             if self.worker_state.resizing.pending.take().is_some() {
                 self.deps.allocations.cancel_resize(uid(&self.pod));
             }
         } else if !terminating {
             self.request_resize(&mut grants, &desired);
         }
-        self.granted_pod = if is_same(&grants, &desired) {
+        self.granted_pod = if grants_are_equal(&grants, &desired) {
             self.pod.clone()
         } else {
-            Arc::new(as_granted(&self.pod, &grants))
+            Arc::new(with_granted_resources(&self.pod, &grants))
         };
         self.grants = Some(grants);
     }
 
     fn request_resize(&mut self, grants: &mut Grants, desired: &Grants) {
         let pending_resize = PendingResize {
-            requests: amount(&self.pod),
+            requests: pod_requests(&self.pod),
             priority: spec(&self.pod).priority.unwrap_or(0),
             class: pod_rules::qos::class(&self.pod),
         };
-        let outcome = match self.deps.cpus.refuse_resize(&self.pod, grants, desired) {
+        let outcome = match self.deps.cpus.infeasible_resize_message(&self.pod, grants, desired) {
             Some(message) => {
                 self.deps.allocations.cancel_resize(uid(&self.pod));
                 ResizeOutcome::Infeasible(message)
@@ -79,7 +83,7 @@ impl PodWorker {
                 self.refresh_volumes_at = Some(self.now());
                 // Retry a failed resize at once.
                 self.worker_state.retry_at.remove(&crate::lifecycle::Op::Resize);
-                let note = event(&self.pod, "started", "");
+                let note = resize_event_message(&self.pod, "started", "");
                 return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
             }
             ResizeOutcome::TooEarly => return,
@@ -88,25 +92,25 @@ impl PodWorker {
         };
         let pending = Waiting { reason: reason.to_owned(), message };
         if self.worker_state.resizing.pending.as_ref() != Some(&pending) {
-            let note = event(&self.pod, reason, &pending.message);
+            let note = resize_event_message(&self.pod, reason, &pending.message);
             let event_reason = format!("Resize{reason}");
             self.deps.events.pod_event(&self.pod, EventType::Warning, &event_reason, note);
             self.worker_state.resizing.pending = Some(pending);
         }
     }
 
-    pub(super) fn resized(&mut self) {
+    pub(super) fn complete_resize(&mut self) {
         if std::mem::take(&mut self.worker_state.resizing.in_progress) {
             self.worker_state.resizing.error = None;
-            let note = event(&self.granted_pod, "completed", "");
+            let note = resize_event_message(&self.granted_pod, "completed", "");
             self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeCompleted", note);
         }
     }
 
     /// Records a failed resize, which will be retried.
-    pub(super) fn not_resized(&mut self, error: &str) {
+    pub(super) fn record_resize_error(&mut self, error: &str) {
         if self.worker_state.resizing.error.as_deref() != Some(error) {
-            let note = event(&self.granted_pod, "error", error);
+            let note = resize_event_message(&self.granted_pod, "error", error);
             self.deps.events.pod_event(&self.pod, EventType::Warning, "ResizeError", note);
             self.worker_state.resizing.error = Some(error.to_owned());
         }

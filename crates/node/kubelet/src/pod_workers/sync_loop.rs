@@ -17,11 +17,11 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
-use super::resize::amount;
+use super::resize::pod_requests;
 use super::{PodWorker, WorkerDeps};
-use crate::admission::{self, AdmissionQueue, Admitted, Recheck, Verdict};
+use crate::admission::{self, AdmissionQueue, AdmissionVerdict, AdmittedPod, Recheck};
 use crate::config::Config;
-use crate::eviction::{Conditions, refusal};
+use crate::eviction::{Conditions, pressure_rejection};
 use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
 use crate::pod::{grace_period, is_mirror, is_terminal, name, uid};
@@ -53,7 +53,7 @@ impl Inbox {
         std::mem::take(&mut *self.updates.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn note(&self, change: &Change<'_, Pod>) {
+    fn record_change(&self, change: &Change<'_, Pod>) {
         // After a relist, a pod that was deleted and created again arrives as one change with two UIDs.
         let replaced =
             change.old.filter(|old| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
@@ -105,13 +105,13 @@ impl SyncLoop {
     ) -> Self {
         let inbox = Arc::<Inbox>::default();
         let informer_inbox = inbox.clone();
-        informer.on_change(move |change| informer_inbox.note(&change));
+        informer.on_change(move |change| informer_inbox.record_change(&change));
         let admission =
             AdmissionQueue::new(context.client.clone(), &config.node_name, nodes, deps.runtime.clone());
         Self {
             shutdown: context.shutdown.clone(),
             node_conditions,
-            manifests: static_pods::follow(context, config),
+            manifests: static_pods::watch_manifests(context, config),
             informer,
             workers,
             inbox,
@@ -136,10 +136,10 @@ impl SyncLoop {
         let mut recheck = None;
         loop {
             for update in self.inbox.take().into_values() {
-                self.take(update);
+                self.dispatch_update(update);
             }
             let desired = self.manifests.borrow_and_update().clone();
-            self.follow_manifests(&desired, has_synced);
+            self.sync_static_pods(&desired, has_synced);
             // The pods that run already must all be known before a new one is compared with them.
             if has_synced {
                 self.admit_queued(recheck.take());
@@ -155,19 +155,19 @@ impl SyncLoop {
                             () = self.inbox.wake.notified() => {}
                             Ok(()) = self.manifests.changed() => {}
                             () = self.mirrors.next() => {}
-                            facts = self.admission.rechecked() => recheck = facts,
+                            facts = self.admission.wait_for_recheck() => recheck = facts,
                             () = &mut synced, if !has_synced => {
                                 has_synced = true;
                                 // The initial list is in the inbox by now. Its pods' allocations must be recorded before any
                                 // resize.
                                 for update in self.inbox.take().into_values() {
-                                    self.take(update);
+                                    self.dispatch_update(update);
                                 }
                                 let known: Vec<_> = self.workers.lock().keys().cloned().collect();
-                                self.deps.allocations.open(known);
+                                self.deps.allocations.start_granting_resizes(known);
             self.release_inactive_pods();
                             }
-                            Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
+                            Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.handle_worker_exit(ended),
                             () = cleanup_due => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
                                 tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
                                 tokio::time::Instant::now() + backoff.next_delay()
@@ -195,11 +195,11 @@ impl SyncLoop {
     }
 
     /// Reconciles static pods with their manifests, and mirror pods with static pods.
-    fn follow_manifests(&mut self, desired: &DesiredPods, has_synced: bool) {
+    fn sync_static_pods(&mut self, desired: &DesiredPods, has_synced: bool) {
         let api_pods = has_synced.then(|| self.mirrors_and_namesakes());
         for mirror in api_pods.iter().flat_map(BTreeMap::values) {
             if self.is_outdated_mirror(mirror) {
-                self.mirrors.begin(Step::DeleteMirror(mirror.clone()));
+                self.mirrors.start_write(Step::DeleteMirror(mirror.clone()));
             }
         }
         for step in static_pods::plan(desired, &self.static_by_name, api_pods.as_ref()) {
@@ -211,10 +211,10 @@ impl SyncLoop {
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
                     let node = self.admission.cached_node().filter(|_| has_synced);
-                    let verdict = node.map_or(Verdict::Admit, |node| self.evaluate(&pod, &node));
+                    let verdict = node.map_or(Verdict::Admit, |node| self.evaluate_admission(&pod, &node));
                     self.conclude_admission(pod, verdict);
                     if let Some(pod) = api_pod {
-                        self.take(PodUpdate { pod, gone: false });
+                        self.dispatch_update(PodUpdate { pod, gone: false });
                     }
                     // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
                     self.inbox.wake.notify_one();
@@ -224,7 +224,7 @@ impl SyncLoop {
                         handle.updates.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
                     }
                 }
-                write => self.mirrors.begin(write),
+                write => self.mirrors.start_write(write),
             }
         }
     }
@@ -239,7 +239,7 @@ impl SyncLoop {
         was_ended && self.workers.lock().get(uid(mirror)).is_some_and(has_no_mirror_yet)
     }
 
-    fn take(&mut self, update: PodUpdate) {
+    fn dispatch_update(&mut self, update: PodUpdate) {
         if self.is_outdated_mirror(&update.pod) {
             return;
         }
@@ -270,7 +270,7 @@ impl SyncLoop {
         if !update.gone && admission::is_new(&update.pod) {
             self.admission.insert(update.pod);
         } else if !update.gone || was_queued {
-            self.start(update, None);
+            self.start_worker(update, None);
         }
     }
 
@@ -280,12 +280,15 @@ impl SyncLoop {
             self.release_inactive_pods();
         }
         let cached_node = self.admission.cached_node();
-        for pod in self.admission.pods() {
+        for pod in self.admission.pods_oldest_first() {
             let has_sandbox = recheck.as_ref().and_then(|recheck| recheck.has_sandbox.get(uid(&pod)));
             let verdict = if let Some((recheck, has_sandbox)) = recheck.as_ref().zip(has_sandbox) {
                 // A sandbox shows that an earlier kubelet has admitted the pod.
-                if *has_sandbox { Verdict::Admit } else { self.evaluate(&pod, &recheck.node) }
-            } else if cached_node.as_ref().is_some_and(|node| self.evaluate(&pod, node) == Verdict::Admit) {
+                if *has_sandbox { Verdict::Admit } else { self.evaluate_admission(&pod, &recheck.node) }
+            } else if cached_node
+                .as_ref()
+                .is_some_and(|node| self.evaluate_admission(&pod, node) == Verdict::Admit)
+            {
                 Verdict::Admit
             } else {
                 // Younger pods wait too: they must not take what this one may turn out to be entitled to.
@@ -303,20 +306,20 @@ impl SyncLoop {
         if !self.informer.unreadable().is_empty() {
             return;
         }
-        let pods = self.workers.active().into_iter().chain(self.admission.pods());
+        let pods = self.workers.active_pods().into_iter().chain(self.admission.pods_oldest_first());
         let active: BTreeSet<String> = pods.map(|pod| uid(&pod).to_owned()).collect_btree();
         self.deps.cpus.retain(&|uid| active.contains(uid));
         self.deps.devices.retain(&|uid| active.contains(uid));
     }
 
-    fn evaluate(&self, pod: &Pod, node: &Node) -> Verdict {
+    fn evaluate_admission(&self, pod: &Pod, node: &Node) -> AdmissionVerdict {
         let devices = self.deps.devices.amounts().borrow().keys().cloned().collect_btree();
-        admission::evaluate(pod, node, &self.admitted(), &devices)
+        admission::evaluate(pod, node, &self.admitted_pods(), &devices)
     }
 
     /// The pods that count against a new one: those that have not finished and are not being evicted.
-    fn admitted(&self) -> Vec<Admitted> {
-        let mut pods = self.workers.active();
+    fn admitted_pods(&self) -> Vec<AdmittedPod> {
+        let mut pods = self.workers.active_pods();
         pods.retain(|pod| {
             self.workers.lock().get(uid(pod)).is_some_and(|handle| handle.eviction.borrow().is_none())
         });
@@ -327,23 +330,23 @@ impl SyncLoop {
             let reported = pod_rules::resources::requests(&pod);
             requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
             requests.memory = requests.memory.min(reported.memory);
-            Some(Admitted { pod, requests })
+            Some(AdmittedPod { pod, requests })
         });
         admitted.collect()
     }
 
-    fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: Verdict) {
+    fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: AdmissionVerdict) {
         let update = PodUpdate { pod, gone: false };
         match verdict {
-            Verdict::Admit => self.start(update, None),
+            Verdict::Admit => self.start_worker(update, None),
             Verdict::Preempt(victims) => {
                 for victim in &victims {
                     self.preempt(victim);
                 }
-                self.start_after(victims, update, None);
+                self.start_worker_after(victims, update, None);
             }
             Verdict::Reject { reason, message } => {
-                self.start(update, Some(Eviction::rejection(&reason, &message)))
+                self.start_worker(update, Some(Eviction::rejection(&reason, &message)))
             }
         }
     }
@@ -376,16 +379,17 @@ impl SyncLoop {
 
     fn rejection_by_node_conditions(&self, pod: &Pod) -> Option<Eviction> {
         let NodeConditions { pressure, shutting_down } = &self.node_conditions;
-        node_shutdown::refusal(*shutting_down.borrow(), pod).or_else(|| refusal(&pressure.borrow(), pod))
+        node_shutdown::shutdown_rejection(*shutting_down.borrow(), pod)
+            .or_else(|| pressure_rejection(&pressure.borrow(), pod))
     }
 
     /// Starts a pod's worker. That of a rejected pod only reports the rejection.
-    fn start(&mut self, update: PodUpdate, rejection: Option<Eviction>) {
-        self.start_after(Vec::new(), update, rejection);
+    fn start_worker(&mut self, update: PodUpdate, rejection: Option<Eviction>) {
+        self.start_worker_after(Vec::new(), update, rejection);
     }
 
     /// The worker begins once the preempted pods are torn down: until then their memory, ports and devices are in use.
-    fn start_after(&mut self, victims: Vec<Arc<Pod>>, update: PodUpdate, rejection: Option<Eviction>) {
+    fn start_worker_after(&mut self, victims: Vec<Arc<Pod>>, update: PodUpdate, rejection: Option<Eviction>) {
         let uid = uid(&update.pod).to_owned();
         let rejection = if update.gone {
             None
@@ -399,7 +403,7 @@ impl SyncLoop {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
             self.deps.events.pod_event(&update.pod, EventType::Warning, reason, note);
         }
-        self.deps.allocations.record(&uid, amount(&update.pod));
+        self.deps.allocations.record(&uid, pod_requests(&update.pod));
         let (worker, handle) = PodWorker::new(self.deps.clone(), update);
         handle.eviction.send_replace(rejection);
         self.workers.lock().insert(uid.clone(), handle);
@@ -417,7 +421,7 @@ impl SyncLoop {
         self.pod_uid_by_task.insert(task.id(), uid);
     }
 
-    fn ended(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
+    fn handle_worker_exit(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
         let id = match &ended {
             Ok((id, ())) => *id,
             Err(error) => error.id(),
@@ -432,7 +436,7 @@ impl SyncLoop {
             // A bug in the worker must not affect the pod.
             tracing::error!(uid, %error, "pod worker crashed; restarting it");
             let pod = static_pod.unwrap_or(update.pod);
-            self.start(PodUpdate { pod, gone: update.gone }, handle.eviction.borrow().clone());
+            self.start_worker(PodUpdate { pod, gone: update.gone }, handle.eviction.borrow().clone());
         } else if static_pod.is_some() {
             self.static_by_name.remove(&key);
         }
@@ -449,18 +453,18 @@ impl SyncLoop {
         let runtime = &self.deps.runtime;
         let mut orphans: BTreeMap<String, Pod> = BTreeMap::new();
         for sandbox in runtime.sandboxes(None).await? {
-            note_orphan(&mut orphans, &known, &sandbox.labels);
+            orphan_for_labels(&mut orphans, &known, &sandbox.labels);
         }
         for container in runtime.containers(None).await? {
-            if let Some(pod) = note_orphan(&mut orphans, &known, &container.labels) {
-                note_container(pod, &container.labels, &container.annotations);
+            if let Some(pod) = orphan_for_labels(&mut orphans, &known, &container.labels) {
+                add_orphan_container(pod, &container.labels, &container.annotations);
             }
         }
         known.extend(orphans.keys().cloned());
         orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
         for (uid, pod) in orphans {
             tracing::info!(uid, pod = %ObjectKey::of(&pod), "terminating an orphaned pod that the API server does not have");
-            self.start(PodUpdate { pod: Arc::new(pod), gone: true }, None);
+            self.start_worker(PodUpdate { pod: Arc::new(pod), gone: true }, None);
         }
         if let Some(pod) = unreadable.first() {
             // Its UID is unknown, so any pod directory may be its.
@@ -471,7 +475,7 @@ impl SyncLoop {
             if known.insert(uid.clone()) {
                 let metadata = ObjectMeta { uid: Some(uid), ..ObjectMeta::default() };
                 let pod = Pod { metadata, spec: Some(PodSpec::default()), status: None };
-                self.start(PodUpdate { pod: Arc::new(pod), gone: true }, None);
+                self.start_worker(PodUpdate { pod: Arc::new(pod), gone: true }, None);
             }
         }
         self.deps.setup.remove_orphans(&known).await;
@@ -480,7 +484,7 @@ impl SyncLoop {
 }
 
 /// The orphaned pod with these labels, unless its UID is known.
-fn note_orphan<'a>(
+fn orphan_for_labels<'a>(
     orphans: &'a mut BTreeMap<String, Pod>,
     known: &BTreeSet<String>,
     labels: &cri::messages::StringMap,
@@ -499,7 +503,11 @@ fn note_orphan<'a>(
 }
 
 /// Reconstructs as much of a container's spec as stopping it needs.
-fn note_container(pod: &mut Pod, labels: &cri::messages::StringMap, annotations: &cri::messages::StringMap) {
+fn add_orphan_container(
+    pod: &mut Pod,
+    labels: &cri::messages::StringMap,
+    annotations: &cri::messages::StringMap,
+) {
     let Some(name) = labels.get(CONTAINER_NAME) else { return };
     let spec = pod.spec.get_or_insert_default();
     if let Some(grace) = annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|grace| grace.parse().ok()) {

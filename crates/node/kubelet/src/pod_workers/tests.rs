@@ -15,7 +15,7 @@ use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
 use crate::lifecycle::{EVICTED, NodeFacts};
 use crate::pleg::{PlegOutput, RuntimeHealth};
-use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
+use crate::podspec::{ClusterFacts, NodeResources, PodCgroupNames};
 use crate::runtime::fake::{FakeRuntime, Script};
 use crate::runtime_manager::UserNamespaceCounts;
 use crate::worker_registry::WorkerRegistry;
@@ -122,7 +122,7 @@ impl Node {
             health: watch::Sender::new(RuntimeHealth::Down(String::new())),
             workers: workers.clone(),
         };
-        let follow = crate::pleg::follow(context.clone(), self.runtime.clone(), listener);
+        let follow = crate::pleg::run(context.clone(), self.runtime.clone(), listener);
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follow));
         let mut kubelet = Kubelet::new(
             context.clone(),
@@ -137,7 +137,7 @@ impl Node {
             cluster: ClusterFacts {
                 domain: "cluster.local".to_owned(),
                 dns_servers: Vec::new(),
-                groups: PodGroups::new("/k", Driver::Cgroupfs),
+                groups: PodCgroupNames::new("/k", Driver::Cgroupfs),
                 seccomp_root: "/s".to_owned(),
                 seccomp_default: false,
                 oom_group: false,

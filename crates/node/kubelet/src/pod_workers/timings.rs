@@ -24,7 +24,7 @@ impl PodTimings {
     }
 
     /// Notes the pod's phase. A pod that ran before this kubelet, or that fails without running, has no start time.
-    pub fn phase(&mut self, pod: &Pod, phase: Option<&str>, now: Timestamp) {
+    pub fn record_phase(&mut self, pod: &Pod, phase: Option<&str>, now: Timestamp) {
         if phase == Some("Pending") {
             self.is_starting = !self.has_started;
             return;
@@ -40,7 +40,7 @@ impl PodTimings {
     }
 
     /// Notes whether operations are in progress. An uninterrupted series of them is what upstream calls a sync.
-    pub fn operations(&mut self, in_progress: bool, terminating: bool) {
+    pub fn record_operations(&mut self, in_progress: bool, terminating: bool) {
         match self.busy {
             None if in_progress => {
                 let kind = match (terminating, self.has_started) {
@@ -72,7 +72,7 @@ mod tests {
         {
             let mut timings = PodTimings::new();
             for phase in phases {
-                timings.phase(&Pod::default(), Some(phase), Timestamp::UNIX_EPOCH);
+                timings.record_phase(&Pod::default(), Some(phase), Timestamp::UNIX_EPOCH);
                 tokio::time::advance(Duration::from_secs(3)).await;
             }
         }

@@ -14,7 +14,7 @@ use crate::pod::{name, namespace, spec, uid};
 use crate::podspec::stop_signal;
 
 /// Records the resources that a container was created with, for a later kubelet.
-pub const RESOURCES: &str = "skiff.dev/resources";
+pub const RESOURCES_ANNOTATION: &str = "skiff.dev/resources";
 
 #[derive(Debug, Clone)]
 pub struct ContainerParts<'a> {
@@ -72,8 +72,8 @@ pub fn container_config(
         mounts: parts.mounts,
         devices: Vec::new(),
         cdi_devices: Vec::new(),
-        labels: labels(pod, container),
-        annotations: annotations(pod, container, parts.restart_count),
+        labels: container_labels(pod, container),
+        annotations: container_annotations(pod, container, parts.restart_count),
         log_path: format!("{}/{}.log", container.name, parts.restart_count),
         stop_signal: stop_signal::of(container).map_or(0, |signal| signal.cri),
         stdin: container.stdin.unwrap_or(false),
@@ -86,7 +86,7 @@ pub fn container_config(
     }
 }
 
-pub fn labels(pod: &Pod, container: &Container) -> StringMap {
+pub fn container_labels(pod: &Pod, container: &Container) -> StringMap {
     let pairs = [
         ("io.kubernetes.pod.name", name(pod)),
         ("io.kubernetes.pod.namespace", namespace(pod)),
@@ -97,14 +97,14 @@ pub fn labels(pod: &Pod, container: &Container) -> StringMap {
 }
 
 /// The annotations of a container: enough to stop it properly when its pod is no longer known.
-pub fn annotations(pod: &Pod, container: &Container, restart_count: u32) -> StringMap {
+pub fn container_annotations(pod: &Pod, container: &Container, restart_count: u32) -> StringMap {
     let grace = spec(pod).termination_grace_period_seconds;
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
     let json = |value: Result<String, serde_json::Error>| value.ok();
     let ports = container.ports.as_ref().filter(|ports| !ports.is_empty());
     let pairs = [
         ("io.kubernetes.container.hash", Some(container_hash(container))),
-        (RESOURCES, json(serde_json::to_string(&container.resources.clone().unwrap_or_default()))),
+        (RESOURCES_ANNOTATION, json(serde_json::to_string(&container.resources.clone().unwrap_or_default()))),
         (stop_signal::ANNOTATION, stop_signal::name(container).map(str::to_owned)),
         ("io.kubernetes.container.restartCount", Some(restart_count.to_string())),
         ("io.kubernetes.container.terminationMessagePath", container.termination_message_path.clone()),

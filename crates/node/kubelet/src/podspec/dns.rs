@@ -46,14 +46,14 @@ impl Resolver {
 
 /// The configuration, within the limits of resolvers.
 pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
-    let mut config = merged(pod, cluster, node);
+    let mut config = merged_dns_config(pod, cluster, node);
     apply_limits(&mut config);
     config
 }
 
 /// The messages of `DNSConfigForming` events: what [`sandbox_dns`] omits.
 pub fn dns_warnings(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> Vec<String> {
-    apply_limits(&mut merged(pod, cluster, node))
+    apply_limits(&mut merged_dns_config(pod, cluster, node))
 }
 
 pub fn wants_cluster_dns(pod: &Pod) -> bool {
@@ -64,13 +64,15 @@ pub fn wants_cluster_dns(pod: &Pod) -> bool {
     }
 }
 
-fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
+fn merged_dns_config(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let pod_spec = spec(pod);
     let host_network = pod_spec.host_network.unwrap_or(false);
     let policy = pod_spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let mut config = match policy {
         "None" => DnsConfig::default(),
-        _ if wants_cluster_dns(pod) && !cluster.dns_servers.is_empty() => of_cluster(pod, cluster, node),
+        _ if wants_cluster_dns(pod) && !cluster.dns_servers.is_empty() => {
+            cluster_first_config(pod, cluster, node)
+        }
         // With an empty configuration, runtimes would copy the host's file after all.
         _ if *node == Resolver::default() => DnsConfig {
             servers: vec!["127.0.0.1".to_owned()],
@@ -123,7 +125,7 @@ fn apply_limits(config: &mut DnsConfig) -> Vec<String> {
     warnings
 }
 
-fn of_cluster(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
+fn cluster_first_config(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let domain = &cluster.domain;
     let mut searches =
         vec![format!("{}.svc.{domain}", namespace(pod)), format!("svc.{domain}"), domain.clone()];

@@ -19,10 +19,10 @@ pub struct Downward<'a> {
 
 /// The value of a `fieldRef`.
 /// Errors: the field path is not supported.
-pub fn field(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
+pub fn field_ref_value(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
     let pod = source.pod;
     let first = |list: &[String]| list.first().cloned().unwrap_or_default();
-    if let Some((map, key)) = subscript(path) {
+    if let Some((map, key)) = split_subscript(path) {
         let map = if map == "metadata.labels" { &pod.metadata.labels } else { &pod.metadata.annotations };
         return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
     }
@@ -30,8 +30,8 @@ pub fn field(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
         "metadata.name" => name(pod).to_owned(),
         "metadata.namespace" => namespace(pod).to_owned(),
         "metadata.uid" => uid(pod).to_owned(),
-        "metadata.labels" => lines(pod.metadata.labels.as_ref()),
-        "metadata.annotations" => lines(pod.metadata.annotations.as_ref()),
+        "metadata.labels" => format_map(pod.metadata.labels.as_ref()),
+        "metadata.annotations" => format_map(pod.metadata.annotations.as_ref()),
         "spec.nodeName" => spec(pod).node_name.clone().unwrap_or_default(),
         "spec.serviceAccountName" => spec(pod).service_account_name.clone().unwrap_or_default(),
         "status.hostIP" => first(source.host_ips),
@@ -42,14 +42,14 @@ pub fn field(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
     })
 }
 
-fn subscript(path: &str) -> Option<(&str, &str)> {
+fn split_subscript(path: &str) -> Option<(&str, &str)> {
     let (map, rest) = path.split_once("['")?;
     let key = rest.strip_suffix("']")?;
     matches!(map, "metadata.labels" | "metadata.annotations").then_some((map, key))
 }
 
 /// `key="value"` lines, as downward volumes have them.
-fn lines(map: Option<&std::collections::BTreeMap<String, String>>) -> String {
+fn format_map(map: Option<&std::collections::BTreeMap<String, String>>) -> String {
     let mut text = String::new();
     for (position, (key, value)) in map.into_iter().flatten().enumerate() {
         let separator = if position == 0 { "" } else { "\n" };
@@ -96,7 +96,7 @@ pub fn resource_field(
     let amount = match list {
         "limits" => quantity(resources.limits.as_ref(), resource)
             .or_else(|| quantity(spec(source.pod).resources.as_ref()?.limits.as_ref(), resource))
-            .or_else(|| node_has(source.node, resource)),
+            .or_else(|| node_allocatable(source.node, resource)),
         "requests" => {
             quantity(resources.requests.as_ref(), resource).or_else(|| Some(Quantity::from_millis(0)))
         }
@@ -111,7 +111,7 @@ pub fn resource_field(
 }
 
 /// A missing limit defaults to the node's allocatable amount.
-fn node_has(node: &NodeResources, resource: &str) -> Option<Quantity> {
+fn node_allocatable(node: &NodeResources, resource: &str) -> Option<Quantity> {
     let millis = match resource {
         "cpu" => node.cpu_millis,
         "memory" => node.memory.checked_mul(1000)?,

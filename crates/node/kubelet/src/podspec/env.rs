@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvVar, EnvVarSource, FileKeySelector, Secret, Service,
 };
 
-use super::downward::{Downward, field, resource_field};
+use super::downward::{Downward, field_ref_value, resource_field};
 use super::{ConfigError, expand};
 use crate::pod::{namespace, spec};
 
@@ -34,16 +34,16 @@ pub fn environment(
     let mut ordered: Vec<(String, String)> = Vec::new();
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
-        for (key, value) in from_source(sources, source)? {
+        for (key, value) in resolve_env_from(sources, source)? {
             let name = format!("{prefix}{key}");
             known.insert(name.clone(), value.clone());
-            set(&mut ordered, name, value);
+            set_variable(&mut ordered, name, value);
         }
     }
     for variable in container.env.iter().flatten() {
         let Some(value) = value_of(sources, container, variable, &known, &services)? else { continue };
         known.insert(variable.name.clone(), value.clone());
-        set(&mut ordered, variable.name.clone(), value);
+        set_variable(&mut ordered, variable.name.clone(), value);
     }
     let unset: Vec<_> = services.into_iter().filter(|(name, _)| !known.contains_key(name)).collect();
     ordered.extend(unset);
@@ -51,7 +51,7 @@ pub fn environment(
 }
 
 /// The last value of a name wins, at the position of the first.
-fn set(ordered: &mut Vec<(String, String)>, name: String, value: String) {
+fn set_variable(ordered: &mut Vec<(String, String)>, name: String, value: String) {
     match ordered.iter_mut().find(|(known, _)| *known == name) {
         Some((_, old)) => *old = value,
         None => ordered.push((name, value)),
@@ -70,12 +70,12 @@ fn value_of(
         return Ok(Some(expand(value, lookup)));
     }
     match &variable.value_from {
-        Some(source) => referenced(sources, container, source),
+        Some(source) => resolve_value_from(sources, container, source),
         None => Ok(Some(String::new())),
     }
 }
 
-fn referenced(
+fn resolve_value_from(
     sources: &EnvSources<'_>,
     container: &Container,
     source: &EnvVarSource,
@@ -83,7 +83,7 @@ fn referenced(
     let pod = sources.downward.pod;
     let pod_namespace = namespace(pod);
     if let Some(reference) = &source.field_ref {
-        return field(&sources.downward, &reference.field_path).map(Some);
+        return field_ref_value(&sources.downward, &reference.field_path).map(Some);
     }
     if let Some(reference) = &source.resource_field_ref {
         return resource_field(&sources.downward, &container.name, reference).map(Some);
@@ -91,12 +91,12 @@ fn referenced(
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
         let Some(object) = sources.config_maps.get(&reference.name) else {
-            return missing(optional, || format!("configmap {:?} not found", reference.name));
+            return none_if_optional(optional, || format!("configmap {:?} not found", reference.name));
         };
         let value = object.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
         return match value {
             Some(value) => Ok(Some(value)),
-            None => missing(optional, || {
+            None => none_if_optional(optional, || {
                 format!("couldn't find key {} in ConfigMap {pod_namespace}/{}", reference.key, reference.name)
             }),
         };
@@ -104,12 +104,12 @@ fn referenced(
     if let Some(reference) = &source.secret_key_ref {
         let optional = reference.optional.unwrap_or(false);
         let Some(object) = sources.secrets.get(&reference.name) else {
-            return missing(optional, || format!("secret {:?} not found", reference.name));
+            return none_if_optional(optional, || format!("secret {:?} not found", reference.name));
         };
         let value = object.data.as_ref().and_then(|data| data.get(&reference.key));
         return match value {
             Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
-            None => missing(optional, || {
+            None => none_if_optional(optional, || {
                 format!("couldn't find key {} in Secret {pod_namespace}/{}", reference.key, reference.name)
             }),
         };
@@ -121,22 +121,24 @@ fn file_key(files: &EnvFiles, reference: &FileKeySelector) -> Result<Option<Stri
     let FileKeySelector { key, optional, path, volume_name } = reference;
     let optional = optional.unwrap_or(false);
     let Some(text) = files.get(&(volume_name.clone(), path.clone())) else {
-        return missing(optional, || format!("env file {path:?} not found in volume {volume_name:?}"));
+        return none_if_optional(optional, || {
+            format!("env file {path:?} not found in volume {volume_name:?}")
+        });
     };
     match super::env_file::lookup(text, key) {
         Ok(Some(value)) => Ok(Some(value.to_owned())),
-        Ok(None) => {
-            missing(optional, || format!("environment variable key {key:?} not found in file {path:?}"))
-        }
+        Ok(None) => none_if_optional(optional, || {
+            format!("environment variable key {key:?} not found in file {path:?}")
+        }),
         Err(reason) => Err(ConfigError::new(format!("couldn't parse env file {path:?}: {reason}"))),
     }
 }
 
-fn missing<T>(optional: bool, message: impl FnOnce() -> String) -> Result<Option<T>, ConfigError> {
+fn none_if_optional<T>(optional: bool, message: impl FnOnce() -> String) -> Result<Option<T>, ConfigError> {
     if optional { Ok(None) } else { Err(ConfigError::new(message())) }
 }
 
-fn from_source(
+fn resolve_env_from(
     sources: &EnvSources<'_>,
     source: &k8s_openapi::api::core::v1::EnvFromSource,
 ) -> Result<BTreeMap<String, String>, ConfigError> {

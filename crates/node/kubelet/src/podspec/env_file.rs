@@ -22,7 +22,7 @@ pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, Sy
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         if !rest.starts_with('#') {
-            let Assignment { name, value, after } = assignment(rest).map_err(|reason| {
+            let Assignment { name, value, after } = parse_assignment(rest).map_err(|reason| {
                 let line = text[..text.len() - rest.len()].matches('\n').count() + 1;
                 SyntaxError { line, reason }
             })?;
@@ -41,7 +41,7 @@ fn first_line(text: &str) -> &str {
 }
 
 /// The name and value at the start of `text`, and what follows the value.
-fn assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
+fn parse_assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
     let (name, raw) = first_line(text).split_once('=').ok_or("missing '='")?;
     if name.is_empty() {
         return Err("empty variable name");

@@ -10,7 +10,7 @@ use crate::pod::uid;
 
 /// Names the cgroups of pods. Clones share the driver that the runtime reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodGroups {
+pub struct PodCgroupNames {
     root: String,
     configured: Driver,
     /// The runtime's cgroup driver, which must be matched.
@@ -19,7 +19,7 @@ pub struct PodGroups {
     runtime: Arc<OnceLock<String>>,
 }
 
-impl PodGroups {
+impl PodCgroupNames {
     /// For `kubepods` below `root`. `configured` is the driver unless the runtime reports another.
     pub fn new(root: &str, configured: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
@@ -27,7 +27,7 @@ impl PodGroups {
     }
 
     /// Adopts the runtime's cgroup driver. Only the first call has an effect.
-    pub(crate) fn follow_runtime(&self, reported: Driver) {
+    pub(crate) fn adopt_runtime_driver(&self, reported: Driver) {
         let driver = *self.reported.get_or_init(|| reported);
         if driver != self.configured {
             tracing::info!(
@@ -58,7 +58,7 @@ impl PodGroups {
     }
 
     /// The parent cgroup of all pods.
-    pub fn all(&self) -> String {
+    pub fn kubepods(&self) -> String {
         self.driver().place(&self.root)
     }
 
@@ -73,7 +73,7 @@ impl PodGroups {
     }
 
     /// A pod's cgroup.
-    pub fn of(&self, pod: &Pod) -> String {
+    pub fn pod_cgroup(&self, pod: &Pod) -> String {
         let class = match qos_class(pod) {
             "Guaranteed" => "",
             "Burstable" => "/burstable",
@@ -83,7 +83,7 @@ impl PodGroups {
     }
 
     /// The pod's cgroup under each QoS class.
-    pub(crate) fn possible(&self, uid: &str) -> [String; 3] {
+    pub(crate) fn in_every_qos_class(&self, uid: &str) -> [String; 3] {
         ["", "/burstable", "/besteffort"].map(|class| self.in_class(class, uid))
     }
 
@@ -98,17 +98,17 @@ mod tests {
 
     #[test]
     fn the_cgroup_driver_of_the_runtime_wins() {
-        let groups = PodGroups::new("/", Driver::Cgroupfs);
+        let groups = PodCgroupNames::new("/", Driver::Cgroupfs);
         let other = groups.clone();
-        assert_eq!(groups.all(), "/kubepods");
+        assert_eq!(groups.kubepods(), "/kubepods");
         assert_eq!(
-            groups.possible("a-b"),
+            groups.in_every_qos_class("a-b"),
             ["/kubepods/poda-b", "/kubepods/burstable/poda-b", "/kubepods/besteffort/poda-b"]
         );
-        groups.follow_runtime(Driver::Systemd);
-        assert_eq!(other.all(), "/kubepods.slice");
-        assert_eq!(other.possible("a-b")[0], "/kubepods.slice/kubepods-poda_b.slice");
-        assert_eq!(PodGroups::new("/a/", Driver::Systemd).all(), "/a.slice/a-kubepods.slice");
+        groups.adopt_runtime_driver(Driver::Systemd);
+        assert_eq!(other.kubepods(), "/kubepods.slice");
+        assert_eq!(other.in_every_qos_class("a-b")[0], "/kubepods.slice/kubepods-poda_b.slice");
+        assert_eq!(PodCgroupNames::new("/a/", Driver::Systemd).kubepods(), "/a.slice/a-kubepods.slice");
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
             ("docker", ["/p/c", "/p/docker-c.scope"]),
         ] {
             let names = [Driver::Cgroupfs, Driver::Systemd].map(|driver| {
-                let groups = PodGroups::new("/", driver);
+                let groups = PodCgroupNames::new("/", driver);
                 groups.name_containers_as(runtime);
                 groups.container("/p", "c")
             });

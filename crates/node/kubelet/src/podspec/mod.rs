@@ -22,20 +22,20 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{name, namespace, uid};
 
-pub(crate) use container::{ContainerParts, RESOURCES, container_config};
+pub(crate) use container::{ContainerParts, RESOURCES_ANNOTATION, container_config};
 pub(crate) use dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
-pub(crate) use downward::{Downward, field, resource_field};
+pub(crate) use downward::{Downward, field_ref_value, resource_field};
 pub(crate) use env::{EnvFiles, EnvSources, environment};
 pub(crate) use expand::expand;
-pub use groups::PodGroups;
+pub use groups::PodCgroupNames;
 pub(crate) use hosts::hosts_file;
 pub(crate) use resources::{
-    NodeResources, OomScope, container_resources, cpu_shares, limit, overhead_resources, pod_limits,
-    qos_class, quantity, sandbox_resources, total_limit,
+    NodeResources, OomScope, container_limit, container_resources, cpu_shares, overhead_resources,
+    pod_limits, qos_class, quantity, sandbox_resources, total_limit,
 };
 pub(crate) use sandbox::{check_hostname_length, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};
-pub(crate) use security::{runs_as_root, security_context};
+pub(crate) use security::{security_context, verify_run_as_non_root};
 pub(crate) use swap::SwapLimit;
 
 /// A part of the spec that cannot be satisfied. Becomes `CreateContainerConfigError` and is retried.
@@ -57,7 +57,7 @@ impl ConfigError {
 pub(crate) struct ClusterFacts {
     pub domain: String,
     pub dns_servers: Vec<String>,
-    pub groups: PodGroups,
+    pub groups: PodCgroupNames,
     pub seccomp_root: String,
     /// `seccompDefault`
     pub seccomp_default: bool,

@@ -49,14 +49,14 @@ pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Opt
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
-pub fn limit(container: &Container, name: &str) -> Option<Quantity> {
+pub fn container_limit(container: &Container, name: &str) -> Option<Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref();
     quantity(limits, name).filter(|quantity| !quantity.is_zero())
 }
 
-fn request(container: &Container, name: &str) -> Option<Quantity> {
+fn container_request(container: &Container, name: &str) -> Option<Quantity> {
     let requests = container.resources.as_ref()?.requests.as_ref();
-    quantity(requests, name).or_else(|| limit(container, name))
+    quantity(requests, name).or_else(|| container_limit(container, name))
 }
 
 pub fn qos_class(pod: &Pod) -> &'static str {
@@ -73,12 +73,13 @@ pub fn pod_limits(pod: &Pod) -> Limits {
     let overhead = |name: &str, amount: fn(Quantity) -> i64| {
         quantity(spec(pod).overhead.as_ref(), name).map_or(0, amount)
     };
-    let all_have_limit = |name: &str| all_containers(pod).all(|container| limit(container, name).is_some());
+    let all_have_limit =
+        |name: &str| all_containers(pod).all(|container| container_limit(container, name).is_some());
     let cgroup_limit = |name: &str, amount: fn(Quantity) -> i64| {
         let total = match non_zero(pod_level.and_then(|pod_level| pod_level.limits.as_ref()), name) {
             Some(pod_limit) => amount(pod_limit),
             None => {
-                let peak = most_at_once(pod, |container| limit(container, name).map_or(0, amount));
+                let peak = peak_sum(pod, |container| container_limit(container, name).map_or(0, amount));
                 if peak <= 0 || !all_have_limit(name) {
                     return None;
                 }
@@ -90,11 +91,14 @@ pub fn pod_limits(pod: &Pod) -> Limits {
     let cpu_request =
         non_zero(pod_level.and_then(|pod_level| pod_level.requests.as_ref()), "cpu").map(Quantity::millis);
     let cpu_request = cpu_request.unwrap_or_else(|| {
-        most_at_once(pod, |container| request(container, "cpu").map_or(0, Quantity::millis))
+        peak_sum(pod, |container| container_request(container, "cpu").map_or(0, Quantity::millis))
     });
     Limits {
-        cpu_shares: u64::try_from(shares(cpu_request.saturating_add(overhead("cpu", Quantity::millis)))).ok(),
-        cpu_quota: cgroup_limit("cpu", Quantity::millis).map(quota),
+        cpu_shares: u64::try_from(millis_to_shares(
+            cpu_request.saturating_add(overhead("cpu", Quantity::millis)),
+        ))
+        .ok(),
+        cpu_quota: cgroup_limit("cpu", Quantity::millis).map(millis_to_quota),
         cpu_period: CFS_PERIOD,
         memory: cgroup_limit("memory", Quantity::units),
         pids: None,
@@ -103,11 +107,11 @@ pub fn pod_limits(pod: &Pod) -> Limits {
 
 /// The pod's total limit of a resource that at least one container has a limit for.
 pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
-    let peak = most_at_once(pod, |container| limit(container, name).map_or(0, Quantity::units));
+    let peak = peak_sum(pod, |container| container_limit(container, name).map_or(0, Quantity::units));
     Some(peak).filter(|peak| *peak > 0)
 }
 
-fn most_at_once(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
+fn peak_sum(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
     let mut sidecars = 0_i64;
     let mut peak = 0_i64;
     for container in spec(pod).init_containers.iter().flatten() {
@@ -130,23 +134,23 @@ pub fn container_resources(
     scope: OomScope,
 ) -> LinuxContainerResources {
     let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
-    let limit = |name: &str| limit(container, name).or_else(|| quantity(pod_level, name));
+    let limit = |name: &str| container_limit(container, name).or_else(|| quantity(pod_level, name));
     let cpu = limit("cpu").map_or(0, Quantity::millis);
     // As upstream, a container without a request is weighted by its limit, even if that is the pod's.
-    let requested = request(container, "cpu").map_or(cpu, Quantity::millis);
+    let requested = container_request(container, "cpu").map_or(cpu, Quantity::millis);
     let mut unified = BTreeMap::new();
     if scope == OomScope::Container {
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
     let mut resources = LinuxContainerResources {
-        cpu_shares: shares(requested),
+        cpu_shares: millis_to_shares(requested),
         memory_limit_in_bytes: limit("memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),
         unified,
         hugepage_limits: super::huge_pages::container_limits(pod, container, node.huge_page_sizes),
         ..cpu_limit(cpu, node)
     };
-    let memory_request = request(container, "memory").map_or(0, Quantity::units);
+    let memory_request = container_request(container, "memory").map_or(0, Quantity::units);
     node.swap.apply(pod, memory_request, node.memory_capacity, &mut resources);
     resources
 }
@@ -157,16 +161,19 @@ pub fn sandbox_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResou
     let pod_level = spec(pod).resources.as_ref();
     let total = |name: &str, amount: fn(Quantity) -> i64| {
         let own = quantity(pod_level.and_then(|resources| resources.limits.as_ref()), name);
-        own.map_or_else(|| most_at_once(pod, |container| limit(container, name).map_or(0, amount)), amount)
+        own.map_or_else(
+            || peak_sum(pod, |container| container_limit(container, name).map_or(0, amount)),
+            amount,
+        )
     };
     let cpu_request = quantity(pod_level.and_then(|resources| resources.requests.as_ref()), "cpu")
         .map_or_else(
-            || most_at_once(pod, |container| request(container, "cpu").map_or(0, Quantity::millis)),
+            || peak_sum(pod, |container| container_request(container, "cpu").map_or(0, Quantity::millis)),
             Quantity::millis,
         );
     LinuxContainerResources {
         memory_limit_in_bytes: total("memory", Quantity::units),
-        cpu_shares: shares(cpu_request),
+        cpu_shares: millis_to_shares(cpu_request),
         ..cpu_limit(total("cpu", Quantity::millis), node)
     }
 }
@@ -177,7 +184,7 @@ pub fn overhead_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerReso
     let cpu = quantity(Some(overhead), "cpu").map_or(0, Quantity::millis);
     LinuxContainerResources {
         memory_limit_in_bytes: quantity(Some(overhead), "memory").map_or(0, Quantity::units),
-        cpu_shares: shares(cpu),
+        cpu_shares: millis_to_shares(cpu),
         ..cpu_limit(cpu, node)
     }
 }
@@ -185,21 +192,21 @@ pub fn overhead_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerReso
 fn cpu_limit(millis: i64, node: &NodeResources) -> LinuxContainerResources {
     LinuxContainerResources {
         cpu_period: i64::try_from(CFS_PERIOD).expect("a small constant"),
-        cpu_quota: if millis > 0 && !node.cpu_quota_disabled { quota(millis) } else { 0 },
+        cpu_quota: if millis > 0 && !node.cpu_quota_disabled { millis_to_quota(millis) } else { 0 },
         ..LinuxContainerResources::default()
     }
 }
 
 /// The CPU weight of a request, in the unit of cgroup v1.
 pub fn cpu_shares(millis: i64) -> u64 {
-    shares(millis).unsigned_abs()
+    millis_to_shares(millis).unsigned_abs()
 }
 
-fn shares(millis: i64) -> i64 {
+fn millis_to_shares(millis: i64) -> i64 {
     (millis.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, MAX_CPU_SHARES)
 }
 
-fn quota(millis: i64) -> i64 {
+fn millis_to_quota(millis: i64) -> i64 {
     millis.saturating_mul(100).max(MIN_CFS_QUOTA)
 }
 
@@ -223,7 +230,7 @@ fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
 
 /// The memory request that a Burstable container's OOM score is computed from.
 fn protected_memory(pod: &Pod, container: &Container) -> i64 {
-    let requested = |container: &Container| request(container, "memory").map_or(0, Quantity::units);
+    let requested = |container: &Container| container_request(container, "memory").map_or(0, Quantity::units);
     let mut own = requested(container);
     // A sidecar is not killed before the containers that it serves.
     if is_sidecar(container) && init_containers(pod).iter().any(|init| init.name == container.name) {
@@ -231,8 +238,8 @@ fn protected_memory(pod: &Pod, container: &Container) -> i64 {
     }
     // What only the pod requests is shared evenly.
     let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let unassigned = quantity(pod_level, "memory")
-        .map_or(0, |total| (total.units() - most_at_once(pod, requested)).max(0));
+    let unassigned =
+        quantity(pod_level, "memory").map_or(0, |total| (total.units() - peak_sum(pod, requested)).max(0));
     let containers = i64::try_from(all_containers(pod).count()).unwrap_or(i64::MAX);
     own.saturating_add(unassigned / containers.max(1))
 }
@@ -241,6 +248,6 @@ fn protected_memory(pod: &Pod, container: &Container) -> i64 {
 mod tests {
     #[test]
     fn a_huge_cpu_limit_does_not_wrap_to_the_smallest_quota() {
-        assert_eq!(super::quota(i64::MAX / 50), i64::MAX);
+        assert_eq!(super::millis_to_quota(i64::MAX / 50), i64::MAX);
     }
 }

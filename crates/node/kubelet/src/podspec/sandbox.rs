@@ -79,11 +79,11 @@ pub fn sandbox_config(
         port_mappings: port_mappings(pod),
         labels,
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
-        linux: Some(linux(pod, cluster)),
+        linux: Some(linux_sandbox_config(pod, cluster)),
     }
 }
 
-fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
+fn linux_sandbox_config(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let context = spec(pod).security_context.clone().unwrap_or_default();
     // A privileged container needs a privileged sandbox. That includes ephemeral containers.
     let ephemeral = ephemeral_containers(pod).iter().map(|container| &container.security_context);
@@ -93,7 +93,7 @@ fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let sysctls =
         context.sysctls.iter().flatten().map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()));
     LinuxPodSandboxConfig {
-        cgroup_parent: cluster.groups.of(pod),
+        cgroup_parent: cluster.groups.pod_cgroup(pod),
         security_context: Some(LinuxSandboxSecurityContext {
             namespace_options: Some(namespaces(pod)),
             privileged,

@@ -73,7 +73,7 @@ pub(super) fn supplemental_groups_policy(pod: &Pod) -> SupplementalGroupsPolicy 
 
 /// Enforces `runAsNonRoot`. `image_user` is the image's user: a number, a name, or empty.
 /// Errors: the container would run as root, or that cannot be ruled out.
-pub fn runs_as_root(
+pub fn verify_run_as_non_root(
     pod: &Pod,
     container: &Container,
     image_uid: Option<i64>,
@@ -121,7 +121,9 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         no_new_privs: of_container.allow_privilege_escalation == Some(false),
         masked_paths: if is_unmasked { Vec::new() } else { paths(&MASKED_PATHS) },
         readonly_paths: if is_unmasked { Vec::new() } else { paths(&READ_ONLY_PATHS) },
-        seccomp: Some(seccomp(of_container.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
+        seccomp: Some(to_seccomp_profile(
+            of_container.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()),
+        )),
         apparmor_profile: apparmor.as_ref().map(app_armor_text).unwrap_or_default(),
         apparmor,
         selinux_options: selinux_options(pod, Some(container)),
@@ -146,7 +148,7 @@ pub(super) fn has_seccomp_profile(pod: &Pod, container: &Container) -> bool {
 }
 
 /// Unset is unconfined, as upstream's kubelet has it by default.
-fn seccomp(profile: Option<&SeccompProfile>) -> SecurityProfile {
+fn to_seccomp_profile(profile: Option<&SeccompProfile>) -> SecurityProfile {
     let kind = match profile.map(|profile| profile.type_.as_str()) {
         Some("RuntimeDefault") => ProfileType::RuntimeDefault,
         Some("Localhost") => ProfileType::Localhost,

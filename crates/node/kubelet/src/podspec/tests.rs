@@ -46,7 +46,7 @@ fn cluster() -> ClusterFacts {
     ClusterFacts {
         domain: "cluster.local".into(),
         dns_servers: vec!["10.43.0.10".into()],
-        groups: PodGroups::new("/", Driver::Cgroupfs),
+        groups: PodCgroupNames::new("/", Driver::Cgroupfs),
         seccomp_root: "/s".to_owned(),
         seccomp_default: false,
         oom_group: false,
@@ -94,7 +94,11 @@ fn quality_of_service_follows_requests_and_limits() {
     ];
     for (container, class, group, score, shares) in cases {
         let pod = with(&container);
-        assert_eq!((qos_class(&pod), cluster().groups.of(&pod).as_str()), (class, group), "{container}");
+        assert_eq!(
+            (qos_class(&pod), cluster().groups.pod_cgroup(&pod).as_str()),
+            (class, group),
+            "{container}"
+        );
         let found = container_resources(&pod, main(&pod), &NODE, OomScope::Process);
         assert_eq!((found.oom_score_adj, found.cpu_shares), (score, shares), "{container}");
     }
@@ -480,7 +484,7 @@ fn run_as_non_root_is_enforced() {
         ),
     ];
     for (pod, uid, user, expected) in cases {
-        let found = runs_as_root(&pod, main(&pod), uid, user).map_err(|error| error.0);
+        let found = verify_run_as_non_root(&pod, main(&pod), uid, user).map_err(|error| error.0);
         assert_eq!(found, expected.map_err(str::to_owned));
     }
 }

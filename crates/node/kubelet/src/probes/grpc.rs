@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use prost::Message as _;
 use tokio::net::TcpStream;
 
-use super::{Outcome, join, words};
+use super::{Outcome, describe_io_error, join_host_port};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
 /// The response has only a few bytes.
@@ -34,11 +34,11 @@ struct HealthCheckResponse {
 }
 
 /// Checks a service once. An empty name checks the whole server.
-pub(super) async fn grpc(host: &str, port: u16, service: &str, timeout: Duration) -> Outcome {
-    let address = join(host, port);
+pub(super) async fn check_health(host: &str, port: u16, service: &str, timeout: Duration) -> Outcome {
+    let address = join_host_port(host, port);
     let requesting = async {
         let stream = TcpStream::connect(&address).await.map_err(|error| {
-            let reason = words(&error);
+            let reason = describe_io_error(&error);
             anyhow!("error: failed to connect service at {address:?}: dial tcp {address}: connect: {reason}")
         })?;
         send_request(stream, &address, service).await
@@ -61,7 +61,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.37")
-        .body(Full::new(request(service)))
+        .body(Full::new(encode_request(service)))
         .map_err(|error| failed(&error))?;
     let response = async {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
@@ -74,7 +74,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow
             value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
         };
         match metadata("grpc-status").as_str() {
-            "0" => state(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
+            "0" => decode_status(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
             UNIMPLEMENTED => Err(anyhow!(
                 "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
                 metadata("grpc-message")
@@ -89,7 +89,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow
 }
 
 /// The request in an uncompressed gRPC frame.
-fn request(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
     let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + message.len());
     frame.put_u8(0);
@@ -99,7 +99,7 @@ fn request(service: &str) -> Bytes {
 }
 
 /// The name of the serving status in a response's frame.
-fn state(frame: &[u8]) -> Option<&'static str> {
+fn decode_status(frame: &[u8]) -> Option<&'static str> {
     let response = HealthCheckResponse::decode(frame.get(FRAME_HEADER_BYTES..)?).ok()?;
     SERVING_STATUSES.get(usize::try_from(response.status).ok()?).copied()
 }
@@ -112,15 +112,15 @@ mod tests {
 
     #[test]
     fn messages_are_as_protobuf_writes_them() {
-        assert_eq!(request("").as_ref(), [0, 0, 0, 0, 0]);
-        assert_eq!(request("ab").as_ref(), [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
-        let long = request(&"x".repeat(300));
+        assert_eq!(encode_request("").as_ref(), [0, 0, 0, 0, 0]);
+        assert_eq!(encode_request("ab").as_ref(), [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
+        let long = encode_request(&"x".repeat(300));
         assert_eq!(long[..8], [0, 0, 0, 1, 0x2f, 0x0a, 0xac, 0x02]);
-        assert_eq!(state(&[0, 0, 0, 0, 0]), Some("UNKNOWN"));
-        assert_eq!(state(&[0, 0, 0, 0, 2, 8, 1]), Some("SERVING"));
-        assert_eq!(state(&[0, 0, 0, 0, 2, 8, 2]), Some("NOT_SERVING"));
-        assert_eq!(state(&[0, 0, 0, 0, 2, 8, 9]), None);
-        assert_eq!(state(&[]), None);
+        assert_eq!(decode_status(&[0, 0, 0, 0, 0]), Some("UNKNOWN"));
+        assert_eq!(decode_status(&[0, 0, 0, 0, 2, 8, 1]), Some("SERVING"));
+        assert_eq!(decode_status(&[0, 0, 0, 0, 2, 8, 2]), Some("NOT_SERVING"));
+        assert_eq!(decode_status(&[0, 0, 0, 0, 2, 8, 9]), None);
+        assert_eq!(decode_status(&[]), None);
     }
 
     /// A server with one healthy and one unhealthy service.
@@ -154,15 +154,16 @@ mod tests {
         let port = listener.local_addr().expect("an address").port();
         let requesting = async {
             let timeout = Duration::from_secs(20);
-            assert_eq!(grpc("127.0.0.1", port, "", timeout).await, Outcome::Success);
+            assert_eq!(check_health("127.0.0.1", port, "", timeout).await, Outcome::Success);
             let message = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
-            assert_eq!(grpc("127.0.0.1", port, "x", timeout).await, Outcome::Failure(message));
+            assert_eq!(check_health("127.0.0.1", port, "x", timeout).await, Outcome::Failure(message));
         };
         tokio::select! {
             () = serve(listener) => unreachable!("it serves for ever"),
             () = requesting => {}
         }
-        let Outcome::Failure(message) = grpc("127.0.0.1", port, "", Duration::from_secs(20)).await else {
+        let Outcome::Failure(message) = check_health("127.0.0.1", port, "", Duration::from_secs(20)).await
+        else {
             panic!("nobody listens")
         };
         assert!(

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use transport::stream::Stream;
 
 use super::write_first::WriteFirst;
-use super::{Outcome, join, words};
+use super::{Outcome, describe_io_error, join_host_port};
 
 /// A response's body is read up to here, for the event.
 const MAX_BODY_BYTES: usize = 10 << 10;
@@ -114,17 +114,17 @@ impl HttpTarget {
     }
 
     fn url(&self) -> String {
-        format!("{}://{}{}", self.scheme(), join(&self.host, self.port), self.path)
+        format!("{}://{}{}", self.scheme(), join_host_port(&self.host, self.port), self.path)
     }
 
     /// The request that a `Location` header leads to; `None` if that is on another host.
     fn redirected(&self, location: &str) -> Result<Option<Self>, HttpError> {
-        let mut location = escape(location);
+        let mut location = escape_reference(location);
         if location.starts_with("//") {
             location = format!("{}:{location}", self.scheme());
         }
         if !location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':')) {
-            return Ok(Some(Self { path: resolve(&self.path, &location), ..self.clone() }));
+            return Ok(Some(Self { path: resolve_reference(&self.path, &location), ..self.clone() }));
         }
         let uri: Uri = location.parse().map_err(|cause| HttpError::InvalidLocation { location, cause })?;
         if uri.host().map(|host| host.trim_matches(['[', ']'])) != Some(self.host.as_str()) {
@@ -135,7 +135,7 @@ impl HttpTarget {
             "https" => (true, 443),
             other => return Err(HttpError::UnsupportedScheme(other.to_owned())),
         };
-        let path = absolute(uri.path_and_query().map_or("", |path| path.as_str()));
+        let path = with_leading_slash(uri.path_and_query().map_or("", |path| path.as_str()));
         let mut next = Self { tls, port: uri.port_u16().unwrap_or(default_port), path, ..self.clone() };
         // As in Go, a custom Host header is kept for relative redirects only.
         next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
@@ -151,7 +151,9 @@ fn request_target(path: &str) -> String {
     };
     if !before_query.split('%').skip(1).all(is_escape) {
         // It is no URL, so all of it is the path.
-        return absolute(&escape(&path.replace('%', "%25").replace('?', "%3F").replace('#', "%23")));
+        return with_leading_slash(&escape_reference(
+            &path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"),
+        ));
     }
     // A scheme and a host are replaced, so `http://localhost/healthz` works.
     let is_scheme = |text: &str| {
@@ -167,11 +169,11 @@ fn request_target(path: &str) -> String {
     let path = ['{', '}', '|', '^', '\\'].into_iter().fold(path.to_owned(), |path, character| {
         path.replace(character, &format!("%{:02X}", u32::from(character)))
     });
-    absolute(&escape(&(path + query)))
+    with_leading_slash(&escape_reference(&(path + query)))
 }
 
 /// Drops the fragment, and percent-encodes what cannot be in a request line.
-fn escape(reference: &str) -> String {
+fn escape_reference(reference: &str) -> String {
     let bytes = reference.bytes().take_while(|byte| *byte != b'#');
     let escaped = bytes.map(|byte| match byte {
         ..=b' ' | b'"' | b'<' | b'>' | b'`' | 0x7f.. => format!("%{byte:02X}"),
@@ -180,12 +182,12 @@ fn escape(reference: &str) -> String {
     escaped.collect()
 }
 
-fn absolute(path: &str) -> String {
+fn with_leading_slash(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
 /// Resolves a relative reference against a path (RFC 3986, section 5.2).
-fn resolve(base: &str, reference: &str) -> String {
+fn resolve_reference(base: &str, reference: &str) -> String {
     let (path, query) = reference.split_at(reference.find('?').unwrap_or(reference.len()));
     let base = base.split('?').next().unwrap_or(base);
     let merged = match path {
@@ -208,7 +210,7 @@ fn resolve(base: &str, reference: &str) -> String {
 }
 
 /// Probes once. 200 to 399 is success; a redirect that was not followed also gives a warning.
-pub(crate) async fn http(target: &HttpTarget, timeout: Duration) -> Outcome {
+pub(crate) async fn probe_http(target: &HttpTarget, timeout: Duration) -> Outcome {
     match get(target, timeout).await {
         // As upstream, this is no verdict: a slow page must not get a container killed.
         Ok(Response { is_body_late: true, .. }) => Outcome::Unknown(
@@ -229,7 +231,10 @@ pub(crate) async fn http(target: &HttpTarget, timeout: Duration) -> Outcome {
 
 /// Sends a hook's request; any status counts as success. As upstream, an HTTPS request to a plain HTTP server is repeated
 /// without TLS and without its `Authorization` header. Returns the note about that for an event.
-pub(crate) async fn reach(target: &HttpTarget, timeout: Duration) -> Result<Option<String>, GetError> {
+pub(crate) async fn send_hook_request(
+    target: &HttpTarget,
+    timeout: Duration,
+) -> Result<Option<String>, GetError> {
     let began = Instant::now();
     let error = match get(target, timeout).await {
         Ok(_) => return Ok(None),
@@ -239,7 +244,7 @@ pub(crate) async fn reach(target: &HttpTarget, timeout: Duration) -> Result<Opti
     let mut plain = HttpTarget { tls: false, ..target.clone() };
     plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
     get(&plain, timeout.saturating_sub(began.elapsed())).await.map_err(|_| error)?;
-    let address = join(&target.host, target.port);
+    let address = join_host_port(&target.host, target.port);
     Ok(Some(format!(
         "request to HTTPS lifecycle hook {address} got HTTP response, retry with HTTP succeeded"
     )))
@@ -247,12 +252,12 @@ pub(crate) async fn reach(target: &HttpTarget, timeout: Duration) -> Result<Opti
 
 async fn get(target: &HttpTarget, timeout: Duration) -> Result<Response, GetError> {
     let mut target = target.clone();
-    let response = follow(&mut target, Instant::now() + timeout).await;
+    let response = follow_redirects(&mut target, Instant::now() + timeout).await;
     response.map_err(|cause| GetError { url: target.url(), cause })
 }
 
 /// Follows redirects, leaving the last request in `target`.
-async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, HttpError> {
+async fn follow_redirects(target: &mut HttpTarget, deadline: Instant) -> Result<Response, HttpError> {
     for _ in 0..MAX_REQUESTS {
         let (response, driver) =
             timeout_at(deadline, send(target)).await.map_err(|_| HttpError::Timeout)??;
@@ -268,7 +273,7 @@ async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, 
 }
 
 async fn send(target: &HttpTarget) -> Result<(http::Response<Incoming>, Driver), HttpError> {
-    let address = join(&target.host, target.port);
+    let address = join_host_port(&target.host, target.port);
     let stream = TcpStream::connect(&address).await.map_err(|cause| HttpError::Connect { address, cause })?;
     if !target.tls {
         return send_http1(Box::new(stream), target).await;
@@ -300,7 +305,8 @@ impl HttpTarget {
             self.headers.iter().partition(|(name, _)| name.eq_ignore_ascii_case("host"));
         let request =
             others.into_iter().fold(Request::builder(), |request, (name, value)| request.header(name, value));
-        let host = hosts.first().map_or_else(|| join(&self.host, self.port), |(_, host)| host.clone());
+        let host =
+            hosts.first().map_or_else(|| join_host_port(&self.host, self.port), |(_, host)| host.clone());
         (request, host)
     }
 }
@@ -444,8 +450,9 @@ mod tests {
             port,
             "kube-lifecycle",
         );
-        let hook =
-            async { reach(&target, Duration::from_secs(600)).await.expect("reached").expect("a note") };
+        let hook = async {
+            send_hook_request(&target, Duration::from_secs(600)).await.expect("reached").expect("a note")
+        };
         let (request, note) = tokio::join!(server, hook);
         assert!(note.ends_with("retry with HTTP succeeded"), "{note}");
         assert!(request.contains("kept") && !request.contains("secret"), "{request}");
@@ -475,7 +482,7 @@ mod tests {
             for (path, expected) in cases {
                 let get = HTTPGetAction { path: Some(path.clone()), ..HTTPGetAction::default() };
                 let target = HttpTarget::of(&get, "127.0.0.1", port, "kube-probe");
-                assert_eq!(http(&target, Duration::from_secs(600)).await, expected, "{path}");
+                assert_eq!(probe_http(&target, Duration::from_secs(600)).await, expected, "{path}");
             }
         };
         tokio::select! {
@@ -518,7 +525,7 @@ mod tests {
         };
         let target = HttpTarget::of(&HTTPGetAction::default(), "127.0.0.1", port, "kube-probe");
         tokio::select! {
-            outcome = http(&target, Duration::from_secs(600)) => outcome,
+            outcome = probe_http(&target, Duration::from_secs(600)) => outcome,
             outcome = server => outcome,
         }
     }
@@ -562,7 +569,7 @@ mod tests {
         let target =
             HttpTarget::of(&serde_json::from_value(get).expect("an action"), "127.0.0.1", port, "kube-probe");
         tokio::select! {
-            outcome = http(&target, Duration::from_secs(600)) => assert_eq!(outcome, Outcome::Success),
+            outcome = probe_http(&target, Duration::from_secs(600)) => assert_eq!(outcome, Outcome::Success),
             ended = server => panic!("the connection ended: {ended:?}"),
         }
     }

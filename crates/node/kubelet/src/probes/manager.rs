@@ -13,15 +13,15 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
 use crate::events::EventRecorder;
-use crate::lifecycle::{Container, Probe, ProbeResults, RuntimePod, State, WorkerState};
+use crate::lifecycle::{ProbeKind, ProbeResults, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{is_sidecar, spec};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct ProberKey {
     container_name: String,
-    kind: Probe,
+    kind: ProbeKind,
     container_id: String,
 }
 
@@ -29,7 +29,7 @@ struct Key {
 struct DesiredProbe<'a> {
     container: &'a ContainerSpec,
     probe: &'a ProbeSpec,
-    instance: &'a Container,
+    instance: &'a RuntimeContainer,
 }
 
 /// A prober's unread results. Newer ones replace older ones.
@@ -39,7 +39,7 @@ struct ProbeUpdate {
     outcome: Option<Outcome>,
 }
 
-type PendingUpdates = Arc<Mutex<BTreeMap<Key, ProbeUpdate>>>;
+type PendingUpdates = Arc<Mutex<BTreeMap<ProberKey, ProbeUpdate>>>;
 
 pub(crate) struct ProbeManager {
     pub runtime: Arc<dyn Runtime>,
@@ -55,7 +55,7 @@ pub(crate) struct PodProbers {
     signals: Arc<Signals>,
     pending: PendingUpdates,
     tasks: JoinSet<()>,
-    running: BTreeMap<Key, AbortHandle>,
+    running: BTreeMap<ProberKey, AbortHandle>,
     /// The first pass finds the containers that ran before this kubelet. Only their probes are spread out.
     is_first_pass: bool,
 }
@@ -73,7 +73,7 @@ impl PodProbers {
     }
 
     /// Starts and stops probers as containers come and go.
-    pub fn adjust(
+    pub fn sync_probers(
         &mut self,
         worker_state: &mut WorkerState,
         pod: &Pod,
@@ -87,14 +87,18 @@ impl PodProbers {
         let mut desired_probes = BTreeMap::new();
         let sidecars = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
         for container in sidecars.chain(&spec(pod).containers) {
-            let running = runtime.newest(&container.name).filter(|instance| instance.state == State::Running);
+            let running =
+                runtime.newest_instance(&container.name).filter(|instance| instance.state == State::Running);
             let Some(instance) = running.filter(|_| !worker_state.is_starting(&container.name)) else {
                 continue;
             };
-            let started = remember(worker_state, pod, container, instance).started;
-            for (kind, probe) in probes_now(container, started, terminating) {
-                let key =
-                    Key { container_name: container.name.clone(), kind, container_id: instance.id.clone() };
+            let started = results_for_instance(worker_state, pod, container, instance).started;
+            for (kind, probe) in probes_to_run(container, started, terminating) {
+                let key = ProberKey {
+                    container_name: container.name.clone(),
+                    kind,
+                    container_id: instance.id.clone(),
+                };
                 desired_probes.insert(key, DesiredProbe { container, probe, instance });
             }
         }
@@ -109,13 +113,20 @@ impl PodProbers {
         for (key, desired) in desired_probes {
             if !self.running.contains_key(&key) {
                 let labels = ProbeLabels::new(pod, &desired.container.name, probe_type(key.kind));
-                self.start(key, desired, ip, labels, now);
+                self.start_prober(key, desired, ip, labels, now);
             }
         }
         self.is_first_pass = false;
     }
 
-    fn start(&mut self, key: Key, desired: DesiredProbe<'_>, ip: &str, labels: ProbeLabels, now: Timestamp) {
+    fn start_prober(
+        &mut self,
+        key: ProberKey,
+        desired: DesiredProbe<'_>,
+        ip: &str,
+        labels: ProbeLabels,
+        now: Timestamp,
+    ) {
         let DesiredProbe { container, probe, instance } = desired;
         let started_at = instance.started_at.unwrap_or(now);
         // A probe reads the ports, or the variables of its command.
@@ -157,7 +168,7 @@ impl PodProbers {
     /// Applies the probers' results, and records events for failures.
     pub fn apply_results(&mut self, worker_state: &mut WorkerState, pod: &Pod) {
         let updates = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
-        for (Key { container_name: name, kind, container_id }, update) in updates {
+        for (ProberKey { container_name: name, kind, container_id }, update) in updates {
             let Some(results) =
                 worker_state.containers.get_mut(&name).and_then(|record| record.probe_results.as_mut())
             else {
@@ -188,7 +199,7 @@ impl PodProbers {
     }
 }
 
-fn probe_type(kind: Probe) -> &'static str {
+fn probe_type(kind: ProbeKind) -> &'static str {
     match kind {
         Probe::Liveness => "Liveness",
         Probe::Readiness => "Readiness",
@@ -198,11 +209,11 @@ fn probe_type(kind: Probe) -> &'static str {
 
 /// A container's probe results. After a kubelet restart they are seeded from the pod's status, so that no pod drops out
 /// of its Services.
-fn remember<'a>(
+fn results_for_instance<'a>(
     worker_state: &'a mut WorkerState,
     pod: &Pod,
     container: &ContainerSpec,
-    instance: &Container,
+    instance: &RuntimeContainer,
 ) -> &'a ProbeResults {
     let record = worker_state.containers.entry(container.name.clone()).or_default();
     if record.probe_results.as_ref().is_none_or(|results| results.id != instance.id) {
@@ -224,7 +235,11 @@ fn remember<'a>(
 }
 
 /// The probes to run: only the startup probe until it succeeds, and only the readiness probe while the pod terminates.
-fn probes_now(container: &ContainerSpec, started: bool, terminating: bool) -> Vec<(Probe, &ProbeSpec)> {
+fn probes_to_run(
+    container: &ContainerSpec,
+    started: bool,
+    terminating: bool,
+) -> Vec<(ProbeKind, &ProbeSpec)> {
     let mut probes = Vec::new();
     if !started
         && !terminating

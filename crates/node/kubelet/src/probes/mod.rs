@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 
-pub(crate) use http::{HttpTarget, http, reach};
+pub(crate) use http::{HttpTarget, probe_http, send_hook_request};
 pub(crate) use manager::{PodProbers, ProbeManager};
 pub(crate) use metrics::{ProbeCounts, ProbeLabels};
 pub(crate) use prober::{Prober, Verdict};
@@ -45,7 +45,7 @@ pub(crate) struct Target {
     pub pod_ip: String,
 }
 
-pub(crate) async fn probe(
+pub(crate) async fn run_probe(
     runtime: &dyn Runtime,
     container: &Container,
     spec: &ProbeSpec,
@@ -60,32 +60,32 @@ pub(crate) async fn probe(
             Some(variable.value.clone().unwrap_or_default())
         };
         let cmd = exec.command.iter().flatten().map(|word| crate::podspec::expand(word, lookup)).collect();
-        return command(runtime, target, cmd, seconds).await;
+        return probe_exec(runtime, target, cmd, seconds).await;
     }
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {
-            Ok(port) => http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), timeout).await,
+            Ok(port) => probe_http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     if let Some(socket) = &spec.tcp_socket {
         let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.pod_ip);
         return match port_number(container, &socket.port) {
-            Ok(port) => tcp(host, port, timeout).await,
+            Ok(port) => probe_tcp(host, port, timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     if let Some(action) = &spec.grpc {
         let service = action.service.as_deref().unwrap_or_default();
         return match port_number(container, &IntOrString::Int(action.port)) {
-            Ok(port) => grpc::grpc(&target.pod_ip, port, service, timeout).await,
+            Ok(port) => grpc::check_health(&target.pod_ip, port, service, timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     Outcome::Failure("missing probe handler".to_owned())
 }
 
-async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, seconds: u64) -> Outcome {
+async fn probe_exec(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, seconds: u64) -> Outcome {
     let timeout = i64::try_from(seconds).unwrap_or(1);
     let request = ExecSyncRequest { container_id: target.container_id.clone(), cmd: cmd.clone(), timeout };
     match runtime.exec(request).await {
@@ -104,16 +104,18 @@ async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, secon
     }
 }
 
-async fn tcp(host: &str, port: u16, timeout: Duration) -> Outcome {
-    let address = join(host, port);
+async fn probe_tcp(host: &str, port: u16, timeout: Duration) -> Outcome {
+    let address = join_host_port(host, port);
     match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
         Ok(Ok(_)) => Outcome::Success,
-        Ok(Err(error)) => Outcome::Failure(format!("dial tcp {address}: connect: {}", words(&error))),
+        Ok(Err(error)) => {
+            Outcome::Failure(format!("dial tcp {address}: connect: {}", describe_io_error(&error)))
+        }
         Err(_) => Outcome::Failure(format!("dial tcp {address}: i/o timeout")),
     }
 }
 
-pub(crate) fn join(host: &str, port: u16) -> String {
+pub(crate) fn join_host_port(host: &str, port: u16) -> String {
     match host.parse::<IpAddr>() {
         Ok(IpAddr::V6(_)) => format!("[{host}]:{port}"),
         _ => format!("{host}:{port}"),
@@ -121,7 +123,7 @@ pub(crate) fn join(host: &str, port: u16) -> String {
 }
 
 /// An I/O error as Go prints it.
-pub(crate) fn words(error: &std::io::Error) -> String {
+pub(crate) fn describe_io_error(error: &std::io::Error) -> String {
     let text = error.to_string().to_lowercase();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }

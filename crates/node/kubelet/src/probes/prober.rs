@@ -5,8 +5,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Outcome, ProbeCounts, ProbeLabels, Target, probe};
-use crate::lifecycle::Probe;
+use super::{Outcome, ProbeCounts, ProbeLabels, Target, run_probe};
+use crate::lifecycle::ProbeKind;
 use crate::runtime::Runtime;
 
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
@@ -47,7 +47,7 @@ impl ThresholdCounter {
     }
 
     /// Counts one result. Returns a verdict once its threshold is reached.
-    pub fn take(&mut self, success: bool) -> Option<Verdict> {
+    pub fn record_result(&mut self, success: bool) -> Option<Verdict> {
         let verdict = if success { Verdict::Success } else { Verdict::Failure };
         if self.last == Some(verdict) {
             self.consecutive = self.consecutive.saturating_add(1);
@@ -61,7 +61,7 @@ impl ThresholdCounter {
 }
 
 pub(crate) struct Prober {
-    pub kind: Probe,
+    pub kind: ProbeKind,
     pub container: Box<Container>,
     pub spec: Box<ProbeSpec>,
     /// The origin of the ticks.
@@ -80,7 +80,7 @@ impl Prober {
     async fn probe_with_retries(&self, runtime: &dyn Runtime) -> Outcome {
         let mut attempts = 1;
         loop {
-            match probe(runtime, &self.container, &self.spec, &self.target).await {
+            match run_probe(runtime, &self.container, &self.spec, &self.target).await {
                 Outcome::Unknown(_) if attempts < MAX_ATTEMPTS => attempts += 1,
                 outcome => return outcome,
             }
@@ -92,7 +92,7 @@ impl Prober {
     pub async fn run(
         self,
         runtime: &dyn Runtime,
-        mut report: impl FnMut(Probe, Option<Verdict>, Option<Outcome>),
+        mut report: impl FnMut(ProbeKind, Option<Verdict>, Option<Outcome>),
     ) {
         let seconds = |value: Option<i32>, default| {
             Duration::from_secs(u64::try_from(value.unwrap_or(default)).unwrap_or(0))
@@ -122,8 +122,8 @@ impl Prober {
             };
             self.counts.add(&self.labels, &outcome);
             let verdict = match outcome {
-                Outcome::Success | Outcome::Warning(_) => counter.take(true),
-                Outcome::Failure(_) => counter.take(false),
+                Outcome::Success | Outcome::Warning(_) => counter.record_result(true),
+                Outcome::Failure(_) => counter.record_result(false),
                 Outcome::Unknown(_) => None,
             };
             let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
@@ -162,7 +162,7 @@ mod tests {
             ProbeSpec { success_threshold: Some(2), failure_threshold: Some(3), ..ProbeSpec::default() };
         let mut counter = ThresholdCounter::new(&spec);
         let script = [true, true, false, false, true, false, false, false, false, true, true];
-        let verdicts: Vec<_> = script.into_iter().map(|outcome| counter.take(outcome)).collect();
+        let verdicts: Vec<_> = script.into_iter().map(|outcome| counter.record_result(outcome)).collect();
         use Verdict::{Failure, Success};
         let none = None;
         let expected = [

@@ -18,7 +18,7 @@ const CHECK_INITIAL: Duration = Duration::from_secs(1);
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 /// Watches the exec processes of a container, until it is dropped or the event stream closes.
-pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(), Error> {
+pub(crate) async fn release_exited_processes(client: &cri::Client, container: &str) -> Result<(), Error> {
     let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
     let mut events = client.subscribe_containerd(SubscribeRequest { filters }).await?;
     let mut ended = FuturesUnordered::new();
@@ -27,7 +27,7 @@ pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(),
             event = events.next() => {
                 let Some(event) = event? else { return Ok(()) };
                 let is_command = |exit: &TaskExit| exit.container_id == container && exit.id != container;
-                ended.extend(event.exit().filter(is_command).map(|exit| remove(client, exit)));
+                ended.extend(event.exit().filter(is_command).map(|exit| remove_when_drained(client, exit)));
             }
             Some(removed) = ended.next() => match removed {
                 Err(error) if !error.is_not_found() => return Err(error),
@@ -39,7 +39,7 @@ pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(),
 }
 
 /// Deletes an exited process once its output pipes are closed.
-async fn remove(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
+async fn remove_when_drained(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
     let request = ProcessRequest { container_id: exit.container_id, exec_id: exit.id };
     let mut backoff = Backoff::new(CHECK_INITIAL, CHECK_MAX);
     loop {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Progress;
-use crate::runtime::{Changed, POD_UID, Runtime, StreamRequest};
+use crate::runtime::{POD_UID, Runtime, RuntimeEvent, StreamRequest};
 
 /// How a container behaves.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +63,7 @@ pub(crate) struct FakeRuntime {
     start: i64,
     tasks: TaskTracker,
     state: Arc<Mutex<State>>,
-    changes: broadcast::Sender<Changed>,
+    changes: broadcast::Sender<RuntimeEvent>,
     script: Mutex<Script>,
 }
 
@@ -194,7 +194,7 @@ impl FakeRuntime {
     }
 }
 
-fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<Changed>, id: &str, code: i32) {
+fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<RuntimeEvent>, id: &str, code: i32) {
     let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((status, _)) = state.containers.get_mut(id) else { return };
     if status.state() != ContainerState::ContainerRunning {
@@ -450,7 +450,7 @@ impl Runtime for FakeRuntime {
         &self,
         tasks: &TaskTracker,
         stop: CancellationToken,
-    ) -> Result<mpsc::Receiver<Changed>, Error> {
+    ) -> Result<mpsc::Receiver<RuntimeEvent>, Error> {
         drop(self.look()?);
         let (sender, receiver) = mpsc::channel(64);
         if self.lock().ends_streams {

@@ -22,8 +22,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::lifecycle::{Container, RuntimePod, Sandbox, State};
-use crate::podspec::RESOURCES;
+use crate::lifecycle::{RuntimeContainer, RuntimePod, Sandbox, State};
+use crate::podspec::RESOURCES_ANNOTATION;
 
 pub use self::pull_progress::Progress;
 pub(crate) use self::snapshots::snapshotter;
@@ -40,7 +40,7 @@ const UNIMPLEMENTED_TIMEOUT: Duration = Duration::from_millis(200);
 const EVENT_BUFFER: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Changed {
+pub enum RuntimeEvent {
     /// This container or sandbox exited, which the runtime's lists may show a little later.
     Exited(String),
     /// Another change, which the lists already show.
@@ -120,10 +120,10 @@ pub trait Runtime: Send + Sync {
         &self,
         tasks: &TaskTracker,
         stop: CancellationToken,
-    ) -> Result<mpsc::Receiver<Changed>, Error>;
+    ) -> Result<mpsc::Receiver<RuntimeEvent>, Error>;
 }
 
-fn by_uid(uid: Option<&str>) -> StringMap {
+fn pod_uid_selector(uid: Option<&str>) -> StringMap {
     uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect_btree()
 }
 
@@ -154,12 +154,12 @@ impl Runtime for cri::Client {
 
     async fn stop_sandbox(&self, id: &str) -> Result<(), Error> {
         let request = StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(self.stop_pod_sandbox(request).await.map(drop))
+        ignore_not_found(self.stop_pod_sandbox(request).await.map(drop))
     }
 
     async fn remove_sandbox(&self, id: &str) -> Result<(), Error> {
         let request = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(self.remove_pod_sandbox(request).await.map(drop))
+        ignore_not_found(self.remove_pod_sandbox(request).await.map(drop))
     }
 
     async fn sandbox(&self, id: &str) -> Result<PodSandboxStatus, Error> {
@@ -174,7 +174,8 @@ impl Runtime for cri::Client {
     }
 
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error> {
-        let filter = PodSandboxFilter { label_selector: by_uid(uid), ..PodSandboxFilter::default() };
+        let filter =
+            PodSandboxFilter { label_selector: pod_uid_selector(uid), ..PodSandboxFilter::default() };
         Ok(self.list_pod_sandbox(ListPodSandboxRequest { filter: Some(filter) }).await?.items)
     }
 
@@ -189,21 +190,21 @@ impl Runtime for cri::Client {
 
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error> {
         let request = StopContainerRequest { container_id: id.to_owned(), timeout: seconds };
-        gone_is_fine(cri::Client::stop_container(self, request).await.map(drop))
+        ignore_not_found(cri::Client::stop_container(self, request).await.map(drop))
     }
 
     async fn signal_container(&self, id: &str, signal: u32, timeout: Duration) -> Result<(), Error> {
-        gone_is_fine(
+        ignore_not_found(
             self.kill_task(KillTaskRequest { container_id: id.to_owned(), signal }).await.map(drop),
         )?;
         let request = ProcessRequest { container_id: id.to_owned(), exec_id: String::new() };
         let exited = tokio::time::timeout(timeout, self.wait_task(request, timeout)).await;
-        exited.map_or(Ok(()), |result| gone_is_fine(result.map(drop)))
+        exited.map_or(Ok(()), |result| ignore_not_found(result.map(drop)))
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), Error> {
         let request = RemoveContainerRequest { container_id: id.to_owned() };
-        gone_is_fine(cri::Client::remove_container(self, request).await.map(drop))
+        ignore_not_found(cri::Client::remove_container(self, request).await.map(drop))
     }
 
     async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error> {
@@ -222,7 +223,7 @@ impl Runtime for cri::Client {
     }
 
     async fn containers(&self, uid: Option<&str>) -> Result<Vec<cri::messages::Container>, Error> {
-        let filter = ContainerFilter { label_selector: by_uid(uid), ..ContainerFilter::default() };
+        let filter = ContainerFilter { label_selector: pod_uid_selector(uid), ..ContainerFilter::default() };
         Ok(self.list_containers(ListContainersRequest { filter: Some(filter) }).await?.containers)
     }
 
@@ -248,7 +249,7 @@ impl Runtime for cri::Client {
     }
 
     async fn release_commands(&self, container: &str) -> Result<(), Error> {
-        exec_cleanup::release(self, container).await
+        exec_cleanup::release_exited_processes(self, container).await
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>, Error> {
@@ -261,7 +262,7 @@ impl Runtime for cri::Client {
     }
 
     async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error> {
-        pull_progress::of(self, repository).await
+        pull_progress::query(self, repository).await
     }
 
     async fn images(&self) -> Result<Vec<Image>, Error> {
@@ -270,7 +271,7 @@ impl Runtime for cri::Client {
 
     async fn remove_image(&self, id: &str) -> Result<(), Error> {
         let image = ImageSpec { image: id.to_owned(), ..ImageSpec::default() };
-        gone_is_fine(
+        ignore_not_found(
             cri::Client::remove_image(self, RemoveImageRequest { image: Some(image) }).await.map(drop),
         )
     }
@@ -280,7 +281,7 @@ impl Runtime for cri::Client {
     }
 
     async fn remove_view(&self, key: &str) -> Result<(), Error> {
-        gone_is_fine(snapshots::remove(self, key).await)
+        ignore_not_found(snapshots::remove(self, key).await)
     }
 
     async fn wait_for_deletions(&self) -> Result<(), Error> {
@@ -288,7 +289,8 @@ impl Runtime for cri::Client {
     }
 
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error> {
-        let filter = ContainerStatsFilter { label_selector: by_uid(uid), ..ContainerStatsFilter::default() };
+        let filter =
+            ContainerStatsFilter { label_selector: pod_uid_selector(uid), ..ContainerStatsFilter::default() };
         Ok(self.list_container_stats(ListContainerStatsRequest { filter: Some(filter) }).await?.stats)
     }
 
@@ -300,20 +302,23 @@ impl Runtime for cri::Client {
         &self,
         tasks: &TaskTracker,
         stop: CancellationToken,
-    ) -> Result<mpsc::Receiver<Changed>, Error> {
+    ) -> Result<mpsc::Receiver<RuntimeEvent>, Error> {
         let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
         // containerd's own stream is preferred. It reports only exits, and 1.7 gives each CRI event to just one
         // subscriber, which may be the stream of an earlier kubelet.
         let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
         let client = self.clone();
         let request = SubscribeRequest { filters };
-        match opened(async move { client.subscribe_containerd(request).await }.boxed()).await {
+        match fail_if_rejected(async move { client.subscribe_containerd(request).await }.boxed()).await {
             // The exit of an exec process, such as a probe's, changes nothing.
-            Ok(stream) => forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Exited)),
+            Ok(stream) => {
+                forward_events(tasks, stop, stream, sender, |event| event.ended().map(Changed::Exited))
+            }
             Err(error) if error.is_unimplemented() => {
                 let client = self.clone();
-                let stream = opened(async move { client.get_container_events().await }.boxed()).await?;
-                forward(tasks, stop, stream, sender, |_| Some(Changed::Other));
+                let stream =
+                    fail_if_rejected(async move { client.get_container_events().await }.boxed()).await?;
+                forward_events(tasks, stop, stream, sender, |_| Some(Changed::Other));
             }
             Err(error) => return Err(error),
         }
@@ -321,7 +326,7 @@ impl Runtime for cri::Client {
     }
 }
 
-fn gone_is_fine(result: Result<(), Error>) -> Result<(), Error> {
+fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
@@ -332,19 +337,19 @@ type Opening<T> = BoxFuture<'static, Result<cri::Streaming<T>, Error>>;
 
 /// The stream, unless it is rejected promptly. Runtimes send the response headers with the first event, which may be
 /// hours away.
-async fn opened<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>, Error> {
+async fn fail_if_rejected<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>, Error> {
     match tokio::time::timeout(UNIMPLEMENTED_TIMEOUT, &mut stream).await {
         Ok(response) => response.map(|stream| std::future::ready(Ok(stream)).boxed()),
         Err(_) => Ok(stream),
     }
 }
 
-fn forward<T: prost::Message + Default + 'static>(
+fn forward_events<T: prost::Message + Default + 'static>(
     tasks: &TaskTracker,
     stop: CancellationToken,
     stream: Opening<T>,
-    sender: mpsc::Sender<Changed>,
-    read: fn(T) -> Option<Changed>,
+    sender: mpsc::Sender<RuntimeEvent>,
+    read: fn(T) -> Option<RuntimeEvent>,
 ) {
     tasks.spawn_boxed(async move {
         let follow = async {
@@ -363,11 +368,11 @@ fn forward<T: prost::Message + Default + 'static>(
 
 /// Reads a pod's sandboxes and containers. Those that are removed meanwhile are omitted.
 /// Errors: the runtime does not respond.
-pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Error> {
+pub async fn observe_pod(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Error> {
     let mut pod = RuntimePod::default();
     for listed in runtime.sandboxes(Some(uid)).await? {
         match runtime.sandbox(&listed.id).await {
-            Ok(status) => pod.sandboxes.push(sandbox(&status)),
+            Ok(status) => pod.sandboxes.push(to_sandbox(&status)),
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error),
         }
@@ -377,7 +382,7 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
             Ok(response) => {
                 let status = response.status.unwrap_or_default();
                 let message = termination_message::read(&status);
-                pod.containers.push(container(&status, &listed.pod_sandbox_id, message));
+                pod.containers.push(to_container(&status, &listed.pod_sandbox_id, message));
             }
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error),
@@ -387,7 +392,7 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
     Ok(pod)
 }
 
-fn sandbox(status: &PodSandboxStatus) -> Sandbox {
+fn to_sandbox(status: &PodSandboxStatus) -> Sandbox {
     let network = status.network.clone().unwrap_or_default();
     let additional_ips = network.additional_ips.into_iter().map(|ip| ip.ip);
     let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
@@ -395,7 +400,7 @@ fn sandbox(status: &PodSandboxStatus) -> Sandbox {
         id: status.id.clone(),
         ready: status.state() == PodSandboxState::SandboxReady,
         attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
-        created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+        created_at: timestamp_from_nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
         ips: std::iter::once(network.ip).chain(additional_ips).filter(|ip| !ip.is_empty()).collect(),
         host_users: options.is_some_and(|options| {
             options.userns_options.as_ref().is_none_or(|users| users.mode() != NamespaceMode::Pod)
@@ -403,12 +408,12 @@ fn sandbox(status: &PodSandboxStatus) -> Sandbox {
     }
 }
 
-fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Container {
+fn to_container(status: &ContainerStatus, sandbox: &str, message: String) -> RuntimeContainer {
     let image = status.image.as_ref().map(|image| image.image.clone()).unwrap_or_default();
     let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
     let recursive = status.mounts.iter().filter(|mount| mount.recursive_read_only);
-    Container {
+    RuntimeContainer {
         id: status.id.clone(),
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or_default(),
         sandbox: sandbox.to_owned(),
@@ -419,23 +424,26 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
             ContainerState::ContainerUnknown => State::Unknown,
         },
         restart_count: annotation(RESTART_COUNT).parse().unwrap_or(attempt),
-        created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
-        started_at: nanos(status.started_at),
-        finished_at: nanos(status.finished_at),
+        created_at: timestamp_from_nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+        started_at: timestamp_from_nanos(status.started_at),
+        finished_at: timestamp_from_nanos(status.finished_at),
         exit_code: status.exit_code,
         reason: status.reason.clone(),
         message,
         image,
         image_id: status.image_ref.clone(),
         hash: annotation(HASH),
-        resources: status.annotations.get(RESOURCES).and_then(|text| serde_json::from_str(text).ok()),
+        resources: status
+            .annotations
+            .get(RESOURCES_ANNOTATION)
+            .and_then(|text| serde_json::from_str(text).ok()),
         log_path: status.log_path.clone(),
         recursive_read_only: recursive.map(|mount| mount.container_path.clone()).collect(),
         user: status.user.clone().and_then(|user| user.linux),
     }
 }
 
-fn nanos(value: i64) -> Option<Timestamp> {
+fn timestamp_from_nanos(value: i64) -> Option<Timestamp> {
     // The CRI has zero for what has not happened yet.
     if value <= 0 {
         return None;

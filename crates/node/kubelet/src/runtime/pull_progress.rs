@@ -44,7 +44,7 @@ struct Layer {
 
 impl Manifest {
     fn is_under_way(&self, ingests: &[Ingest]) -> bool {
-        self.layers.iter().any(|layer| ingests.iter().any(|ingest| is_of(ingest, layer)))
+        self.layers.iter().any(|layer| ingests.iter().any(|ingest| is_ingest_of(ingest, layer)))
     }
 
     fn progress(&self, stored: &[ContentInfo], ingests: &[Ingest]) -> Progress {
@@ -52,26 +52,26 @@ impl Manifest {
             if stored.iter().any(|info| info.digest == layer.digest) {
                 return layer.size;
             }
-            let ingest = ingests.iter().find(|ingest| is_of(ingest, layer));
+            let ingest = ingests.iter().find(|ingest| is_ingest_of(ingest, layer));
             ingest.and_then(|ingest| u64::try_from(ingest.offset).ok()).unwrap_or(0).min(layer.size)
         });
         Progress { downloaded: downloaded.sum(), total: self.layers.iter().map(|layer| layer.size).sum() }
     }
 }
 
-fn is_of(ingest: &Ingest, layer: &Layer) -> bool {
+fn is_ingest_of(ingest: &Ingest, layer: &Layer) -> bool {
     ingest.r#ref.ends_with(&layer.digest)
 }
 
 /// A registry's name without its port, as containerd records it.
-fn host(registry: &str) -> &str {
+fn registry_host(registry: &str) -> &str {
     let port = registry.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     port.map_or(registry, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// The progress of the pull from a repository such as `docker.io/library/nginx`; `None` if it is unknown or no layer is
 /// being fetched.
-pub(crate) async fn of(client: &cri::Client, repository: &str) -> Result<Option<Progress>, Error> {
+pub(crate) async fn query(client: &cri::Client, repository: &str) -> Result<Option<Progress>, Error> {
     let Some((registry, path)) = repository.split_once('/') else { return Ok(None) };
     let ingests = match client.list_ingests(ListIngestsRequest::default()).await {
         Err(error) if error.is_unimplemented() => return Ok(None),
@@ -80,7 +80,7 @@ pub(crate) async fn of(client: &cri::Client, repository: &str) -> Result<Option<
     if ingests.is_empty() {
         return Ok(None);
     }
-    let source = format!("{SOURCE_LABEL_PREFIX}{}", host(registry));
+    let source = format!("{SOURCE_LABEL_PREFIX}{}", registry_host(registry));
     let found = client.list_content(vec![format!("labels.\"{source}\"")]).await?;
     let is_from_repository = |info: &ContentInfo| {
         info.labels.get(&source).is_some_and(|paths| paths.split(',').any(|stored| stored == path))
@@ -112,7 +112,7 @@ mod tests {
             ("[::1]:5000", "::1"),
             ("[::1]", "::1"),
         ] {
-            assert_eq!(host(registry), noted);
+            assert_eq!(registry_host(registry), noted);
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) async fn view(
     let existing = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
     let response = match client.snapshot_mounts(existing).await {
         Err(error) if error.is_not_found() => {
-            let parent = chain(client, image).await?;
+            let parent = chain_id(client, image).await?;
             let labels = [(GC_ROOT_LABEL.to_owned(), "kubelet".to_owned())].into();
             client
                 .view_snapshot(ViewSnapshotRequest { snapshotter, key: key.to_owned(), parent, labels })
@@ -32,7 +32,7 @@ pub(crate) async fn view(
         }
         other => other?,
     };
-    layers(&response.mounts).map(Some)
+    layer_directories(&response.mounts).map(Some)
 }
 
 pub(crate) async fn remove(client: &cri::Client, key: &str) -> Result<(), Error> {
@@ -66,7 +66,7 @@ pub(crate) fn snapshotter(filesystems: ImageFsInfoResponse) -> Option<String> {
 }
 
 /// The name of the snapshot that has all of an image's layers.
-async fn chain(client: &cri::Client, image: &str) -> Result<String, Error> {
+async fn chain_id(client: &cri::Client, image: &str) -> Result<String, Error> {
     let spec = ImageSpec { image: image.to_owned(), ..ImageSpec::default() };
     let response = client.image_status(ImageStatusRequest { image: Some(spec), verbose: true }).await?;
     let info =
@@ -75,7 +75,7 @@ async fn chain(client: &cri::Client, image: &str) -> Result<String, Error> {
     chain.ok_or_else(|| Error::NotFound(format!("layers of image {image}")))
 }
 
-fn layers(mounts: &[SnapshotMount]) -> Result<Vec<PathBuf>, Error> {
+fn layer_directories(mounts: &[SnapshotMount]) -> Result<Vec<PathBuf>, Error> {
     let [mount] = mounts else {
         return Err(Error::Unimplemented(format!("an image snapshot with {} mounts", mounts.len())));
     };
@@ -99,7 +99,7 @@ mod tests {
             options: options.iter().map(|option| (*option).to_owned()).collect(),
         };
         let read = |mounts: &[SnapshotMount]| {
-            layers(mounts)
+            layer_directories(mounts)
                 .map(|layers| layers.iter().map(|layer| layer.display().to_string()).collect::<Vec<_>>())
         };
         assert_eq!(read(&[mount("bind", "/s/1/fs", &["ro", "rbind"])]).expect("one layer"), ["/s/1/fs"]);

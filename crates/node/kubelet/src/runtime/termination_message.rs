@@ -21,10 +21,11 @@ pub(crate) fn read(status: &ContainerStatus) -> String {
     }
     let path = status.annotations.get(PATH_ANNOTATION).map(String::as_str).unwrap_or_default();
     let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
-    let mut message = mount.map(|mount| tail(Path::new(&mount.host_path), FILE_BYTES)).unwrap_or_default();
+    let mut message =
+        mount.map(|mount| read_tail(Path::new(&mount.host_path), FILE_BYTES)).unwrap_or_default();
     let policy = status.annotations.get(POLICY_ANNOTATION).map(String::as_str);
     if message.is_empty() && policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
-        let log = crate::log_reader::plain(&tail(Path::new(&status.log_path), LOG_WINDOW));
+        let log = crate::log_reader::strip_prefixes(&read_tail(Path::new(&status.log_path), LOG_WINDOW));
         let length: usize = log.split_inclusive('\n').rev().take(LOG_LINES).map(str::len).sum();
         message = log[log.ceil_char_boundary(log.len() - length.min(LOG_BYTES))..].to_owned();
     }
@@ -33,7 +34,7 @@ pub(crate) fn read(status: &ContainerStatus) -> String {
 }
 
 /// The last `limit` bytes of a file; nothing when it cannot be read.
-fn tail(path: &Path, limit: usize) -> String {
+fn read_tail(path: &Path, limit: usize) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(path)?;
         let length = file.metadata()?.len();

@@ -27,8 +27,8 @@ impl RuntimeManager {
     }
 
     async fn try_limit_bandwidth(&self, pod: &Pod, sandbox: &str) -> anyhow::Result<()> {
-        let ingress = rate(pod, INGRESS)?;
-        let egress = rate(pod, EGRESS)?;
+        let ingress = annotated_rate(pod, INGRESS)?;
+        let egress = annotated_rate(pod, EGRESS)?;
         if ingress.is_none() && egress.is_none() {
             return Ok(());
         }
@@ -46,10 +46,10 @@ impl RuntimeManager {
         let (host_interface, namespace) =
             info.get("info").and_then(|info| veth_pair(info)).context("the pod has no veth pair")?;
         if let Some(rate) = ingress {
-            shape(Command::new("tc"), &host_interface, rate).await?;
+            install_token_bucket(Command::new("tc"), &host_interface, rate).await?;
         }
         if let Some(rate) = egress {
-            shape(
+            install_token_bucket(
                 Command::new("nsenter").args([format!("--net={namespace}").as_str(), "tc"]),
                 POD_INTERFACE,
                 rate,
@@ -61,7 +61,7 @@ impl RuntimeManager {
 }
 
 /// Bits per second.
-fn rate(pod: &Pod, key: &str) -> anyhow::Result<Option<i64>> {
+fn annotated_rate(pod: &Pod, key: &str) -> anyhow::Result<Option<i64>> {
     let Some(text) = pod.metadata.annotations.as_ref().and_then(|all| all.get(key)) else { return Ok(None) };
     match Quantity::parse(text).map(Quantity::units) {
         Ok(rate @ 1000..=1_000_000_000_000_000) => Ok(Some(rate)),
@@ -77,7 +77,7 @@ fn veth_pair(info: &str) -> Option<(String, String)> {
     Some((host.clone(), interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned()))
 }
 
-async fn shape(tc: Command, interface: &str, rate: i64) -> anyhow::Result<()> {
+async fn install_token_bucket(tc: Command, interface: &str, rate: i64) -> anyhow::Result<()> {
     // 100 ms of traffic. The bucket must hold a jumbo frame, and the queue two segmentation offload batches.
     let burst = (rate / 80).clamp(16 << 10, 1 << 30);
     let bucket = format!("root tbf rate {rate}bit burst {burst} limit {}", burst.max(128 << 10));

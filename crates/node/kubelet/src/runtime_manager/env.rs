@@ -6,9 +6,9 @@ use std::sync::Arc;
 use api_client::informer::Informer;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
 
-use super::Start;
+use super::StartRequest;
 use crate::node_info::NodeInfo;
-use crate::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, mentioned};
+use crate::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, referenced_objects};
 use crate::paths::Paths;
 use crate::pod::{is_mirror, namespace, uid};
 use crate::podspec::{ConfigError, EnvSources, environment};
@@ -33,7 +33,7 @@ impl EnvResolver {
         &self,
         pod: &Pod,
         container: &Container,
-        start: &Start,
+        start: &StartRequest,
     ) -> Result<Vec<(String, String)>, ConfigError> {
         match self.fresh_env(pod, container, &start.pod_ips).await {
             Ok(env) => Ok(env),
@@ -58,7 +58,7 @@ impl EnvResolver {
         let pod_namespace = namespace(pod);
         let mut config_maps: BTreeMap<String, Arc<ConfigMap>> = BTreeMap::new();
         let mut secrets: BTreeMap<String, Arc<Secret>> = BTreeMap::new();
-        for reference in of_environment(pod, container) {
+        for reference in objects_in_environment(pod, container) {
             match &reference {
                 ObjectRef::ConfigMap(name) => match self.objects.config_map(pod_namespace, name).await {
                     Cached::Found(object) => {
@@ -108,8 +108,8 @@ impl EnvResolver {
     }
 }
 
-fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
+fn objects_in_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
     let single_container =
         k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };
-    mentioned(&Pod { metadata: pod.metadata.clone(), spec: Some(single_container), status: None })
+    referenced_objects(&Pod { metadata: pod.metadata.clone(), spec: Some(single_container), status: None })
 }

@@ -7,7 +7,7 @@ use cri::messages::ExecSyncRequest;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 
 use crate::pod::full_name;
-use crate::probes::{HttpTarget, port_number, reach};
+use crate::probes::{HttpTarget, port_number, send_hook_request};
 use crate::runtime::Runtime;
 
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ pub(crate) async fn run(
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port).map_err(HookError::without_output)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
-        return reach(&target, timeout).await.map_err(HookError::without_output);
+        return send_hook_request(&target, timeout).await.map_err(HookError::without_output);
     }
     if let Some(sleep_action) = &hook.sleep {
         let duration = Duration::from_secs(u64::try_from(sleep_action.seconds).unwrap_or(0));

@@ -13,7 +13,7 @@ use crate::runtime::Runtime;
 
 /// The minimum grace period after the preStop hook, in seconds.
 const MIN_STOP_SECONDS: i64 = 2;
-pub(crate) struct Kill {
+pub(crate) struct KillRequest {
     pub name: String,
     pub id: String,
     pub grace: Duration,
@@ -25,22 +25,22 @@ pub(crate) struct Kill {
 
 impl RuntimeManager {
     /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
-    pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> anyhow::Result<()> {
-        let Kill { name, id, grace, is_already_stopping, .. } = kill;
+    pub async fn kill_container(&self, pod: &Pod, kill: &KillRequest, pod_ip: &str) -> anyhow::Result<()> {
+        let KillRequest { name, id, grace, is_already_stopping, .. } = kill;
         let started_at = Instant::now();
         if !is_already_stopping {
-            self.announce_stop(pod, kill, pod_ip).await;
+            self.begin_termination(pod, kill, pod_ip).await;
         }
         let grace_left = grace.saturating_sub(started_at.elapsed());
         // The CRI takes whole seconds, so round up.
         let whole_seconds = i64::try_from(grace_left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
         let seconds = whole_seconds.max(MIN_STOP_SECONDS);
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
-        Ok(stop(self.runtime.as_ref(), id, signal, seconds).await?)
+        Ok(stop_with_signal(self.runtime.as_ref(), id, signal, seconds).await?)
     }
 
     /// Records the `Killing` event and runs the preStop hook.
-    pub async fn announce_stop(&self, pod: &Pod, kill: &Kill, pod_ip: &str) {
+    pub async fn begin_termination(&self, pod: &Pod, kill: &KillRequest, pod_ip: &str) {
         self.events.container_event(pod, &kill.name, EventType::Normal, "Killing", &kill.message);
         let Some(container) = find_container(pod, &kill.name) else { return };
         let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
@@ -66,7 +66,7 @@ impl RuntimeManager {
 }
 
 /// Stops a container with `signal` instead of its image's, and with SIGKILL after `seconds`.
-async fn stop(
+async fn stop_with_signal(
     runtime: &dyn Runtime,
     id: &str,
     signal: Option<StopSignal>,

@@ -34,12 +34,12 @@ pub(crate) struct UserNamespaceCounts {
 impl UserNamespaceCounts {
     /// Counts an attempt to create the pod's sandbox.
     pub fn count_start(&self, pod: &Pod) {
-        count(&self.started, pod);
+        count_if_user_namespaced(&self.started, pod);
     }
 
     /// Counts a failure to create the pod's sandbox or to start one of its containers.
     pub fn count_error(&self, pod: &Pod) {
-        count(&self.errors, pod);
+        count_if_user_namespaced(&self.errors, pod);
     }
 
     pub fn write(&self, page: &mut Page) {
@@ -52,7 +52,7 @@ impl UserNamespaceCounts {
     }
 }
 
-fn count(counter: &AtomicU64, pod: &Pod) {
+fn count_if_user_namespaced(counter: &AtomicU64, pod: &Pod) {
     if spec(pod).host_users == Some(false) {
         counter.fetch_add(1, Ordering::Relaxed);
     }

@@ -28,7 +28,7 @@ use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
-use crate::lifecycle::Container;
+use crate::lifecycle::RuntimeContainer;
 use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
@@ -44,10 +44,10 @@ use crate::volumes::{VolumeManager, termination_file};
 use crate::{files, log_rotation};
 
 pub(crate) use self::env::EnvResolver;
-pub(crate) use self::kill::Kill;
+pub(crate) use self::kill::KillRequest;
 pub(crate) use self::metrics::UserNamespaceCounts;
-pub(crate) use self::resize::{AppliedResize, Resize, ResizedContainer};
-pub(crate) use self::start::{Start, TargetContainer};
+pub(crate) use self::resize::{AppliedResize, ResizeRequest, ResizedContainer};
+pub(crate) use self::start::{StartRequest, TargetContainer};
 pub(crate) use self::start_guard::StartGuard;
 
 /// Carries out the decisions of pod workers in the container runtime.
@@ -161,10 +161,10 @@ impl RuntimeManager {
     }
 
     /// Removes containers with their logs and termination messages, then sandboxes.
-    pub async fn collect(
+    pub async fn remove_dead(
         &self,
         pod: &Pod,
-        containers: &[Container],
+        containers: &[RuntimeContainer],
         sandboxes: &[String],
     ) -> anyhow::Result<()> {
         let file_error = |path: &Path, error: std::io::Error| anyhow!("{}: {error}", path.display());

@@ -6,14 +6,14 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use small_code::StableSort;
 
 use super::RuntimeManager;
-use crate::lifecycle::Container;
-use crate::lifecycle::resize::meanwhile;
+use crate::lifecycle::RuntimeContainer;
+use crate::lifecycle::resize::limits_during_resize;
 use crate::pod::find_container;
 use crate::podspec::{container_resources, pod_limits};
 
-pub(crate) struct Resize {
+pub(crate) struct ResizeRequest {
     /// The containers whose resources differ from the granted ones.
-    pub containers: Vec<Container>,
+    pub containers: Vec<RuntimeContainer>,
     /// The current limits of the pod's cgroup.
     pub before: Limits,
 }
@@ -33,11 +33,11 @@ pub(crate) struct AppliedResize {
 impl RuntimeManager {
     /// Applies the granted resources, smallest container first, and returns them with the pod's new limits. Meanwhile
     /// the pod's cgroup allows both the old and the new.
-    pub async fn resize(&self, pod: &Pod, resize: Resize) -> anyhow::Result<AppliedResize> {
+    pub async fn resize(&self, pod: &Pod, resize: ResizeRequest) -> anyhow::Result<AppliedResize> {
         let after = pod_limits(pod);
 
         let mut updates = Vec::new();
-        for Container { name, id, .. } in resize.containers {
+        for RuntimeContainer { name, id, .. } in resize.containers {
             let Some(container) = find_container(pod, &name) else { continue };
             let mut cri_resources =
                 container_resources(pod, &container, &self.node.resources, self.node.cluster.oom_scope());
@@ -56,7 +56,7 @@ impl RuntimeManager {
         updates.stable_sort_by_key(|(_, cri_resources)| {
             (cri_resources.memory_limit_in_bytes, cri_resources.cpu_quota)
         });
-        self.cgroups.apply(pod, meanwhile(&resize.before, &after)).await?;
+        self.cgroups.apply(pod, limits_during_resize(&resize.before, &after)).await?;
         let mut containers = Vec::new();
         for (container, cri_resources) in updates {
             self.runtime.update_container(&container.id, cri_resources).await?;

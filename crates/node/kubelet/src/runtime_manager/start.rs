@@ -7,17 +7,17 @@ use api_client::events::EventType;
 use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::{Kill, RuntimeManager, StartGuard, hooks, masked_paths};
+use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::log_links;
 use crate::pod::find_container;
-use crate::podspec::{ConfigError, ContainerParts, container_config, runs_as_root, stop_signal};
+use crate::podspec::{ConfigError, ContainerParts, container_config, stop_signal, verify_run_as_non_root};
 use crate::volumes::MountParts;
 
 const POST_START_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub(crate) struct Start {
+pub(crate) struct StartRequest {
     pub name: String,
     pub sandbox: String,
     /// The number of earlier sandboxes.
@@ -46,7 +46,7 @@ impl TargetContainer {
 }
 
 impl RuntimeManager {
-    pub async fn start(&self, pod: &Pod, start: &Start) -> Result<(), Waiting> {
+    pub async fn start_container(&self, pod: &Pod, start: &StartRequest) -> Result<(), Waiting> {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
         super::metrics::count_container_start(pod, &start.name, &result);
@@ -63,7 +63,7 @@ impl RuntimeManager {
         result
     }
 
-    async fn try_start(&self, pod: &Pod, container: &Container, start: &Start) -> Result<(), Waiting> {
+    async fn try_start(&self, pod: &Pod, container: &Container, start: &StartRequest) -> Result<(), Waiting> {
         if let Some(gate) = &self.network_gate {
             gate.wait(pod, &start.pod_ips)
                 .await
@@ -74,12 +74,12 @@ impl RuntimeManager {
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;
 
-        let runtime_image_mounts = self.volumes.provide_images(pod, container, &sandbox).await?;
+        let runtime_image_mounts = self.volumes.set_up_image_volumes(pod, container, &sandbox).await?;
         if !runtime_image_mounts.is_empty() && self.node.facts.runtime_name == "docker" {
             let message = "ImageVolumeMountFailed: Docker does not support image volumes";
             return Err(Waiting::new("CreateContainerError", message));
         }
-        let image = self.images.ensure(pod, &ImageRequest::of(container), &sandbox).await?;
+        let image = self.images.ensure_image(pod, &ImageRequest::of(container), &sandbox).await?;
         let isolation = self.isolation.resolve(pod, Some(container)).await;
         let isolation = isolation.map_err(|error| config_error(ConfigError::caused_by(error)))?;
         isolation.apply_to_sandbox(&mut sandbox);
@@ -112,7 +112,7 @@ impl RuntimeManager {
         config.devices.extend(self.volumes.container_devices(pod, container).map_err(config_error)?);
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);
-        default_user(&mut config, &image);
+        apply_image_user(&mut config, &image);
         mask_machine_paths(&mut config).map_err(config_error)?;
         let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
         self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(config_error)?;
@@ -131,7 +131,7 @@ impl RuntimeManager {
         &self,
         pod: &Pod,
         container: &Container,
-        start: &Start,
+        start: &StartRequest,
         request: CreateContainerRequest,
         log: &Path,
     ) -> Result<(), Waiting> {
@@ -176,7 +176,7 @@ impl RuntimeManager {
         pod: &Pod,
         container: &Container,
         id: &str,
-        start: &Start,
+        start: &StartRequest,
     ) -> Result<(), Waiting> {
         let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref())
         else {
@@ -192,14 +192,14 @@ impl RuntimeManager {
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
-        let kill_request = Kill {
+        let kill_request = KillRequest {
             name: container.name.clone(),
             id: id.to_owned(),
             grace: crate::pod::grace_period(pod),
             message: "FailedPostStartHook".to_owned(),
             is_already_stopping: false,
         };
-        self.kill(pod, &kill_request, pod_ip)
+        self.kill_container(pod, &kill_request, pod_ip)
             .await
             .map_err(|error| Waiting::new("PostStartHookError", error.to_string()))?;
         Err(Waiting::new("PostStartHookError", error.describe(pod, container, hook)))
@@ -225,12 +225,12 @@ impl RuntimeManager {
 
 fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), ConfigError> {
     let uid = image.uid.map(|uid| uid.value);
-    runs_as_root(pod, container, uid, &image.username)
+    verify_run_as_non_root(pod, container, uid, &image.username)
 }
 
 /// Upstream always names the user, so the runtime runs the one that `runAsNonRoot` was checked against. Runtimes also refuse
 /// `runAsGroup` without a user.
-fn default_user(config: &mut ContainerConfig, image: &Image) {
+fn apply_image_user(config: &mut ContainerConfig, image: &Image) {
     let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
     if context.run_as_user.is_none() {
         context.run_as_user = image.uid.or(image.username.is_empty().then_some(Int64Value { value: 0 }));

@@ -70,16 +70,16 @@ impl Authorizer {
     ) -> Result<(), ErrorResponse> {
         let user = match certificate_user {
             Some(user) => user.clone(),
-            None => self.owner(headers).await?,
+            None => self.authenticate_token(headers).await?,
         };
         let name = user.username.clone().unwrap_or_default();
         if certificate_user.is_some() && self.trusted.contains(&name) {
             return Ok(());
         }
-        let verb = verb(method);
+        let verb = api_verb(method);
         let subresources = subresources(path);
         for subresource in subresources {
-            match self.may(&user, verb, subresource).await {
+            match self.review_access(&user, verb, subresource).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => {
@@ -98,7 +98,7 @@ impl Authorizer {
         Err((StatusCode::FORBIDDEN, message))
     }
 
-    async fn owner(&self, headers: &HeaderMap) -> Result<UserInfo, ErrorResponse> {
+    async fn authenticate_token(&self, headers: &HeaderMap) -> Result<UserInfo, ErrorResponse> {
         let unauthorized = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
         let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
         let (scheme, token) = header.and_then(|header| header.split_once(' ')).ok_or_else(unauthorized)?;
@@ -126,7 +126,7 @@ impl Authorizer {
         user.ok_or_else(unauthorized)
     }
 
-    async fn may(&self, user: &UserInfo, verb: &str, subresource: &str) -> anyhow::Result<bool> {
+    async fn review_access(&self, user: &UserInfo, verb: &str, subresource: &str) -> anyhow::Result<bool> {
         let user_text = serde_json::to_string(user)?;
         let key = format!("{verb} {subresource} {user_text}");
         if let Some(cached) = self.access_reviews.get(&key) {
@@ -147,7 +147,7 @@ impl Authorizer {
     }
 }
 
-fn verb(method: &Method) -> &'static str {
+fn api_verb(method: &Method) -> &'static str {
     match *method {
         Method::POST => "create",
         Method::PUT => "update",

@@ -21,7 +21,7 @@ pub(super) async fn expired(activity: &Notify, timeout: Option<Duration>) {
 }
 
 impl<T> Observed<'_, T> {
-    fn note<R>(&self, outcome: Poll<R>) -> Poll<R> {
+    fn report_activity<R>(&self, outcome: Poll<R>) -> Poll<R> {
         if outcome.is_ready() {
             self.activity.notify_one();
         }
@@ -36,7 +36,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Observed<'_, T> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let outcome = Pin::new(&mut self.connection).poll_read(context, buffer);
-        self.note(outcome)
+        self.report_activity(outcome)
     }
 }
 
@@ -47,7 +47,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Observed<'_, T> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.connection).poll_write(context, bytes);
-        self.note(outcome)
+        self.report_activity(outcome)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

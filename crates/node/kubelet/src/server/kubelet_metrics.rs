@@ -16,23 +16,23 @@ pub(super) async fn page(server: &ServerState) -> String {
     page.family("kubelet_node_config_error", Kind::Gauge, help).add(&[], 0.0, None);
     let help = "[ALPHA] The node's name. The count is always 1.";
     page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", server.stats.node())], 1.0, None);
-    running(server, &mut page);
+    write_running_counts(server, &mut page);
     server.evictions.write(&mut page);
     server.user_namespaced.write(&mut page);
     let mut pods = server.pods.list().into_iter();
     // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
         match server.stats.disks().await {
-            Ok(disks) => volumes(server, &disks, &mut page),
+            Ok(disks) => write_volume_stats(server, &disks, &mut page),
             Err(error) => tracing::warn!(%error, "volume metrics are omitted"),
         }
     }
     page.text()
 }
 
-fn running(server: &ServerState, page: &mut Page) {
+fn write_running_counts(server: &ServerState, page: &mut Page) {
     let runtime_pods = server.workers.all_observed();
-    let pods = runtime_pods.iter().filter(|pod| pod.active().is_some()).count();
+    let pods = runtime_pods.iter().filter(|pod| pod.ready_sandbox().is_some()).count();
     let help = "[BETA] Number of pods that have a running pod sandbox";
     page.family("kubelet_running_pods", Kind::Gauge, help).add(&[], pods as f64, None);
     let help = "[BETA] Number of containers currently running";
@@ -90,7 +90,7 @@ const VOLUMES: [VolumeGauge; 6] = [
     },
 ];
 
-fn volumes(server: &ServerState, disks: &Disks, page: &mut Page) {
+fn write_volume_stats(server: &ServerState, disks: &Disks, page: &mut Page) {
     let pods = server.pods.list();
     for VolumeGauge { name, help, value } in VOLUMES {
         let family = page.family(name, Kind::Gauge, help);

@@ -94,7 +94,7 @@ impl ServerState {
     /// The API's pods, and the static pods that have no mirror pod. Those matter most when they are what serves the API.
     fn all_pods(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.pods.list();
-        let mut unmirrored = self.workers.active();
+        let mut unmirrored = self.workers.active_pods();
         unmirrored.retain(|pod| is_mirror(pod) && self.pods.get(&ObjectKey::of(pod.as_ref())).is_none());
         pods.extend(unmirrored);
         pods
@@ -130,15 +130,15 @@ pub(crate) async fn bind(
 
 fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<TlsAcceptor>> {
     let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
-        return acceptor(&tls, &options).map(Reloading::fixed);
+        return build_acceptor(&tls, &options).map(Reloading::fixed);
     };
     Reloading::from_files([path.clone()], move || {
         let client_ca = std::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
-        acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
+        build_acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
     })
 }
 
-fn acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor> {
+fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor> {
     let authorities: Vec<_> = CertificateDer::pem_slice_iter(&tls.client_ca).collect::<Result<_, _>>()?;
     let mut roots = RootCertStore::empty();
     for authority in authorities {
@@ -159,7 +159,7 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, _, slot) = limit.accept(&listener).await;
-        let serving = connection(stream, acceptor.get(), server.clone(), slot.handle());
+        let serving = serve_connection(stream, acceptor.get(), server.clone(), slot.handle());
         server
             .context
             .tasks
@@ -167,7 +167,12 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
     }
 }
 
-async fn connection(stream: TcpStream, acceptor: TlsAcceptor, server: ServerState, handle: ConnectionHandle) {
+async fn serve_connection(
+    stream: TcpStream,
+    acceptor: TlsAcceptor,
+    server: ServerState,
+    handle: ConnectionHandle,
+) {
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
@@ -179,12 +184,12 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, server: ServerStat
         let server = server.clone();
         let client = client.clone();
         let handle = handle.clone();
-        Box::pin(async move { reply(&server, client.as_deref(), &handle, request).await })
+        Box::pin(async move { handle_request(&server, client.as_deref(), &handle, request).await })
     });
     http_connection::serve(Box::new(stream), HANDSHAKE_TIMEOUT, handler).await;
 }
 
-fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
+fn text_response(status: StatusCode, message: impl Into<String>) -> Response<Body> {
     let mut message = message.into();
     if status != StatusCode::OK {
         message.push('\n');
@@ -198,7 +203,7 @@ fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
 }
 
 /// Handles one request. `client` is the subject of the connection's certificate.
-async fn reply(
+async fn handle_request(
     server: &ServerState,
     client: Option<&UserInfo>,
     connection: &ConnectionHandle,
@@ -210,27 +215,29 @@ async fn reply(
     if let Err((status, message)) =
         server.access.check(client, request.headers(), request.method(), &path).await
     {
-        return text(status, message);
+        return text_response(status, message);
     }
     connection.authenticate(client.and_then(|user| user.username.as_deref()).unwrap_or_default());
     if let Some(message) = server.endpoints.disabled_message(&path) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, message);
+        return text_response(StatusCode::METHOD_NOT_ALLOWED, message);
     }
     if let Some(target) = streams::StreamTarget::of(&path) {
         return streams::serve(server, target, request).await;
     }
     let query = request.uri().query().unwrap_or_default();
-    let Some(page) = Page::of(&path) else { return text(StatusCode::NOT_FOUND, "404 page not found") };
+    let Some(page) = Page::of(&path) else {
+        return text_response(StatusCode::NOT_FOUND, "404 page not found");
+    };
     if request.method() != Method::GET {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
+        return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
-    let response = pages::reply(server, &page, query).await;
-    response.unwrap_or_else(|(status, message)| text(status, message))
+    let response = pages::serve(server, &page, query).await;
+    response.unwrap_or_else(|(status, message)| text_response(status, message))
 }
 
 type ErrorResponse = (StatusCode, String);
 
-fn log(
+fn serve_container_log(
     server: &ServerState,
     namespace: &str,
     pod_name: &str,
@@ -247,7 +254,7 @@ fn log(
             format!("container {container:?} not found in pod {pod_name:?}"),
         ));
     }
-    let (path, log_source) = subject(server, &pod, container, options.previous).map_err(bad_request)?;
+    let (path, log_source) = find_log(server, &pod, container, options.previous).map_err(bad_request)?;
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = server.context.shutdown.clone();
     server.context.tasks.spawn_boxed(async move {
@@ -264,12 +271,12 @@ fn log(
         let part = receiver.recv().await?;
         Some((part.map(Frame::data), receiver))
     });
-    let mut response = text(StatusCode::OK, "");
+    let mut response = text_response(StatusCode::OK, "");
     *response.body_mut() = BodyExt::boxed_unsync(StreamBody::new(frames));
     Ok(response)
 }
 
-fn subject(
+fn find_log(
     server: &ServerState,
     pod: &Pod,
     container: &str,
@@ -292,11 +299,11 @@ fn subject(
     let observed = server.workers.observed(pod).ok_or_else(not_started)?;
     let runtime_pod = observed.borrow().clone();
     // For a container that is waiting to restart, the exited instance is the previous one.
-    let last_id = last_ended(pod, container);
+    let last_id = last_terminated_id(pod, container);
     let last_terminated =
         last_id.and_then(|id| runtime_pod.containers.iter().find(|instance| id.ends_with(&instance.id)));
-    let previous_instance = || last_terminated.or_else(|| runtime_pod.named(container).nth(1));
-    let requested = if previous { previous_instance() } else { runtime_pod.newest(container) };
+    let previous_instance = || last_terminated.or_else(|| runtime_pod.instances_of(container).nth(1));
+    let requested = if previous { previous_instance() } else { runtime_pod.newest_instance(container) };
     let instance = match requested {
         Some(instance) => instance,
         None if previous => {
@@ -310,7 +317,7 @@ fn subject(
     Ok((PathBuf::from(&instance.log_path), LogSource { id: instance.id.clone(), observed }))
 }
 
-fn status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
+fn container_status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
     let lists =
         [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
@@ -318,9 +325,9 @@ fn status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
 }
 
 fn waiting_reason(pod: &Pod, container: &str) -> Option<String> {
-    status(pod, container)?.state.as_ref()?.waiting.as_ref()?.reason.clone()
+    container_status(pod, container)?.state.as_ref()?.waiting.as_ref()?.reason.clone()
 }
 
-fn last_ended(pod: &Pod, container: &str) -> Option<String> {
-    status(pod, container)?.last_state.as_ref()?.terminated.as_ref()?.container_id.clone()
+fn last_terminated_id(pod: &Pod, container: &str) -> Option<String> {
+    container_status(pod, container)?.last_state.as_ref()?.terminated.as_ref()?.container_id.clone()
 }

@@ -14,11 +14,11 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
-use super::{Body, ErrorResponse, ServerState, kubelet_metrics, text};
+use super::{Body, ErrorResponse, ServerState, kubelet_metrics, text_response};
 use crate::metrics::Page as Metrics;
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::stats::StatsError;
-use crate::stats::prometheus::{cadvisor, resource};
+use crate::stats::prometheus::{cadvisor_metrics, resource_metrics};
 use crate::stats::summary::summary;
 
 const NODE_LOGS: &str = "/var/log";
@@ -68,7 +68,7 @@ impl<'a> Page<'a> {
     }
 }
 
-pub(super) async fn reply(
+pub(super) async fn serve(
     server: &ServerState,
     page: &Page<'_>,
     query: &str,
@@ -76,47 +76,50 @@ pub(super) async fn reply(
     let has_parameter = |wanted: &str| query.split('&').any(|pair| pair == wanted);
     match page {
         Page::ContainerLogs { namespace, pod, container } => {
-            super::log(server, namespace, pod, container, query)
+            super::serve_container_log(server, namespace, pod, container, query)
         }
         Page::Health(part) => {
             let verbose = query.split('&').any(|pair| pair.starts_with("verbose"));
-            Ok(health(*part, verbose, server.last_status_time.borrow().elapsed()))
+            Ok(run_health_checks(*part, verbose, server.last_status_time.borrow().elapsed()))
         }
-        Page::Pods => json(&pod_list(server.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
-        Page::RunningPods => running(server).await,
-        Page::Summary => stats(server, has_parameter("only_cpu_and_memory=true")).await,
-        Page::KubeletMetrics => Ok(prometheus(kubelet_metrics::page(server).await)),
+        Page::Pods => {
+            json_response(&pod_list(server.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>()))
+        }
+        Page::RunningPods => running_pods(server).await,
+        Page::Summary => stats_summary(server, has_parameter("only_cpu_and_memory=true")).await,
+        Page::KubeletMetrics => Ok(prometheus_response(kubelet_metrics::page(server).await)),
         Page::ResourceMetrics => {
-            let samples = server.stats.samples().await.map_err(broken)?;
-            Ok(prometheus(resource(&samples.now)))
+            let samples = server.stats.samples().await.map_err(stats_error)?;
+            Ok(prometheus_response(resource_metrics(&samples.now)))
         }
         Page::Cadvisor => {
-            let samples = server.stats.samples().await.map_err(broken)?;
-            let cpus = crate::cpu_set::machine().map_err(|error| broken(error.into()))?.cpus;
-            let block_io = server.stats.block_io(samples.now.clone()).await.map_err(broken)?;
-            Ok(prometheus(cadvisor(&samples.now, cpus) + &block_io))
+            let samples = server.stats.samples().await.map_err(stats_error)?;
+            let cpus =
+                crate::cpu_set::machine_with_online_cpus().map_err(|error| stats_error(error.into()))?.cpus;
+            let block_io = server.stats.block_io(samples.now.clone()).await.map_err(stats_error)?;
+            Ok(prometheus_response(cadvisor_metrics(&samples.now, cpus) + &block_io))
         }
         Page::ProbeMetrics => {
             let mut page = Metrics::default();
             server.probe_counts.write(&mut page);
-            Ok(prometheus(page.text()))
+            Ok(prometheus_response(page.text()))
         }
         Page::Slis => {
             // Run for the results that it records, which this page reports.
-            health(None, false, server.last_status_time.borrow().elapsed());
-            Ok(prometheus(Component::Kubelet.slis_page().text()))
+            run_health_checks(None, false, server.last_status_time.borrow().elapsed());
+            Ok(prometheus_response(Component::Kubelet.slis_page().text()))
         }
-        Page::Config => json(&json!({"kubeletconfig": server.config})),
+        Page::Config => json_response(&json!({"kubeletconfig": server.config})),
         Page::NodeLogs(path) => node_log(Path::new(NODE_LOGS), path).await,
     }
 }
 
-fn broken(error: StatsError) -> ErrorResponse {
+fn stats_error(error: StatsError) -> ErrorResponse {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
 /// Only `syncloop` can fail; the other checks pass if the server responds.
-fn health(only_check: Option<&str>, verbose: bool, since_status: Duration) -> Response<Body> {
+fn run_health_checks(only_check: Option<&str>, verbose: bool, since_status: Duration) -> Response<Body> {
     let checks: Vec<_> = HEALTH_CHECKS
         .into_iter()
         .filter(|name| only_check.is_none_or(|only_check| only_check == *name))
@@ -127,16 +130,16 @@ fn health(only_check: Option<&str>, verbose: bool, since_status: Duration) -> Re
     }
     let all_pass = checks.iter().all(|name| passes(name));
     if all_pass && !verbose {
-        return text(StatusCode::OK, "ok");
+        return text_response(StatusCode::OK, "ok");
     }
     let lines = checks.iter().map(|name| {
         if passes(name) { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: reason withheld\n") }
     });
     let lines: String = lines.collect();
     if all_pass {
-        text(StatusCode::OK, format!("{lines}healthz check passed\n"))
+        text_response(StatusCode::OK, format!("{lines}healthz check passed\n"))
     } else {
-        text(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}healthz check failed"))
+        text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}healthz check failed"))
     }
 }
 
@@ -145,7 +148,7 @@ fn pod_list(items: impl serde::Serialize) -> Value {
 }
 
 /// `/runningpods`: pods with running containers according to the runtime, whether or not the API server has them.
-async fn running(server: &ServerState) -> Result<Response<Body>, ErrorResponse> {
+async fn running_pods(server: &ServerState) -> Result<Response<Body>, ErrorResponse> {
     let containers = server.runtime.containers(None).await;
     let containers = containers.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let mut pods = std::collections::BTreeMap::<String, Value>::new();
@@ -163,28 +166,32 @@ async fn running(server: &ServerState) -> Result<Response<Body>, ErrorResponse> 
             list.push(json!({"name": label(CONTAINER_NAME), "image": image, "resources": {}}));
         }
     }
-    json(&pod_list(pods.into_values().collect::<Vec<_>>()))
+    json_response(&pod_list(pods.into_values().collect::<Vec<_>>()))
 }
 
 /// `/stats/summary`
-async fn stats(server: &ServerState, only_cpu_and_memory: bool) -> Result<Response<Body>, ErrorResponse> {
-    let disks = if only_cpu_and_memory { None } else { Some(server.stats.disks().await.map_err(broken)?) };
-    let samples = server.stats.samples().await.map_err(broken)?;
-    json(&summary(server.stats.node(), &samples, disks.as_deref()))
+async fn stats_summary(
+    server: &ServerState,
+    only_cpu_and_memory: bool,
+) -> Result<Response<Body>, ErrorResponse> {
+    let disks =
+        if only_cpu_and_memory { None } else { Some(server.stats.disks().await.map_err(stats_error)?) };
+    let samples = server.stats.samples().await.map_err(stats_error)?;
+    json_response(&summary(server.stats.node(), &samples, disks.as_deref()))
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Response<Body>, ErrorResponse> {
+fn json_response(value: &impl serde::Serialize) -> Result<Response<Body>, ErrorResponse> {
     let body = serde_json::to_string(value);
     let body = body.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok(typed("application/json", body))
+    Ok(response_with_type("application/json", body))
 }
 
-fn prometheus(body: String) -> Response<Body> {
-    typed(instrumentation::CONTENT_TYPE, body)
+fn prometheus_response(body: String) -> Response<Body> {
+    response_with_type(instrumentation::CONTENT_TYPE, body)
 }
 
-fn typed(kind: &'static str, body: String) -> Response<Body> {
-    let mut response = text(StatusCode::OK, body);
+fn response_with_type(kind: &'static str, body: String) -> Response<Body> {
+    let mut response = text_response(StatusCode::OK, body);
     response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
@@ -201,16 +208,19 @@ async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorRespo
     if file.metadata().map_err(refuse)?.is_dir() {
         let names = host::files::names(&file).map_err(refuse)?;
         let lines: String =
-            names.iter().map(|name| format!("<a href=\"{0}\">{0}</a>\n", escape(name))).collect();
-        return Ok(typed("text/html; charset=utf-8", format!("<!doctype html>\n<pre>\n{lines}</pre>\n")));
+            names.iter().map(|name| format!("<a href=\"{0}\">{0}</a>\n", escape_html(name))).collect();
+        return Ok(response_with_type(
+            "text/html; charset=utf-8",
+            format!("<!doctype html>\n<pre>\n{lines}</pre>\n"),
+        ));
     }
     let chunks = ReaderStream::new(tokio::fs::File::from_std(file)).map_ok(Frame::data);
-    let mut response = text(StatusCode::OK, "");
+    let mut response = text_response(StatusCode::OK, "");
     *response.body_mut() = BodyExt::boxed_unsync(StreamBody::new(chunks));
     Ok(response)
 }
 
-fn escape(name: &str) -> String {
+fn escape_html(name: &str) -> String {
     name.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;")
 }
 
@@ -231,7 +241,7 @@ mod tests {
     #[tokio::test]
     async fn a_kubelet_that_hangs_is_not_healthy() {
         let send_request = async |part, verbose, minutes: u64| {
-            let response = health(part, verbose, Duration::from_secs(60 * minutes));
+            let response = run_health_checks(part, verbose, Duration::from_secs(60 * minutes));
             let code = response.status().as_u16();
             let body = response.into_body().collect().await.expect("readable").to_bytes();
             (code, String::from_utf8(body.to_vec()).expect("text"))

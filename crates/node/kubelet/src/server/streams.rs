@@ -31,9 +31,9 @@ use transport::relay::relay;
 use transport::stream::Stream;
 
 use super::idle::{self, Observed};
-use super::{Body, ErrorResponse, ServerState, text};
+use super::{Body, ErrorResponse, ServerState, text_response};
 use crate::lifecycle::State;
-use crate::log_reader::form;
+use crate::log_reader::parse_query;
 use crate::pod::{find_container, full_name, uid};
 use crate::runtime::{Runtime, StreamRequest};
 
@@ -98,7 +98,7 @@ struct Options {
 impl Options {
     fn parse(query: &str) -> Result<Options, ErrorResponse> {
         let mut options = Options::default();
-        for (key, value) in form(query) {
+        for (key, value) in parse_query(query) {
             let set = value == "1" || value == "true";
             match key.as_str() {
                 "input" | "stdin" => options.stdin |= set,
@@ -137,13 +137,13 @@ pub(super) async fn serve(
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     if !matches!(*request.method(), Method::GET | Method::POST) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
+        return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
     let client = request.extensions_mut().remove::<OnUpgrade>();
-    match begin(server, target, request, client).await {
+    match start_session(server, target, request, client).await {
         Ok(response) => response,
         Err((status, message)) => {
-            let mut response = text(status, message);
+            let mut response = text_response(status, message);
             // Bytes that follow the failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
@@ -151,7 +151,7 @@ pub(super) async fn serve(
     }
 }
 
-async fn begin(
+async fn start_session(
     server: &ServerState,
     target: StreamTarget<'_>,
     request: Request<Incoming>,
@@ -179,14 +179,14 @@ async fn begin(
     let (response, runtime) =
         dialled.map_err(|error| internal_error(format!("error dialing backend: {error}")))?;
     if let Some(runtime) = runtime {
-        let exec_cleanup = release(server.runtime.clone(), stdin_container);
+        let exec_cleanup = release_exec_processes(server.runtime.clone(), stdin_container);
         let idle_timeout = server.stream_idle_timeout;
         let session = async move {
             tokio::select! {
                 // First, so that it subscribes before the process can exit.
                 biased;
                 () = exec_cleanup => {}
-                () = carry(client, runtime, permit, idle_timeout) => {}
+                () = relay_until_closed(client, runtime, permit, idle_timeout) => {}
             }
         };
         let context = &server.context;
@@ -211,13 +211,13 @@ fn stream_request(
     if target.kind == StreamKind::PortForward {
         let sandbox = runtime_pod
             .as_ref()
-            .and_then(|runtime_pod| runtime_pod.active())
+            .and_then(|runtime_pod| runtime_pod.ready_sandbox())
             .map(|sandbox| sandbox.id.clone());
         let missing = || internal_error(format!("failed to find sandboxID for pod {}", full_name(&pod)));
         let pod_sandbox_id = sandbox.ok_or_else(missing)?;
         return Ok(StreamRequest::PortForward(PortForwardRequest { pod_sandbox_id, port: options.ports }));
     }
-    let running = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.newest(target.container));
+    let running = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.newest_instance(target.container));
     let running = running.filter(|container| container.state == State::Running);
     let missing = || internal_error(format!("container not found ({:?})", target.container));
     let container_id = running.ok_or_else(missing)?.id.clone();
@@ -277,7 +277,7 @@ async fn dial(
         http_connection::handshake(stream, http1::Builder::new()).await?;
     // It completes once the response has arrived, and must not be polled again.
     let mut connection = pin!(driver.fuse());
-    let mut response = pin!(sender.send_request(passed_on(url, authority, request)?));
+    let mut response = pin!(sender.send_request(forwarded_request(url, authority, request)?));
     let mut response = tokio::select! {
         response = response.as_mut() => response?,
         ended = connection.as_mut() => { ended?; response.await? }
@@ -289,7 +289,7 @@ async fn dial(
             upgraded = upgrade.as_mut() => upgraded?,
             ended = connection.as_mut() => { ended?; upgrade.await? }
         };
-        return Ok((agreed(response.headers().clone()), Some(upgraded)));
+        return Ok((upgrade_response(response.headers().clone()), Some(upgraded)));
     }
     let (parts, body) = response.into_parts();
     let mut reading = pin!(Limited::new(body, MAX_ERROR_BYTES).collect());
@@ -297,11 +297,11 @@ async fn dial(
         body = reading.as_mut() => body?,
         ended = connection.as_mut() => { ended?; reading.await? }
     };
-    Ok((refused(parts.status, &parts.headers, body.to_bytes()), None))
+    Ok((runtime_error_response(parts.status, &parts.headers, body.to_bytes()), None))
 }
 
 /// The request for the runtime, without a body or credentials.
-fn passed_on(
+fn forwarded_request(
     url: &Uri,
     authority: &Authority,
     request: Request<Incoming>,
@@ -319,17 +319,17 @@ fn passed_on(
     Ok(forwarded)
 }
 
-fn agreed(headers: HeaderMap) -> Response<Body> {
-    let mut response = text(StatusCode::SWITCHING_PROTOCOLS, "");
+fn upgrade_response(headers: HeaderMap) -> Response<Body> {
+    let mut response = text_response(StatusCode::SWITCHING_PROTOCOLS, "");
     *response.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
     *response.headers_mut() = headers;
     response
 }
 
-fn refused(status: StatusCode, headers: &HeaderMap, message: Bytes) -> Response<Body> {
+fn runtime_error_response(status: StatusCode, headers: &HeaderMap, message: Bytes) -> Response<Body> {
     // Never a redirect, and never what looks like success.
     let status = if status.as_u16() < 400 { StatusCode::BAD_GATEWAY } else { status };
-    let mut response = text(status, "");
+    let mut response = text_response(status, "");
     *response.body_mut() = Full::new(message).map_err(|never| match never {}).boxed_unsync();
     if let Some(media) = headers.get(CONTENT_TYPE) {
         response.headers_mut().insert(CONTENT_TYPE, media.clone());
@@ -339,7 +339,7 @@ fn refused(status: StatusCode, headers: &HeaderMap, message: Bytes) -> Response<
 }
 
 /// Unblocks the exec processes of a container that gets stdin. Never returns.
-async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
+async fn release_exec_processes(runtime: Arc<dyn Runtime>, container: Option<String>) {
     if let Some(container) = container
         && let Err(error) = runtime.release_commands(&container).await
         && !error.is_unimplemented()
@@ -350,7 +350,7 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
 }
 
 /// Relays bytes both ways until one side closes, then flushes. An idle stream is closed.
-async fn carry(
+async fn relay_until_closed(
     client: OnUpgrade,
     runtime: Upgraded,
     permit: OwnedSemaphorePermit,

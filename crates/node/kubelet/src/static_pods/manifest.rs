@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
 use sha2::{Digest, Sha256};
 
 use crate::config::Config;
-use crate::object_cache::{has_trust_bundles, mentioned};
+use crate::object_cache::{has_trust_bundles, referenced_objects};
 use crate::pod::{MIRROR_ANNOTATION, spec, uid};
 
 const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
@@ -144,13 +144,13 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     ] {
         annotations.insert(key.to_owned(), value);
     }
-    fill(&mut pod, node);
-    check(&pod)?;
+    bind_to_node(&mut pod, node);
+    validate_static_pod(&pod)?;
     (config.validate_pod)(serde_json::json!(pod)).map_err(ManifestError::Invalid)?;
     Ok(pod)
 }
 
-fn fill(pod: &mut Pod, node: &str) {
+fn bind_to_node(pod: &mut Pod, node: &str) {
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
     // Static pods tolerate every NoExecute taint.
@@ -161,7 +161,7 @@ fn fill(pod: &mut Pod, node: &str) {
     });
 }
 
-fn check(pod: &Pod) -> Result<(), ManifestError> {
+fn validate_static_pod(pod: &Pod) -> Result<(), ManifestError> {
     let key = ObjectKey::of(pod);
     let mut problems = names::is_dns1123_subdomain(&key.name);
     problems.extend(names::is_dns1123_label(&key.namespace));
@@ -173,7 +173,7 @@ fn check(pod: &Pod) -> Result<(), ManifestError> {
     }
     let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
     let references_objects =
-        !mentioned(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
+        !referenced_objects(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
     if references_objects || account.is_some_and(|name| !name.is_empty()) {
         problems.push("static pods may not reference other objects of the API".to_owned());
     }

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::api::{RequestError, delete_pod, request};
+use crate::api::{RequestError, delete_pod, with_request_timeout};
 use crate::config::Config;
 use crate::pod::{is_mirror, namespace, uid};
 
@@ -37,16 +37,16 @@ const REWRITE_DELAY: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Reads the directory now and whenever it changes, until the receiver is dropped.
-pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
+pub(crate) fn watch_manifests(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
     let Some(directory) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
-    let files = read(&context.clock, config, &directory, &BTreeMap::new()).unwrap_or_default();
+    let files = read_manifests(&context.clock, config, &directory, &BTreeMap::new()).unwrap_or_default();
     let (sender, receiver) = watch::channel(manifest::by_name(&files));
-    let reading = keep_reading(context.clock.clone(), config.clone(), directory, files, sender);
+    let reading = reread_on_change(context.clock.clone(), config.clone(), directory, files, sender);
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(reading));
     receiver
 }
 
-fn read(
+fn read_manifests(
     clock: &Clock,
     config: &Config,
     dir: &Path,
@@ -61,7 +61,7 @@ fn read(
     }
 }
 
-async fn keep_reading(
+async fn reread_on_change(
     clock: Clock,
     config: Config,
     path: PathBuf,
@@ -76,7 +76,7 @@ async fn keep_reading(
         let watch = Watch::of_directory(directory);
         let versions = file_versions(&path);
         if (was_notified || versions != read_versions)
-            && let Some(current_files) = read(&clock, &config, &path, &files)
+            && let Some(current_files) = read_manifests(&clock, &config, &path, &files)
         {
             read_versions = versions;
             files = current_files;
@@ -206,7 +206,7 @@ impl MirrorPodWriter {
     }
 
     /// Starts a write, unless one for this name is in progress or backing off.
-    pub fn begin(&mut self, step: Step) {
+    pub fn start_write(&mut self, step: Step) {
         let (Step::CreateMirror(pod) | Step::DeleteMirror(pod)) = &step else { return };
         let key = ObjectKey::of(pod.as_ref());
         let is_backing_off = self.backoffs.get(&key).is_some_and(|backoff| backoff.until > Instant::now());
@@ -217,7 +217,9 @@ impl MirrorPodWriter {
         let node_name = self.node_name.clone();
         self.tasks.spawn_boxed(async move {
             let result = match &step {
-                Step::CreateMirror(pod) => request(create(&client, &node_name, pod)).await,
+                Step::CreateMirror(pod) => {
+                    with_request_timeout(create_mirror_pod(&client, &node_name, pod)).await
+                }
                 Step::DeleteMirror(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
                 Step::Start(_) | Step::Terminate(_) => Ok(()),
             };
@@ -238,7 +240,7 @@ impl MirrorPodWriter {
         };
         tokio::select! {
             Some(done) = self.tasks.join_next(), if !self.tasks.is_empty() => match done {
-                Ok((key, response)) => self.ended(key, response),
+                Ok((key, response)) => self.handle_write_result(key, response),
                 Err(error) => {
                     tracing::error!(%error, "mirror pod task crashed");
                     self.in_flight.clear();
@@ -248,7 +250,7 @@ impl MirrorPodWriter {
         }
     }
 
-    fn ended(&mut self, key: ObjectKey, response: Result<(), RequestError>) {
+    fn handle_write_result(&mut self, key: ObjectKey, response: Result<(), RequestError>) {
         self.in_flight.remove(&key);
         match response {
             Ok(()) => {
@@ -270,7 +272,7 @@ impl MirrorPodWriter {
     }
 }
 
-async fn create(client: &Client, node_name: &str, pod: &Pod) -> kube::Result<()> {
+async fn create_mirror_pod(client: &Client, node_name: &str, pod: &Pod) -> kube::Result<()> {
     let node = Api::<Node>::all(client.clone()).get(node_name).await?;
     let owner = OwnerReference {
         api_version: "v1".to_owned(),

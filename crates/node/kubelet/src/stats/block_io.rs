@@ -39,7 +39,9 @@ pub(super) fn page(hierarchy: &Hierarchy, sample: &Sample) -> String {
             "/" => devices.iter().map(|(number, (_, io))| (number.clone(), *io)).collect_btree(),
             group => read_or_log(Path::new(group), |_| hierarchy.io_by_device(group)).unwrap_or_default(),
         };
-        series.extend(named(counters, &devices).into_iter().map(|(device, io)| (values, device, io)));
+        series.extend(
+            with_device_paths(counters, &devices).into_iter().map(|(device, io)| (values, device, io)),
+        );
     }
     let mut page = Page::default();
     for (name, help, value) in FAMILIES {
@@ -67,7 +69,7 @@ fn parse_diskstats(text: &str, is_disk: impl Fn(&str) -> bool) -> Devices {
 }
 
 /// Replaces device numbers with paths. A cgroup without I/O gets zeros for the first real disk, so that its series exist.
-fn named(counters: BTreeMap<String, Io>, devices: &Devices) -> Vec<(String, Io)> {
+fn with_device_paths(counters: BTreeMap<String, Io>, devices: &Devices) -> Vec<(String, Io)> {
     let path = |(number, io): (String, Io)| Some((devices.get(&number)?.0.clone(), io));
     let mut named: Vec<_> = counters.into_iter().filter_map(path).collect();
     if named.is_empty() {
@@ -91,7 +93,10 @@ mod tests {
         let devices = parse_diskstats(text, |number| number != "8:1");
         let io = Io { reads: 10, read_bytes: 10_240, writes: 30, written_bytes: 20_480 };
         assert_eq!((devices.len(), &devices["8:0"]), (2, &("/dev/sda".to_owned(), io)));
-        assert_eq!(named([("7:0".to_owned(), io)].into(), &devices), [("/dev/loop0".to_owned(), io)]);
-        assert_eq!(named(BTreeMap::new(), &devices), [("/dev/sda".to_owned(), Io::default())]);
+        assert_eq!(
+            with_device_paths([("7:0".to_owned(), io)].into(), &devices),
+            [("/dev/loop0".to_owned(), io)]
+        );
+        assert_eq!(with_device_paths(BTreeMap::new(), &devices), [("/dev/sda".to_owned(), Io::default())]);
     }
 }

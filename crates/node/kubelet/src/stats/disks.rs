@@ -65,9 +65,9 @@ pub(crate) struct VolumeUse {
 }
 
 impl Stats {
-    pub(super) async fn count(&self) -> Result<Disks, StatsError> {
-        let mut layers = layers(self.runtime.as_ref(), None).await;
-        let (images, containers) = self.of_runtime().await;
+    pub(super) async fn measure_disks(&self) -> Result<Disks, StatsError> {
+        let mut layers = writable_layer_usage(self.runtime.as_ref(), None).await;
+        let (images, containers) = self.runtime_filesystems().await;
         let pods: Vec<Arc<Pod>> = self.pods.list();
         let pods_dir = self.pods_dir.clone();
         let logs_dir = self.logs_dir.clone();
@@ -78,7 +78,7 @@ impl Stats {
             let mut found = BTreeMap::new();
             for pod in pods {
                 let layers = layers.remove(uid(&pod)).unwrap_or_default();
-                let mut disks = of_pod(&pods_dir, &logs_dir, &pod, layers);
+                let mut disks = measure_pod(&pods_dir, &logs_dir, &pod, layers);
                 disks.volumes.extend(external.remove(uid(&pod)).unwrap_or_default());
                 found.insert(uid(&pod).to_owned(), disks);
             }
@@ -93,11 +93,11 @@ impl Stats {
         Ok(small_code::spawn_blocking(work).await??)
     }
 
-    async fn of_runtime(&self) -> (Option<Filesystem>, Option<Filesystem>) {
+    async fn runtime_filesystems(&self) -> (Option<Filesystem>, Option<Filesystem>) {
         match self.runtime.filesystems().await {
             Ok(found) => (
-                found.image_filesystems.first().and_then(filesystem),
-                found.container_filesystems.first().and_then(filesystem),
+                found.image_filesystems.first().and_then(with_capacity),
+                found.container_filesystems.first().and_then(with_capacity),
             ),
             Err(error) => {
                 tracing::debug!(%error, "failed to get the image file system from the container runtime");
@@ -108,12 +108,12 @@ impl Stats {
 }
 
 /// Combines the runtime's usage of a file system with its capacity.
-pub(crate) fn filesystem(reported: &cri::messages::FilesystemUsage) -> Option<Filesystem> {
+pub(crate) fn with_capacity(reported: &cri::messages::FilesystemUsage) -> Option<Filesystem> {
     let disk = host::system::disk(Path::new(&reported.fs_id.as_ref()?.mountpoint)).ok()?;
-    Some(Filesystem { disk, used: space(reported) })
+    Some(Filesystem { disk, used: to_disk_usage(reported) })
 }
 
-fn space(reported: &cri::messages::FilesystemUsage) -> DiskUsage {
+fn to_disk_usage(reported: &cri::messages::FilesystemUsage) -> DiskUsage {
     DiskUsage {
         bytes: reported.used_bytes.unwrap_or_default().value,
         inodes: reported.inodes_used.unwrap_or_default().value,
@@ -123,7 +123,7 @@ fn space(reported: &cri::messages::FilesystemUsage) -> DiskUsage {
 type Layers = BTreeMap<String, DiskUsage>;
 
 /// The usage of writable layers by pod and container; of one pod, or of all.
-pub(crate) async fn layers(
+pub(crate) async fn writable_layer_usage(
     runtime: &dyn crate::runtime::Runtime,
     uid: Option<&str>,
 ) -> BTreeMap<String, Layers> {
@@ -138,34 +138,34 @@ pub(crate) async fn layers(
         let pod = found.entry(label(crate::runtime::POD_UID)).or_default();
         let known = pod.entry(label(crate::runtime::CONTAINER_NAME)).or_default();
         // A restarted container has two instances, in no order. The small one must not hide the large one.
-        if space(&layer).bytes >= known.bytes {
-            *known = space(&layer);
+        if to_disk_usage(&layer).bytes >= known.bytes {
+            *known = to_disk_usage(&layer);
         }
     }
     found
 }
 
 /// Measures a pod's ephemeral storage. A path that cannot be read is logged and left out.
-pub(crate) fn of_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers) -> PodDisks {
+pub(crate) fn measure_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers) -> PodDisks {
     let directory = pods_dir.join(uid(pod));
     let mut found = PodDisks { layers, ..PodDisks::default() };
     let volumes = spec(pod).volumes.iter().flatten();
-    found.volumes.extend(volumes.filter_map(|volume| of_volume(&directory, volume)));
-    for entry in read_or_log(&directory, entries).unwrap_or_default() {
+    found.volumes.extend(volumes.filter_map(|volume| measure_volume(&directory, volume)));
+    for entry in read_or_log(&directory, list_directory).unwrap_or_default() {
         let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if !name.starts_with("volume") {
-            found.own = found.own + read_or_log(&entry, of_path).unwrap_or_default();
+            found.own = found.own + read_or_log(&entry, measure_path).unwrap_or_default();
         }
     }
-    for entry in read_or_log(&logs_dir.join(log_directory_name(pod)), entries).unwrap_or_default() {
+    for entry in read_or_log(&logs_dir.join(log_directory_name(pod)), list_directory).unwrap_or_default() {
         let container = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        found.logs.extend(read_or_log(&entry, of_path).map(|used| (container, used)));
+        found.logs.extend(read_or_log(&entry, measure_path).map(|used| (container, used)));
     }
     found
 }
 
 /// Measures a volume that the kubelet itself creates in the pod directory.
-fn of_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
+fn measure_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
     // Image volumes count towards the image file system.
     if volume.image.is_some() || volume.host_path.is_some() || is_external(volume) {
         return None;
@@ -199,13 +199,13 @@ pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result
     read(path).inspect_err(log).ok()
 }
 
-fn of_path(path: &Path) -> io::Result<DiskUsage> {
+fn measure_path(path: &Path) -> io::Result<DiskUsage> {
     use std::os::unix::fs::MetadataExt;
     let found = std::fs::symlink_metadata(path)?;
     if found.is_dir() { taken(path) } else { Ok(DiskUsage { bytes: found.blocks() * 512, inodes: 1 }) }
 }
 
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
     std::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
 }
 
@@ -226,7 +226,7 @@ mod tests {
         std::fs::write(volumes.join("good/file"), vec![1; 100_000]).unwrap();
         std::os::unix::fs::symlink("broken", volumes.join("broken")).unwrap();
         std::fs::write(root.path().join(log_directory_name(&pod)), "not a directory").unwrap();
-        let disks = of_pod(root.path(), root.path(), &pod, Layers::new());
+        let disks = measure_pod(root.path(), root.path(), &pod, Layers::new());
         assert_eq!(disks.volumes.len(), 1);
         assert!(disks.ephemeral().bytes >= 100_000, "{disks:?}");
     }

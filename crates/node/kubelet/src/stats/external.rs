@@ -57,7 +57,7 @@ impl ExternalVolumes {
             if measurement.running.is_none() {
                 measurement.running = csi.request_usage(&path);
             }
-            measurement.start(move || read_or_log(&path, usage));
+            measurement.start(move || read_or_log(&path, measure_usage));
         }
         let deadline = Instant::now() + MEASURE_TIMEOUT;
         let mut by_pod: BTreeMap<String, Vec<VolumeUse>> = BTreeMap::new();
@@ -98,7 +98,7 @@ impl Measurement {
 }
 
 /// A file system of its own knows its usage; a directory on a shared one is walked. A block device has only a size.
-fn usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
+fn measure_usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
     let path = path.canonicalize()?;
     let metadata = path.metadata()?;
     if metadata.file_type().is_block_device() {

@@ -24,13 +24,13 @@ use host::cgroup::{Hierarchy, Usage};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;
 
-use self::disks::layers;
+use self::disks::writable_layer_usage;
 use self::external::ExternalVolumes;
 use crate::config::Config;
 use crate::containerd::Layout;
 use crate::csi::CsiManager;
 use crate::pod::uid;
-use crate::podspec::PodGroups;
+use crate::podspec::PodCgroupNames;
 use crate::runtime::Runtime;
 use crate::worker_registry::WorkerRegistry;
 
@@ -64,7 +64,7 @@ pub(crate) struct SamplePair {
 /// Where usage is read from.
 pub(crate) struct UsageSources {
     pub hierarchy: Hierarchy,
-    pub groups: PodGroups,
+    pub groups: PodCgroupNames,
     pub runtime: Arc<dyn Runtime>,
     pub csi: Arc<CsiManager>,
 }
@@ -72,7 +72,7 @@ pub(crate) struct UsageSources {
 pub(crate) struct Stats {
     context: Context,
     hierarchy: Hierarchy,
-    groups: PodGroups,
+    groups: PodCgroupNames,
     node: String,
     data_dir: PathBuf,
     pods_dir: PathBuf,
@@ -126,15 +126,18 @@ impl Stats {
 
     /// The current usage of all pods together.
     pub fn all_pods(&self) -> Result<Usage, StatsError> {
-        Ok(self.hierarchy.usage(&self.groups.all())?.unwrap_or_default())
+        Ok(self.hierarchy.usage(&self.groups.kubepods())?.unwrap_or_default())
     }
 
     pub async fn pod_disks(&self, pod: &Arc<Pod>) -> Result<PodDisks, StatsError> {
-        let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
+        let layers = writable_layer_usage(self.runtime.as_ref(), Some(uid(pod)))
+            .await
+            .remove(uid(pod))
+            .unwrap_or_default();
         let pods_dir = self.pods_dir.clone();
         let logs_dir = self.logs_dir.clone();
         let pod = pod.clone();
-        let work = move || disks::of_pod(&pods_dir, &logs_dir, &pod, layers);
+        let work = move || disks::measure_pod(&pods_dir, &logs_dir, &pod, layers);
         Ok(small_code::spawn_blocking(work).await?)
     }
 
@@ -168,7 +171,7 @@ impl Stats {
         {
             return Ok(known.clone());
         }
-        let found = Arc::new(self.count().await?);
+        let found = Arc::new(self.measure_disks().await?);
         *disks = Some((tokio::time::Instant::now(), found.clone()));
         Ok(found)
     }

@@ -4,15 +4,15 @@ use host::cgroup::Usage;
 use host::network::LinkCounters;
 
 use super::{ContainerSample, PodSample, Sample};
-use crate::metrics::{Kind, Page, seconds};
+use crate::metrics::{Kind, Page, nanos_to_seconds};
 
-pub(crate) fn resource(sample: &Sample) -> String {
+pub(crate) fn resource_metrics(sample: &Sample) -> String {
     let mut page = Page::default();
     let at = Some(sample.at);
     let containers =
         || sample.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)));
     let of_usage = |usage: &Usage| (usage.cpu.total, usage.memory.working_set());
-    let usage = containers().map(|(pod, found)| (of_container(pod, &found.name), of_usage(&found.usage)));
+    let usage = containers().map(|(pod, found)| (container_labels(pod, &found.name), of_usage(&found.usage)));
     let names = ["container_cpu_usage_seconds_total", "container_memory_working_set_bytes"];
     cpu_and_memory(&mut page, sample, "container", names, usage);
     let help = "[STABLE] Start time of the container since unix epoch in seconds";
@@ -20,13 +20,13 @@ pub(crate) fn resource(sample: &Sample) -> String {
     for (pod, found) in containers() {
         if let Some(started) = found.started {
             let started = std::time::Duration::try_from(started.as_duration()).unwrap_or_default();
-            family.add(&of_container(pod, &found.name), started.as_secs_f64(), at);
+            family.add(&container_labels(pod, &found.name), started.as_secs_f64(), at);
         }
     }
     let usage = [([], (sample.machine.cpu.total, sample.memory.working_set()))];
     let names = ["node_cpu_usage_seconds_total", "node_memory_working_set_bytes"];
     cpu_and_memory(&mut page, sample, "node", names, usage.into_iter());
-    let usage = sample.pods.iter().map(|pod| (of_pod(pod), of_usage(&pod.usage)));
+    let usage = sample.pods.iter().map(|pod| (pod_labels(pod), of_usage(&pod.usage)));
     let names = ["pod_cpu_usage_seconds_total", "pod_memory_working_set_bytes"];
     cpu_and_memory(&mut page, sample, "pod", names, usage);
     let help = "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise";
@@ -45,7 +45,7 @@ fn cpu_and_memory<'a, const N: usize>(
     let help = format!("[STABLE] Cumulative cpu time consumed by the {subject} in core-seconds");
     let family = page.family(cpu, Kind::Counter, &help);
     for (labels, (nanoseconds, _)) in usage.clone() {
-        family.add(&labels, seconds(nanoseconds), Some(sample.at));
+        family.add(&labels, nanos_to_seconds(nanoseconds), Some(sample.at));
     }
     let help = format!("[STABLE] Current working set of the {subject} in bytes");
     let family = page.family(memory, Kind::Gauge, &help);
@@ -54,32 +54,32 @@ fn cpu_and_memory<'a, const N: usize>(
     }
 }
 
-fn of_container<'a>(pod: &'a PodSample, container: &'a str) -> [(&'a str, &'a str); 3] {
+fn container_labels<'a>(pod: &'a PodSample, container: &'a str) -> [(&'a str, &'a str); 3] {
     [("container", container), ("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-fn of_pod(pod: &PodSample) -> [(&str, &str); 2] {
+fn pod_labels(pod: &PodSample) -> [(&str, &str); 2] {
     [("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
+pub(crate) fn cadvisor_metrics(sample: &Sample, cpus: usize) -> String {
     let mut page = Page::default();
     let at = Some(sample.at);
     let mut machine = sample.machine;
     machine.memory.usage = sample.memory.total.saturating_sub(sample.memory.free);
     machine.memory.inactive_file = sample.memory.inactive_file;
     machine.memory.anonymous = sample.memory.anonymous;
-    cgroups(&mut page, sample, &machine);
+    write_cgroup_metrics(&mut page, sample, &machine);
     let help = "Start time of the container since unix epoch in seconds.";
     let family = page.family("container_start_time_seconds", Kind::Gauge, help);
     for pod in &sample.pods {
         for container in &pod.containers {
             let Some(started) = container.started else { continue };
-            let labels = of_container(pod, &container.name);
+            let labels = container_labels(pod, &container.name);
             family.add(&labels, started.as_second() as f64, at);
         }
     }
-    network(&mut page, sample);
+    write_network_metrics(&mut page, sample);
     let help = "Number of logical CPU cores.";
     page.family("machine_cpu_cores", Kind::Gauge, help).add(&[], cpus as f64, at);
     let help = "Amount of memory installed on the machine.";
@@ -102,7 +102,7 @@ pub(super) fn labelled_groups<'a>(sample: &'a Sample, machine: &'a Usage) -> Vec
     groups
 }
 
-fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
+fn write_cgroup_metrics(page: &mut Page, sample: &Sample, machine: &Usage) {
     let groups = labelled_groups(sample, machine);
     let mut family = |name: &'static str, help: &str, value: fn(&Usage) -> f64| {
         let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
@@ -114,13 +114,13 @@ fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
         }
     };
     let help = "Cumulative cpu time consumed in seconds.";
-    family("container_cpu_usage_seconds_total", help, |usage| seconds(usage.cpu.total));
+    family("container_cpu_usage_seconds_total", help, |usage| nanos_to_seconds(usage.cpu.total));
     let help = "Number of elapsed enforcement period intervals.";
     family("container_cpu_cfs_periods_total", help, |usage| usage.cpu.periods as f64);
     let help = "Number of throttled period intervals.";
     family("container_cpu_cfs_throttled_periods_total", help, |usage| usage.cpu.throttled_periods as f64);
     let help = "Total time duration the container has been throttled.";
-    family("container_cpu_cfs_throttled_seconds_total", help, |usage| seconds(usage.cpu.throttled));
+    family("container_cpu_cfs_throttled_seconds_total", help, |usage| nanos_to_seconds(usage.cpu.throttled));
     let help = "Number of bytes of page cache memory.";
     family("container_memory_cache", help, |usage| usage.memory.file as f64);
     let help = "Size of RSS in bytes.";
@@ -166,7 +166,7 @@ const COUNTERS: [Counter; 4] = [
     ),
 ];
 
-fn network(page: &mut Page, sample: &Sample) {
+fn write_network_metrics(page: &mut Page, sample: &Sample) {
     for (receive, transmit, help, value) in COUNTERS {
         for (name, received) in [(receive, true), (transmit, false)] {
             let way = if received { "received" } else { "transmitted" };

@@ -13,7 +13,7 @@ use super::daemons::{DaemonSample, sample_daemons};
 use super::{Stats, StatsError};
 use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{full_name, name, namespace, uid};
-use crate::podspec::PodGroups;
+use crate::podspec::PodCgroupNames;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
@@ -56,7 +56,7 @@ pub(crate) struct ContainerSample {
     pub usage: Usage,
 }
 
-struct Subject {
+struct RunningPod {
     pod: Arc<Pod>,
     seen: Arc<RuntimePod>,
     group: String,
@@ -65,7 +65,7 @@ struct Subject {
 impl Stats {
     pub(super) async fn sample(&self) -> Result<Sample, StatsError> {
         let at = self.context.clock.now();
-        let subjects = self.subjects();
+        let subjects = self.running_pods();
         let hierarchy = self.hierarchy.clone();
         let groups = self.groups.clone();
         let work = move || sample(&hierarchy, &groups, subjects, at);
@@ -78,11 +78,11 @@ impl Stats {
     }
 
     /// Pods with a sandbox that runs.
-    fn subjects(&self) -> Vec<Subject> {
+    fn running_pods(&self) -> Vec<RunningPod> {
         let subject = |pod: Arc<Pod>| {
             let seen = self.workers.observed(&pod)?.borrow().clone();
-            let group = self.groups.of(&pod);
-            seen.active().is_some().then_some(Subject { pod, seen, group })
+            let group = self.groups.pod_cgroup(&pod);
+            seen.ready_sandbox().is_some().then_some(RunningPod { pod, seen, group })
         };
         self.pods.list().into_iter().filter_map(subject).collect()
     }
@@ -128,8 +128,8 @@ fn from_runtime(stats: &cri::messages::ContainerStats) -> Usage {
 /// Reads the kernel's counters. Also returns whether a container's cgroup was not found.
 fn sample(
     hierarchy: &Hierarchy,
-    groups: &PodGroups,
-    subjects: Vec<Subject>,
+    groups: &PodCgroupNames,
+    subjects: Vec<RunningPod>,
     at: Timestamp,
 ) -> io::Result<(Sample, bool)> {
     let mut is_cgroup_missing = false;
@@ -151,7 +151,7 @@ fn sample(
         memory: host::system::memory_use()?,
         network: host::network::traffic(None)?,
         processes: host::system::processes()?,
-        all_pods: hierarchy.usage(&groups.all())?.unwrap_or_default(),
+        all_pods: hierarchy.usage(&groups.kubepods())?.unwrap_or_default(),
         daemons: Vec::new(),
         pods,
     };
@@ -161,8 +161,8 @@ fn sample(
 /// `None` for a pod that terminated meanwhile.
 fn pod_usage(
     hierarchy: &Hierarchy,
-    groups: &PodGroups,
-    subject: &Subject,
+    groups: &PodCgroupNames,
+    subject: &RunningPod,
     is_cgroup_missing: &mut bool,
 ) -> io::Result<Option<PodSample>> {
     let Some(usage) = hierarchy.usage(&subject.group)? else { return Ok(None) };
@@ -173,15 +173,15 @@ fn pod_usage(
         group: subject.group.clone(),
         started: subject.seen.sandboxes.last().map(|first| first.created_at),
         usage,
-        network: network(hierarchy, groups, subject)?,
-        containers: containers(hierarchy, groups, subject, is_cgroup_missing)?,
+        network: pod_network_stats(hierarchy, groups, subject)?,
+        containers: container_samples(hierarchy, groups, subject, is_cgroup_missing)?,
     }))
 }
 
-fn containers(
+fn container_samples(
     hierarchy: &Hierarchy,
-    groups: &PodGroups,
-    subject: &Subject,
+    groups: &PodCgroupNames,
+    subject: &RunningPod,
     is_cgroup_missing: &mut bool,
 ) -> io::Result<Vec<ContainerSample>> {
     let mut found = Vec::new();
@@ -202,11 +202,15 @@ fn containers(
 }
 
 /// Reads the counters through a process of the pod.
-fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<LinkStats>> {
+fn pod_network_stats(
+    hierarchy: &Hierarchy,
+    groups: &PodCgroupNames,
+    subject: &RunningPod,
+) -> io::Result<Vec<LinkStats>> {
     if crate::pod::is_host_network(&subject.pod) {
         return Ok(Vec::new());
     }
-    let Some(sandbox) = subject.seen.active() else { return Ok(Vec::new()) };
+    let Some(sandbox) = subject.seen.ready_sandbox() else { return Ok(Vec::new()) };
     let running = subject.seen.containers.iter().filter(|container| container.state == State::Running);
     // The sandbox's process lives longest, but CRI-O's sandboxes usually have none.
     let ids = std::iter::once(&sandbox.id).chain(running.map(|container| &container.id));

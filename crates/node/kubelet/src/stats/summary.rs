@@ -14,7 +14,7 @@ use super::daemons::DaemonSample;
 use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair};
 
 /// Name prefixes of virtual interfaces, which are not reported.
-const INNER: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
+const VIRTUAL_INTERFACE_PREFIXES: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
@@ -199,9 +199,9 @@ impl Span<'_> {
     fn cpu(&self, earlier: Option<&Usage>, now: &Usage, started: Option<Timestamp>) -> CpuStats {
         let total = now.cpu.total;
         let rate = match earlier {
-            Some(earlier) => rate(total.checked_sub(earlier.cpu.total), self.elapsed),
+            Some(earlier) => nano_cores(total.checked_sub(earlier.cpu.total), self.elapsed),
             None => started.filter(|started| *started >= self.before.at).and_then(|started| {
-                rate(Some(total), Duration::try_from(self.now.at.duration_since(started)).ok()?)
+                nano_cores(Some(total), Duration::try_from(self.now.at.duration_since(started)).ok()?)
             }),
         };
         CpuStats { time: Time(self.now.at), usage_nano_cores: rate, usage_core_nano_seconds: total }
@@ -225,7 +225,7 @@ impl Span<'_> {
 }
 
 /// Nanoseconds of CPU time per second. Intervals under a millisecond give no rate.
-fn rate(used: Option<u64>, elapsed: Duration) -> Option<u64> {
+fn nano_cores(used: Option<u64>, elapsed: Duration) -> Option<u64> {
     let elapsed = elapsed.as_nanos();
     if elapsed < 1_000_000 {
         return None;
@@ -253,13 +253,16 @@ fn node_stats(name: &str, span: &Span<'_>, disks: Option<&Disks>) -> NodeStats {
         system_containers,
         start_time: Time(now.began),
         cpu: span.cpu(Some(&span.before.machine), &now.machine, None),
-        memory: of_machine(&now.memory, time()),
-        network: disks.and_then(|_| network(&now.network, time())),
-        fs: disks.map(|disks| of_disk(disks.at, &disks.node)),
+        memory: machine_memory_stats(&now.memory, time()),
+        network: disks.and_then(|_| network_stats(&now.network, time())),
+        fs: disks.map(|disks| whole_disk_stats(disks.at, &disks.node)),
         runtime: disks.and_then(|disks| {
             let images = disks.images.as_ref()?;
             let containers = disks.containers.as_ref().unwrap_or(images);
-            Some(RuntimeStats { image_fs: used(disks.at, images), container_fs: used(disks.at, containers) })
+            Some(RuntimeStats {
+                image_fs: runtime_fs_stats(disks.at, images),
+                container_fs: runtime_fs_stats(disks.at, containers),
+            })
         }),
         rlimit: RlimitStats { time: time(), maxpid: now.processes.1, curproc: now.processes.0 },
         swap: span.swap(swap.saturating_sub(free), Some(free)),
@@ -280,7 +283,7 @@ fn daemon_stats(span: &Span<'_>, daemon: &DaemonSample) -> ContainerStats {
     }
 }
 
-fn of_machine(memory: &MemoryUse, time: Time) -> MemoryStats {
+fn machine_memory_stats(memory: &MemoryUse, time: Time) -> MemoryStats {
     MemoryStats {
         time,
         available_bytes: Some(memory.total.saturating_sub(memory.working_set())),
@@ -307,7 +310,7 @@ fn pod_stats(
         own.volumes.iter().map(|volume| VolumeStats {
             name: volume.name.clone(),
             claim: volume.claim.clone().map(|name| ClaimReference { name, namespace: pod.namespace.clone() }),
-            fs: part(disks.at, &volume.disk, volume.used),
+            fs: fs_stats(disks.at, &volume.disk, volume.used),
         })
     });
     PodStats {
@@ -320,9 +323,9 @@ fn pod_stats(
         containers: containers.collect(),
         cpu: span.cpu(earlier.map(|earlier| &earlier.usage), &pod.usage, pod.started),
         memory: span.memory(&pod.usage.memory),
-        network: if network_too { network(&pod.network, Time(span.now.at)) } else { None },
+        network: if network_too { network_stats(&pod.network, Time(span.now.at)) } else { None },
         volumes: volumes.collect(),
-        ephemeral_storage: known.map(|(disks, own)| part(disks.at, &disks.node, own.ephemeral())),
+        ephemeral_storage: known.map(|(disks, own)| fs_stats(disks.at, &disks.node, own.ephemeral())),
         processes: ProcessStats { process_count: pod.usage.processes },
         swap: span.swap(pod.usage.memory.swap, None),
     }
@@ -337,10 +340,10 @@ fn container_stats(
     let rootfs = known.and_then(|(disks, own)| {
         let layer = own.layers.get(&container.name)?;
         let disk = disks.containers.or(disks.images).map_or(disks.node, |found| found.disk);
-        Some(part(disks.at, &disk, *layer))
+        Some(fs_stats(disks.at, &disk, *layer))
     });
     let logs =
-        known.and_then(|(disks, own)| Some(part(disks.at, &disks.node, *own.logs.get(&container.name)?)));
+        known.and_then(|(disks, own)| Some(fs_stats(disks.at, &disks.node, *own.logs.get(&container.name)?)));
     ContainerStats {
         name: container.name.clone(),
         start_time: container.started.map(Time),
@@ -353,8 +356,10 @@ fn container_stats(
 }
 
 /// The external interfaces, the default one first.
-fn network(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
-    let outer = links.iter().filter(|link| !INNER.iter().any(|inner| link.link.starts_with(inner)));
+fn network_stats(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
+    let outer = links
+        .iter()
+        .filter(|link| !VIRTUAL_INTERFACE_PREFIXES.iter().any(|inner| link.link.starts_with(inner)));
     let interfaces: Vec<_> = outer
         .map(|link| InterfaceStats {
             name: link.link.clone(),
@@ -368,17 +373,17 @@ fn network(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
     Some(NetworkStats { time, first: usual, interfaces })
 }
 
-fn of_disk(at: Timestamp, disk: &Disk) -> FsStats {
+fn whole_disk_stats(at: Timestamp, disk: &Disk) -> FsStats {
     let free = disk.available + disk.reserved;
     let inodes = disk.inodes.saturating_sub(disk.inodes_free);
-    part(at, disk, DiskUsage { bytes: disk.total.saturating_sub(free), inodes })
+    fs_stats(at, disk, DiskUsage { bytes: disk.total.saturating_sub(free), inodes })
 }
 
-fn used(at: Timestamp, found: &Filesystem) -> FsStats {
-    part(at, &found.disk, found.used)
+fn runtime_fs_stats(at: Timestamp, found: &Filesystem) -> FsStats {
+    fs_stats(at, &found.disk, found.used)
 }
 
-fn part(at: Timestamp, disk: &Disk, used: DiskUsage) -> FsStats {
+fn fs_stats(at: Timestamp, disk: &Disk, used: DiskUsage) -> FsStats {
     FsStats {
         time: Time(at),
         available_bytes: disk.available,

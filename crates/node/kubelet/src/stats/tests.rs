@@ -10,7 +10,7 @@ use host::system::{Disk, MemoryUse};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::prometheus::{cadvisor, resource};
+use super::prometheus::{cadvisor_metrics, resource_metrics};
 use super::summary::summary;
 use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair, VolumeUse};
 
@@ -164,7 +164,7 @@ fn the_summary_has_upstreams_shape() {
 #[test]
 fn series_are_named_and_labelled_as_dashboards_know_them() {
     let samples = samples();
-    let resource = resource(&samples.now);
+    let resource = resource_metrics(&samples.now);
     for line in [
         "container_cpu_usage_seconds_total{container=\"name-a\",namespace=\"space\",pod=\"pod\"} 10 110000",
         "container_memory_working_set_bytes{container=\"name-b\",namespace=\"space\",pod=\"pod\"} 800 110000",
@@ -176,7 +176,7 @@ fn series_are_named_and_labelled_as_dashboards_know_them() {
     ] {
         assert!(resource.lines().any(|found| found == line), "{line}\n{resource}");
     }
-    let cadvisor = cadvisor(&samples.now, 2);
+    let cadvisor = cadvisor_metrics(&samples.now, 2);
     for line in [
         "container_cpu_usage_seconds_total{container=\"name-a\",id=\"/kubepods/podu/a\",image=\"image:1\",\
          name=\"a\",namespace=\"space\",pod=\"pod\",cpu=\"total\"} 10 110000",

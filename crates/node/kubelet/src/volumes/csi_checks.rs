@@ -39,13 +39,14 @@ impl VolumeManager {
         target: &Path,
     ) -> anyhow::Result<()> {
         let republish = self.csi.requires_republish(driver).await?;
-        if let Some(csi_volume) = csi::of_pod(pod, volume) {
+        if let Some(csi_volume) = csi::inline_source(pod, volume) {
             if republish {
                 self.republish(pod, volume, &csi_volume).await;
             }
             return Ok(());
         }
-        let Some(name) = pvc::claim_name(pod, volume).filter(|_| republish || self.csi.expands(driver))
+        let Some(name) =
+            pvc::claim_name(pod, volume).filter(|_| republish || self.csi.supports_node_expansion(driver))
         else {
             return Ok(());
         };
@@ -54,7 +55,7 @@ impl VolumeManager {
             return Ok(());
         }
         let persistent = self.bound_volume(&claim).await?;
-        let csi_volume = csi::of_volume(&persistent, &claim, pvc::is_read_only(volume));
+        let csi_volume = csi::persistent_source(&persistent, &claim, pvc::is_read_only(volume));
         let Some(csi_volume) =
             csi_volume.filter(|csi_volume| self.csi.is_published_at(pod, csi_volume, target))
         else {

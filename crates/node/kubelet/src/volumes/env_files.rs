@@ -26,7 +26,7 @@ pub(crate) fn env_files(pod_dir: &Path, pod: &Pod, container: &Container) -> Res
         let volume = volumes.find(|volume| volume.name == *volume_name).ok_or_else(|| {
             ConfigError::new(format!("cannot find the volume {volume_name:?} referenced by FileKeyRef"))
         })?;
-        match read(&super::volume_path(pod_dir, volume), Path::new(path), budget) {
+        match read_env_file(&super::volume_path(pod_dir, volume), Path::new(path), budget) {
             Ok(text) => {
                 budget -= text.len();
                 files.insert(key, text);
@@ -38,7 +38,7 @@ pub(crate) fn env_files(pod_dir: &Path, pod: &Pod, container: &Container) -> Res
     Ok(files)
 }
 
-fn read(volume: &Path, path: &Path, limit: usize) -> io::Result<String> {
+fn read_env_file(volume: &Path, path: &Path, limit: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
     host::files::read_regular_beneath(volume, path)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > limit {

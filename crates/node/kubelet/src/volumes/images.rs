@@ -18,7 +18,7 @@ pub(crate) type RuntimeImageMounts = BTreeMap<String, ImageSpec>;
 
 impl VolumeManager {
     /// Pulls and mounts the image volumes of a container.
-    pub async fn provide_images(
+    pub async fn set_up_image_volumes(
         &self,
         pod: &Pod,
         container: &Container,
@@ -34,12 +34,12 @@ impl VolumeManager {
             };
             let mount_point = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
             let _lock = self.image_mounts.lock(mount_point.clone()).await;
-            if self.mounts.under(&mount_point).map_err(failed)?.contains(&mount_point) {
+            if self.mounts.under(&mount_point).map_err(mount_error)?.contains(&mount_point) {
                 continue;
             }
             let name = source.reference.as_deref().unwrap_or_default();
             let request = ImageRequest { name, policy: source.pull_policy.as_deref(), container: None };
-            let image = self.images.ensure(pod, &request, sandbox).await?;
+            let image = self.images.ensure_image(pod, &request, sandbox).await?;
             if !self.mount_image(pod, volume, &image, &mount_point).await? {
                 let image = ImageSpec { image: image.id, ..ImageSpec::default() };
                 by_runtime.insert(volume.name.clone(), image);
@@ -57,11 +57,14 @@ impl VolumeManager {
         mount_point: &Path,
     ) -> Result<bool, Waiting> {
         // Teardown finds views by their directories, so the directory must exist first.
-        host::files::make_dir(mount_point, 0o755).map_err(failed)?;
-        let layers =
-            self.runtime.view_image(&image.id, &key(uid(pod), &volume.name)).await.map_err(failed)?;
+        host::files::make_dir(mount_point, 0o755).map_err(mount_error)?;
+        let layers = self
+            .runtime
+            .view_image(&image.id, &view_key(uid(pod), &volume.name))
+            .await
+            .map_err(mount_error)?;
         let Some(layers) = layers else { return Ok(false) };
-        self.mounts.layers(&layers, mount_point).map_err(failed)?;
+        self.mounts.layers(&layers, mount_point).map_err(mount_error)?;
         Ok(true)
     }
 
@@ -70,17 +73,17 @@ impl VolumeManager {
         let parent = self.paths.pod_dir(uid).join("volumes/kubernetes.io~image");
         for path in files::list(&parent)? {
             let volume = path.file_name().unwrap_or_default();
-            let key = key(uid, &volume.to_string_lossy());
+            let key = view_key(uid, &volume.to_string_lossy());
             self.runtime.remove_view(&key).await?;
         }
         Ok(())
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> Waiting {
+fn mount_error(error: impl std::fmt::Display) -> Waiting {
     Waiting::new("CreateContainerError", format!("ImageVolumeMountFailed: {error}"))
 }
 
-fn key(uid: &str, volume: &str) -> String {
+fn view_key(uid: &str, volume: &str) -> String {
     format!("volume-{uid}-{volume}")
 }

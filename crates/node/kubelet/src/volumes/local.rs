@@ -15,7 +15,7 @@ use super::claim_records::ClaimRecord;
 use super::pvc::{self, BoundVolume};
 use super::{VolumeError, VolumeManager, nfs};
 use crate::csi;
-use crate::filesystems::{self, Blank, Desired, tool};
+use crate::filesystems::{self, Blank, MountSpec, tool_command};
 use crate::pod::{full_name, uid};
 use crate::volume_ownership::{apply_fs_group, fs_group};
 
@@ -88,7 +88,7 @@ impl VolumeManager {
         let mount = self.context.tasks.spawn(async move {
             let size = device_size(&device)?;
             let desired =
-                Desired { fs_type: &fs_type, options: &options, blank: Blank::AnyContent, attachment: "" };
+                MountSpec { fs_type: &fs_type, options: &options, blank: Blank::AnyContent, attachment: "" };
             let mounted = filesystems::mount(&LinuxRunner, &device, size, &desired, &target).await;
             drop(lock);
             mounted
@@ -108,7 +108,7 @@ impl VolumeManager {
         }
         // A bind mount takes options only on remount. No container gets the mount before that has succeeded.
         let options = format!("remount,bind,{}", options.join(","));
-        LinuxRunner.run(&tool("mount", &["-o", &options], target)).await?;
+        LinuxRunner.run(&tool_command("mount", &["-o", &options], target)).await?;
         Ok(())
     }
 

@@ -124,7 +124,7 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if volume.csi.is_some() {
         return directory.join("mount");
     }
-    if pvc::is_claimed(volume)
+    if pvc::uses_pvc(volume)
         && let Some((_, target)) = pvc::read_link(pod_dir, volume)
     {
         return target;
@@ -133,20 +133,23 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
 }
 
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
-    pod_dir.join("volumes").join(format!("kubernetes.io~{}", kind(volume))).join(&volume.name)
+    pod_dir
+        .join("volumes")
+        .join(format!("kubernetes.io~{}", plugin_directory_name(volume)))
+        .join(&volume.name)
 }
 
 /// The name of the volume's plugin in metrics. That of a PVC is known only once it is resolved.
-fn plugin(volume: &Volume) -> Option<String> {
+fn metrics_plugin_name(volume: &Volume) -> Option<String> {
     match &volume.csi {
         Some(source) => Some(csi::plugin_name(&source.driver)),
         None if volume.host_path.is_some() => Some("kubernetes.io/host-path".to_owned()),
-        None if pvc::is_claimed(volume) => None,
-        None => Some(format!("kubernetes.io/{}", kind(volume))),
+        None if pvc::uses_pvc(volume) => None,
+        None => Some(format!("kubernetes.io/{}", plugin_directory_name(volume))),
     }
 }
 
-fn kind(volume: &Volume) -> &'static str {
+fn plugin_directory_name(volume: &Volume) -> &'static str {
     if volume.config_map.is_some() {
         "configmap"
     } else if volume.secret.is_some() {
@@ -161,7 +164,7 @@ fn kind(volume: &Volume) -> &'static str {
         "csi"
     } else if volume.nfs.is_some() {
         "nfs"
-    } else if pvc::is_claimed(volume) {
+    } else if pvc::uses_pvc(volume) {
         "claim"
     } else {
         "empty-dir"
@@ -179,7 +182,7 @@ impl VolumeManager {
         let set_ups: Vec<_> =
             used_volumes(pod).map(|volume| self.set_up_volume(pod, pod_ips, volume)).collect();
         for SetUpResult { volume, was_mounted, prepared } in futures::future::join_all(set_ups).await {
-            if prepared.is_ok() && (volume.csi.is_some() || pvc::is_claimed(volume)) {
+            if prepared.is_ok() && (volume.csi.is_some() || pvc::uses_pvc(volume)) {
                 let target = volume_path(&self.paths.pod_dir(uid(pod)), volume);
                 let driver = self.csi.driver_at(&target);
                 if driver.is_some() || self.is_local_volume(pod, volume) {
@@ -207,15 +210,15 @@ impl VolumeManager {
     async fn set_up_volume<'a>(&self, pod: &Pod, pod_ips: &[String], volume: &'a Volume) -> SetUpResult<'a> {
         let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
         let started = Instant::now();
-        let mut plugin = plugin(volume);
-        let prepared = if pvc::is_claimed(volume) {
+        let mut plugin = metrics_plugin_name(volume);
+        let prepared = if pvc::uses_pvc(volume) {
             self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
         } else {
             let prepared = self.prepare_one(pod, pod_ips, volume).await;
             prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
         };
         if let Some(plugin) = plugin {
-            self.states.set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
+            self.states.record_set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
         }
         SetUpResult { volume, was_mounted, prepared }
     }
@@ -249,7 +252,7 @@ impl VolumeManager {
         if volume.image.is_some() {
             return Ok(None);
         }
-        if let Some(source) = csi::of_pod(pod, volume) {
+        if let Some(source) = csi::inline_source(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
                 self.csi.publish(pod, &source).await?;
             }
@@ -263,8 +266,8 @@ impl VolumeManager {
             self.set_up_empty_dir(pod, source, &path)?;
             return Ok(None);
         }
-        let gathered = self.projector.gather(pod, pod_ips, volume).await?;
-        let Some(projected) = gathered else { return Err(unsupported(volume)) };
+        let gathered = self.projector.collect_files(pod, pod_ips, volume).await?;
+        let Some(projected) = gathered else { return Err(unsupported_type_error(volume)) };
         self.write_files(pod, volume, &path, projected.files)?;
         Ok(projected.refresh_at)
     }
@@ -295,7 +298,7 @@ impl VolumeManager {
     pub async fn teardown(&self, uid: &str) -> anyhow::Result<()> {
         let started = Instant::now();
         let result = self.unmount_all(uid).await;
-        self.states.torn_down(uid, started, result.is_ok());
+        self.states.record_teardown(uid, started, result.is_ok());
         result
     }
 
@@ -319,7 +322,7 @@ impl VolumeManager {
             return Ok(());
         }
         let mounts = self.mounts.clone();
-        blocking(move || host::mount::unmount_under(mounts.as_ref(), &directory)).await
+        run_blocking(move || host::mount::unmount_under(mounts.as_ref(), &directory)).await
     }
 
     /// Whether tearing down a pod's volumes may have to wait for a CSI driver or an NFS server.
@@ -330,11 +333,11 @@ impl VolumeManager {
 
 /// Runs work that blocks for as long as a volume's server is down. The kubelet's shutdown does not wait for it. There is no
 /// timeout, so that each operation of a pod holds at most one thread.
-async fn blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> std::io::Result<()> {
+async fn run_blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> std::io::Result<()> {
     small_code::spawn_blocking(work).await?
 }
 
-fn unsupported(volume: &Volume) -> anyhow::Error {
+fn unsupported_type_error(volume: &Volume) -> anyhow::Error {
     let fields = serde_json::json!(volume);
     let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));
     anyhow!(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use cri::messages::{Device, Mount, MountPropagation};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMount};
 
-use super::{RuntimeImageMounts, VolumeManager, blocking, nfs, pvc, volume_path};
+use super::{RuntimeImageMounts, VolumeManager, nfs, pvc, run_blocking, volume_path};
 use crate::isolation::PodIsolation;
 use crate::pod::{is_host_network, spec, uid};
 use crate::podspec::{ConfigError, expand, hosts_file};
@@ -63,7 +63,7 @@ impl VolumeManager {
         }
         let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
         if !has(&mounts, HOSTS) {
-            mounts.push(plain(parts, HOSTS, &self.write_hosts_file(pod, parts.pod_ips)?));
+            mounts.push(managed_file_mount(parts, HOSTS, &self.write_hosts_file(pod, parts.pod_ips)?));
         }
         if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
             let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
@@ -74,7 +74,7 @@ impl VolumeManager {
             // Whatever user the container runs as may write to it.
             std::fs::write(&file, b"").map_err(file_error)?;
             host::files::set_mode(&file, 0o666).map_err(file_error)?;
-            mounts.push(plain(parts, path, &file));
+            mounts.push(managed_file_mount(parts, path, &file));
         }
         Ok(mounts)
     }
@@ -118,7 +118,7 @@ impl VolumeManager {
         let inner_path = sub_path(volume_mount, parts.env)?;
         if let Some(image) = parts.images.get(&volume_mount.name) {
             return Ok(Mount {
-                container_path: absolute(&volume_mount.mount_path),
+                container_path: with_leading_slash(&volume_mount.mount_path),
                 readonly: true,
                 recursive_read_only,
                 image: Some(image.clone()),
@@ -135,7 +135,7 @@ impl VolumeManager {
         let id_mappings =
             if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
         Ok(Mount {
-            container_path: absolute(&volume_mount.mount_path),
+            container_path: with_leading_slash(&volume_mount.mount_path),
             host_path: path.to_string_lossy().into_owned(),
             readonly: volume_mount.read_only.unwrap_or(false) || is_read_only(volume),
             recursive_read_only,
@@ -178,7 +178,7 @@ impl VolumeManager {
         let relative = without_trailing_slash(inner_path);
         let at = mount_point.clone();
         let bound =
-            blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
+            run_blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
         bound.map_err(|error| {
             ConfigError::new(format!("failed to prepare subPath {inner_path:?}: {error}"))
         })?;
@@ -190,7 +190,7 @@ impl VolumeManager {
         if path == nfs::mount_point(pod_dir, &volume.name) {
             return Ok(false);
         }
-        if volume.csi.is_none() && !pvc::is_claimed(volume) {
+        if volume.csi.is_none() && !pvc::uses_pvc(volume) {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
@@ -234,7 +234,7 @@ pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) ->
     pod_dir.join("containers").join(container).join(format!("{attempt}"))
 }
 
-fn plain(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Mount {
+fn managed_file_mount(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Mount {
     Mount {
         container_path: container_path.to_owned(),
         host_path: host_path.to_string_lossy().into_owned(),
@@ -276,6 +276,6 @@ fn is_recursive_read_only(volume_mount: &VolumeMount, isolation: &PodIsolation) 
     }
 }
 
-fn absolute(path: &str) -> String {
+fn with_leading_slash(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }

@@ -6,7 +6,7 @@ use host::files::Projected;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
 use small_code::CollectBTree;
 
-use crate::podspec::{ConfigError, Downward, field, resource_field};
+use crate::podspec::{ConfigError, Downward, field_ref_value, resource_field};
 use crate::volume_ownership::{fs_group, fs_user};
 
 pub(crate) type Files = BTreeMap<String, Projected>;
@@ -40,7 +40,7 @@ impl FileAccess {
     }
 }
 
-fn projected(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Projected, ConfigError> {
+fn projected_file(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Projected, ConfigError> {
     let valid = |user: i64| {
         let id = i32::try_from(user).and_then(u32::try_from);
         id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
@@ -52,14 +52,14 @@ fn projected(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Pr
     })
 }
 
-fn pick(
+fn select_items(
     data: &BTreeMap<String, Vec<u8>>,
     options: &SourceOptions<'_>,
     missing_key_message: &str,
 ) -> Result<Files, ConfigError> {
     let Some(items) = options.items.filter(|items| !items.is_empty()) else {
         let all =
-            data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), options.access)?)));
+            data.iter().map(|(key, bytes)| Ok((key.clone(), projected_file(bytes.clone(), options.access)?)));
         return all.try_collect_btree();
     };
     let mut files = Files::new();
@@ -67,7 +67,7 @@ fn pick(
         match data.get(&item.key) {
             Some(bytes) => {
                 let access = options.access.with(item.mode, item.user);
-                files.insert(item.path.clone(), projected(bytes.clone(), access)?);
+                files.insert(item.path.clone(), projected_file(bytes.clone(), access)?);
             }
             None if options.optional => {}
             None => return Err(ConfigError::new(format!("{missing_key_message}: {}", item.key))),
@@ -84,13 +84,13 @@ pub(crate) fn config_map(map: &ConfigMap, options: &SourceOptions<'_>) -> Result
     for (key, bytes) in map.binary_data.iter().flatten() {
         data.insert(key.clone(), bytes.0.clone());
     }
-    pick(&data, options, "configmap references non-existent config key")
+    select_items(&data, options, "configmap references non-existent config key")
 }
 
 pub(crate) fn secret(secret: &Secret, options: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let data =
         secret.data.iter().flatten().map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect_btree();
-    pick(&data, options, "secret references non-existent secret key")
+    select_items(&data, options, "secret references non-existent secret key")
 }
 
 pub(crate) fn downward(
@@ -101,18 +101,19 @@ pub(crate) fn downward(
     let mut files = Files::new();
     for item in items {
         let text = if let Some(reference) = &item.field_ref {
-            field(source, &reference.field_path)?
+            field_ref_value(source, &reference.field_path)?
         } else if let Some(reference) = &item.resource_field_ref {
             resource_field(source, "", reference)?
         } else {
             String::new()
         };
-        files.insert(item.path.clone(), projected(text.into_bytes(), access.with(item.mode, item.user))?);
+        files
+            .insert(item.path.clone(), projected_file(text.into_bytes(), access.with(item.mode, item.user))?);
     }
     Ok(files)
 }
 
 /// A token or trust anchors.
 pub(crate) fn credential_file(path: &str, text: String, access: FileAccess) -> Result<Files, ConfigError> {
-    Ok(Files::from([(path.to_owned(), projected(text.into_bytes(), access)?)]))
+    Ok(Files::from([(path.to_owned(), projected_file(text.into_bytes(), access)?)]))
 }

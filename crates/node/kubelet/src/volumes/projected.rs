@@ -45,13 +45,13 @@ impl Projector {
     }
 
     /// The files of a volume that is built from API objects; `None` for other kinds.
-    pub(super) async fn gather(
+    pub(super) async fn collect_files(
         &self,
         pod: &Pod,
         pod_ips: &[String],
         volume: &Volume,
     ) -> Result<Option<ProjectedFiles>, ConfigError> {
-        let reader = Source { projector: self, pod, pod_ips };
+        let reader = SourceReader { projector: self, pod, pod_ips };
         if let Some(source) = &volume.config_map {
             let options = SourceOptions {
                 items: source.items.as_deref(),
@@ -81,13 +81,13 @@ impl Projector {
     }
 }
 
-struct Source<'a> {
+struct SourceReader<'a> {
     projector: &'a Projector,
     pod: &'a Pod,
     pod_ips: &'a [String],
 }
 
-impl Source<'_> {
+impl SourceReader<'_> {
     fn downward(&self) -> Downward<'_> {
         self.projector.node.downward(self.pod, self.pod_ips)
     }

@@ -17,7 +17,7 @@ use pod_rules::volumes;
 
 use super::claim_records::ClaimRecord;
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
-use crate::api::request;
+use crate::api::with_request_timeout;
 use crate::csi::{self, PublishError};
 use crate::local_path;
 use crate::paths::Paths;
@@ -35,7 +35,7 @@ pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
 }
 
 /// Whether the volume is a PVC or a generic ephemeral volume.
-pub(super) fn is_claimed(volume: &Volume) -> bool {
+pub(super) fn uses_pvc(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
@@ -151,7 +151,7 @@ impl VolumeManager {
         let target = self.set_up_claim(pod, &bound).await?;
         let link_path =
             if bound.is_block() { device_link(&pod_dir, &volume.name) } else { volume_dir(&pod_dir, volume) };
-        link(&target, &link_path).map_err(|error| VolumeError::set_up(bound.name(), error))
+        create_link(&target, &link_path).map_err(|error| VolumeError::set_up(bound.name(), error))
     }
 
     /// A pod with `nodeName` never meets the scheduler, and the volume's path on another node holds other data.
@@ -161,8 +161,9 @@ impl VolumeManager {
         }
         let failed = |reason| VolumeError::NodeAffinity { volume: bound.name().to_owned(), reason };
         let nodes = Api::<Node>::all(self.context.client.clone());
-        let node =
-            request(nodes.get(&self.projector.node_name)).await.map_err(|error| failed(error.into()))?;
+        let node = with_request_timeout(nodes.get(&self.projector.node_name))
+            .await
+            .map_err(|error| failed(error.into()))?;
         if volumes::reaches(&node, &bound.persistent) {
             return Ok(());
         }
@@ -185,7 +186,7 @@ impl VolumeManager {
     async fn set_up_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<PathBuf, VolumeError> {
         let failed = |reason| VolumeError::SetUp { volume: bound.name().to_owned(), reason };
         let read_only = is_read_only(bound.volume);
-        if let Some(csi_volume) = csi::of_volume(&bound.persistent, &bound.claim, read_only) {
+        if let Some(csi_volume) = csi::persistent_source(&bound.persistent, &bound.claim, read_only) {
             let target = self.csi.publish(pod, &csi_volume).await.map_err(|error| match error {
                 PublishError::Stage(error) => VolumeError::mount_device(bound.name(), error),
                 other => VolumeError::set_up(bound.name(), other),
@@ -226,7 +227,7 @@ impl VolumeManager {
 
     pub(super) async fn read_claim(&self, pod: &Pod, name: &str) -> anyhow::Result<PersistentVolumeClaim> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.context.client.clone(), namespace(pod));
-        request(claims.get(name))
+        with_request_timeout(claims.get(name))
             .await
             .map_err(|error| anyhow!("failed to fetch PVC from API server: {error}"))
     }
@@ -257,7 +258,8 @@ impl VolumeManager {
         let Some(name) = volumes::volume_name(claim).filter(|_| volumes::is_bound(claim)) else {
             bail!("PVC is not bound");
         };
-        let persistent = request(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
+        let persistent =
+            with_request_timeout(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
         let persistent =
             persistent.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
         if !volumes::is_promised(&persistent, claim) {
@@ -320,7 +322,7 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
     }
 }
 
-fn link(target: &Path, link_path: &Path) -> std::io::Result<()> {
+fn create_link(target: &Path, link_path: &Path) -> std::io::Result<()> {
     host::files::make_dir(link_path.parent().unwrap_or(link_path), 0o755)?;
     std::os::unix::fs::symlink(target, link_path)
 }

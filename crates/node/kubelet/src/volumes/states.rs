@@ -20,7 +20,14 @@ struct VolumeState {
 
 impl VolumeStates {
     /// Records an attempt to set up a volume. Repeating it for a mounted volume counts only if it fails.
-    pub(super) fn set_up(&self, uid: &str, volume: &str, plugin: &str, started: Instant, succeeded: bool) {
+    pub(super) fn record_set_up(
+        &self,
+        uid: &str,
+        volume: &str,
+        plugin: &str,
+        started: Instant,
+        succeeded: bool,
+    ) {
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let state =
             pods.entry(uid.to_owned()).or_default().entry(volume.to_owned()).or_insert_with(|| VolumeState {
@@ -30,7 +37,7 @@ impl VolumeStates {
             });
         let actual = VOLUMES.with([plugin, "actual_state_of_world"]);
         if state.mounted.is_none() || !succeeded {
-            record("volume_mount", plugin, started, succeeded);
+            record_operation("volume_mount", plugin, started, succeeded);
         }
         if succeeded {
             state.mounted.get_or_insert_with(|| actual.track());
@@ -44,12 +51,12 @@ impl VolumeStates {
     }
 
     /// Records an attempt to unmount all volumes of a pod.
-    pub(super) fn torn_down(&self, uid: &str, started: Instant, succeeded: bool) {
+    pub(super) fn record_teardown(&self, uid: &str, started: Instant, succeeded: bool) {
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for state in
             pods.get(uid).into_iter().flat_map(BTreeMap::values).filter(|state| state.mounted.is_some())
         {
-            record("volume_unmount", &state.plugin, started, succeeded);
+            record_operation("volume_unmount", &state.plugin, started, succeeded);
         }
         if succeeded {
             pods.remove(uid);
@@ -57,7 +64,7 @@ impl VolumeStates {
     }
 }
 
-fn record(operation: &str, plugin: &str, started: Instant, succeeded: bool) {
+fn record_operation(operation: &str, plugin: &str, started: Instant, succeeded: bool) {
     let status = if succeeded { "success" } else { "fail-unknown" };
     STORAGE_DURATION.with(["false", operation, status, plugin]).observe_duration(started.elapsed());
     STORAGE_ERRORS.with([operation, plugin]).add((!succeeded).into());
@@ -81,14 +88,14 @@ mod tests {
                 assert!(text.contains(&line), "{line}{text}");
             }
         };
-        states.set_up("u", "a", "test", now, false);
+        states.record_set_up("u", "a", "test", now, false);
         expect(1, 0, 1);
         for volume in ["a", "a", "b"] {
-            states.set_up("u", volume, "test", now, true);
+            states.record_set_up("u", volume, "test", now, true);
         }
-        states.torn_down("u", now, false);
+        states.record_teardown("u", now, false);
         expect(2, 2, 1);
-        states.torn_down("u", now, true);
+        states.record_teardown("u", now, true);
         expect(0, 0, 1);
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn anchors(
     projection: &ClusterTrustBundleProjection,
     bundles: &[Arc<ClusterTrustBundle>],
 ) -> Result<String, ConfigError> {
-    let selected = choose(projection, bundles)?;
+    let selected = select_bundles(projection, bundles)?;
     if selected.is_empty() && !projection.optional.unwrap_or(false) {
         return Err(ConfigError::new(match &projection.name {
             Some(name) => format!(
@@ -34,7 +34,7 @@ pub(super) fn anchors(
     Ok(blocks.iter().map(|block| pem::encode_config(block, lines)).collect())
 }
 
-fn choose<'a>(
+fn select_bundles<'a>(
     projection: &ClusterTrustBundleProjection,
     bundles: &'a [Arc<ClusterTrustBundle>],
 ) -> Result<Vec<&'a ClusterTrustBundle>, ConfigError> {

@@ -27,7 +27,7 @@ impl Eviction {
     }
 
     /// The pod with phase Failed and this reason, from which `lifecycle` derives its termination.
-    pub fn applied(&self, pod: &Pod, now: Timestamp) -> Pod {
+    pub fn apply_to(&self, pod: &Pod, now: Timestamp) -> Pod {
         let mut pod = pod.clone();
         let grace = i64::try_from(self.grace.as_secs()).unwrap_or(i64::MAX);
         let spec = pod.spec.get_or_insert_default();

@@ -64,7 +64,7 @@ impl WorkerRegistry {
     }
 
     /// The IDs and log files of all running containers.
-    pub fn logs(&self) -> Vec<(String, PathBuf)> {
+    pub fn running_container_logs(&self) -> Vec<(String, PathBuf)> {
         let runtime_pods = self.all_observed();
         let containers = runtime_pods.iter().flat_map(|pod| &pod.containers);
         let running = containers
@@ -124,7 +124,7 @@ impl WorkerRegistry {
     }
 
     /// The pods that this node runs, or is about to.
-    pub fn active(&self) -> Vec<Arc<Pod>> {
+    pub fn active_pods(&self) -> Vec<Arc<Pod>> {
         let workers = self.lock();
         let latest = workers.values().map(|handle| handle.updates.borrow().clone());
         latest.filter(|update| !update.gone && !is_terminal(&update.pod)).map(|update| update.pod).collect()

@@ -19,8 +19,8 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
             write_cni_config(&ours.layout().cni_config, &data.join("cni-addresses"));
-            let first = ours.ensure().await.expect("started");
-            let again = ours.ensure().await.expect("adopted");
+            let first = ours.ensure_running().await.expect("started");
+            let again = ours.ensure_running().await.expect("adopted");
             assert_eq!(first, again, "a second start adopts the first");
 
             let client = cri::Client::new(&ours.layout().socket);
@@ -38,7 +38,7 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
                 let second = loop {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     if client.version(VersionRequest::default()).await.is_ok() {
-                        break ours.ensure().await.expect("it answers");
+                        break ours.ensure_running().await.expect("it answers");
                     }
                 };
                 assert_ne!(first, second);
@@ -68,10 +68,10 @@ fn only_leaked_networks_are_released() {
         block_on(async {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
-            let addresses = ours.layout().addresses();
+            let addresses = ours.layout().ipam_dir();
             let namespaces = ours.layout().network_namespaces();
             write_cni_config(&ours.layout().cni_config, addresses.parent().expect("a folder"));
-            let running = ours.ensure().await.expect("started");
+            let running = ours.ensure_running().await.expect("started");
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
@@ -85,7 +85,7 @@ fn only_leaked_networks_are_released() {
             let lost = namespaces.join("cni-lost");
             std::fs::write(&lost, "").expect("a file");
             run("unshare", &["--net", "mount", "--bind", "/proc/self/ns/net", &lost.to_string_lossy()]);
-            ours.ensure().await.expect("started again");
+            ours.ensure_running().await.expect("started again");
             assert_eq!((names(&addresses), names(&namespaces)), before);
             client.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await.expect("removed");
         });
@@ -99,11 +99,11 @@ fn only_leaked_shims_are_killed() {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
             write_cni_config(&ours.layout().cni_config, &data.join("cni-addresses"));
-            ours.ensure().await.expect("started");
+            ours.ensure_running().await.expect("started");
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
-            assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());
+            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), Vec::<String>::new());
 
             // It looks like a shim that containerd started but died before recording, and it has a child.
             let line = "exec -a containerd-shim-runc-v2 sh -c 'sh -c \"echo; exec sleep 1000\"; :' -namespace k8s.io -id lost -address \"$0\"";
@@ -113,9 +113,9 @@ fn only_leaked_shims_are_killed() {
                 shim.args(["-c", line, &address]).stdout(Stdio::piped()).spawn().expect("it starts");
             // Until their exec, the shim and its child look like their parents.
             shim.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the child has started");
-            assert_eq!(ours.end_lost_shims().await.expect("looked"), ["lost"]);
+            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), ["lost"]);
             assert!(!shim.wait().expect("a child").success(), "it was killed");
-            assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());
+            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), Vec::<String>::new());
             assert_eq!(sandbox(&client, &id).await.state(), PodSandboxState::SandboxReady);
             client.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await.expect("removed");
         });

@@ -220,8 +220,8 @@ fn a_runtime_restart_loses_no_pod() {
             let words = machine.node_ready(false).await;
             assert!(words.starts_with("container runtime is down"), "{words}");
             assert_eq!(pid_of(container_id(&before)), pid);
-            let config = layout.config();
-            host::process::Daemon::new("containerd", layout.log())
+            let config = layout.config_file();
+            host::process::Daemon::new("containerd", layout.log_file())
                 .args(["--config".as_ref(), config.as_os_str()])
                 .spawn()
                 .expect("started");
@@ -299,7 +299,7 @@ async fn skip_frequent_relisting() {
 }
 
 async fn end_containerd(layout: &kubelet::containerd::Layout) {
-    let identity = host::process::Identity::read(&layout.identity()).expect("it was noted");
+    let identity = host::process::Identity::read(&layout.pid_file()).expect("it was noted");
     identity.kill().expect("killed");
     within(identity.exited(), "its end").await.expect("gone");
 }

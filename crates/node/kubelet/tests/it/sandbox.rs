@@ -67,7 +67,7 @@ fn prepare() {
 
 /// Starts the runtime of `SKIFF_RUNTIME_COMMAND`, if there is one, and returns the socket of `SKIFF_RUNTIME_ENDPOINT`.
 pub fn external_runtime(data: &Path) -> Option<PathBuf> {
-    let socket = kubelet::options::socket(&std::env::var(ENDPOINT).ok()?).expect(ENDPOINT);
+    let socket = kubelet::options::parse_socket(&std::env::var(ENDPOINT).ok()?).expect(ENDPOINT);
     if let Ok(line) = std::env::var(COMMAND) {
         let directory = kubelet::network::STANDARD_CONFIG_DIR;
         std::fs::create_dir_all(directory).expect("a mount point");

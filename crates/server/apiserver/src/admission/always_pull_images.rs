@@ -6,7 +6,7 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::references::spec;
 use crate::types::{AdmissionRequest, Operation};
 
@@ -34,20 +34,20 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
     for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
         let list = pod.pointer_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut);
         for holder in list.into_iter().flatten().filter_map(|item| item.pointer_mut(holder)) {
-            if holder.is_object() && !known.contains(&identity(holder, image)) {
+            if holder.is_object() && !known.contains(&name_and_image(holder, image)) {
                 holder[policy] = "Always".into();
             }
         }
     }
 }
 
-pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+pub fn validate(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(known) = known_images(request) else { return Ok(()) };
     let Some(pod) = request.object.as_deref() else { return Ok(()) };
     for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
         for (index, item) in spec(pod).array_field(list).iter().enumerate() {
             let Some(found) = item.pointer(holder).filter(|found| found.is_object()) else { continue };
-            if found[policy] != "Always" && !known.contains(&identity(found, image)) {
+            if found[policy] != "Always" && !known.contains(&name_and_image(found, image)) {
                 let path = format!("spec.{list}[{index}]{}.{policy}", holder.replace('/', "."));
                 let why =
                     format!("{path}: Unsupported value: {}: supported values: \"Always\"", found[policy]);
@@ -58,13 +58,14 @@ pub fn check(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn identity(holder: &Value, image: &str) -> (String, String) {
+fn name_and_image(holder: &Value, image: &str) -> (String, String) {
     (holder.str_field("name").to_owned(), holder.str_at(image).to_owned())
 }
 
 /// The containers and images that the pod already had, which keep their policy; `None` for other requests.
 fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, String)>> {
-    let is_pod_spec = is(request, "pods", "") || is(request, "pods", "ephemeralcontainers");
+    let is_pod_spec =
+        is_core_resource(request, "pods", "") || is_core_resource(request, "pods", "ephemeralcontainers");
     if !is_pod_spec || !matches!(request.operation, Operation::Create | Operation::Update) {
         return None;
     }
@@ -75,7 +76,7 @@ fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, Stri
             spec(old)
                 .array_field(list)
                 .iter()
-                .filter_map(|item| Some(identity(item.pointer(holder)?, image))),
+                .filter_map(|item| Some(name_and_image(item.pointer(holder)?, image))),
         );
     }
     Some(known)

@@ -18,13 +18,13 @@ use crate::types::{AdmissionRequest, Operation, RequestInfo};
 const GROUP: &str = "certificates.k8s.io";
 const API_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 
-fn is_request(request: &AdmissionRequest<'_>) -> bool {
+fn is_csr(request: &AdmissionRequest<'_>) -> bool {
     request.resource.group == GROUP && request.resource.plural == "certificatesigningrequests"
 }
 
 /// Records the requesting user, and timestamps new conditions.
 pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
-    if !is_request(request) {
+    if !is_csr(request) {
         return;
     }
     let user = request.user;
@@ -74,26 +74,32 @@ fn timestamp_conditions(object: &mut Value, old: Option<&Value>, now: &str) {
 }
 
 /// Checks that the user may request, approve, sign or attest this.
-pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+pub async fn validate(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group == GROUP && request.resource.plural == "clustertrustbundles" {
-        return attest(authorizer, request).await;
+        return authorize_attestation(authorizer, request).await;
     }
     if request.resource.group == GROUP && request.resource.plural == "podcertificaterequests" {
         // Any status change by a signer counts as signing.
         let updates_status = request.operation == Operation::Update && request.info.subresource == "status";
-        return if updates_status { may(authorizer, request, "sign").await } else { Ok(()) };
+        return if updates_status {
+            require_signer_permission(authorizer, request, "sign").await
+        } else {
+            Ok(())
+        };
     }
-    let Some(object) = request.object.as_deref().filter(|_| is_request(request)) else { return Ok(()) };
+    let Some(object) = request.object.as_deref().filter(|_| is_csr(request)) else { return Ok(()) };
     match (request.operation, request.info.subresource.as_str()) {
-        (Operation::Create, "") => subject(request, object),
-        (Operation::Update, "approval") => may(authorizer, request, "approve").await,
-        (Operation::Update, "status") if signs(object, request.old) => may(authorizer, request, "sign").await,
+        (Operation::Create, "") => restrict_subject(request, object),
+        (Operation::Update, "approval") => require_signer_permission(authorizer, request, "approve").await,
+        (Operation::Update, "status") if is_signing(object, request.old) => {
+            require_signer_permission(authorizer, request, "sign").await
+        }
         _ => Ok(()),
     }
 }
 
 /// Whether a status change is a signer's: any change of the certificate or the conditions.
-fn signs(new: &Value, old: Option<&Value>) -> bool {
+fn is_signing(new: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| {
         new.str_at("/status/certificate") != old.str_at("/status/certificate")
             || !new.array_at("/status/conditions").iter().eq(old.array_at("/status/conditions").iter())
@@ -101,7 +107,10 @@ fn signs(new: &Value, old: Option<&Value>) -> bool {
 }
 
 /// Writing a bundle for a signer needs the `attest` permission. That includes its labels, by which pods select bundles.
-async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+async fn authorize_attestation(
+    authorizer: &Authorizer,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signer = object.str_at("/spec/signerName");
     if let Some(old) = request.old {
@@ -112,24 +121,28 @@ async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Resu
             return Ok(());
         }
     }
-    if signer.is_empty() || allowed(authorizer, request, "attest", signer).await? {
+    if signer.is_empty() || has_signer_permission(authorizer, request, "attest", signer).await? {
         return Ok(());
     }
     Err(forbidden(request, format_args!("user not permitted to attest for signerName {signer:?}")))
 }
 
-async fn may(authorizer: &Authorizer, request: &AdmissionRequest<'_>, verb: &str) -> Result<(), ApiError> {
+async fn require_signer_permission(
+    authorizer: &Authorizer,
+    request: &AdmissionRequest<'_>,
+    verb: &str,
+) -> Result<(), ApiError> {
     // The stored signer counts, so that a user cannot substitute one they have permission for.
     let object = request.old.or(request.object.as_deref());
     let signer = object.map(|object| object.str_at("/spec/signerName")).unwrap_or_default();
-    if allowed(authorizer, request, verb, signer).await? {
+    if has_signer_permission(authorizer, request, verb, signer).await? {
         return Ok(());
     }
     Err(forbidden(request, format_args!("user not permitted to {verb} requests with signerName {signer:?}")))
 }
 
 /// Whether the user has a permission on a signer, or on its whole domain.
-async fn allowed(
+async fn has_signer_permission(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
     verb: &str,
@@ -153,7 +166,7 @@ async fn allowed(
     Ok(false)
 }
 
-fn subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiError> {
+fn restrict_subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiError> {
     if object.str_at("/spec/signerName") != API_CLIENT {
         return Ok(());
     }
@@ -198,7 +211,7 @@ mod tests {
             let changed = api_machinery::patch::merge::apply(&stored, &change);
             let kind = resource(GROUP, "Kind", plural, Scope::Cluster);
             let write = Write::new(Operation::Update, kind, "", Some(changed), Some(stored.clone()));
-            let outcome = check(&authorizer, &write.to(subresource, "x").request()).await;
+            let outcome = validate(&authorizer, &write.to(subresource, "x").request()).await;
             assert_eq!(outcome.is_ok(), is_allowed, "{change}");
         }
     }

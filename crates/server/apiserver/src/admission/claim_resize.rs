@@ -6,12 +6,12 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 /// Rejects an expansion that the volume does not support.
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    if request.operation != Operation::Update || !is(request, "persistentvolumeclaims", "") {
+pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    if request.operation != Operation::Update || !is_core_resource(request, "persistentvolumeclaims", "") {
         return Ok(());
     }
     let (Some(new), Some(old)) = (request.object.as_deref(), request.old) else { return Ok(()) };
@@ -76,7 +76,7 @@ mod tests {
             let old = claim(class, "1Gi", phase);
             let kind = resource("", "PersistentVolumeClaim", "persistentvolumeclaims", Scope::Namespaced);
             let mut write = Write::new(Operation::Update, kind, "a", Some(new), Some(old));
-            let found = check(&*lookup, &write.request()).await.err();
+            let found = validate(&*lookup, &write.request()).await.err();
             let message = found.as_ref().map_or("", |error| error.message());
             assert_eq!(message.is_empty(), want.is_empty(), "{class} {size} {phase}: {message}");
             assert!(message.contains(want), "{class} {size} {phase}: {message}");
@@ -88,6 +88,6 @@ mod tests {
         };
         let kind = resource("", "PersistentVolumeClaim", "persistentvolumeclaims", Scope::Namespaced);
         let mut write = Write::new(Operation::Update, kind, "a", annotated("2Gi"), annotated("1Gi"));
-        check(&*lookup, &write.request()).await.expect("the annotation names the class");
+        validate(&*lookup, &write.request()).await.expect("the annotation names the class");
     }
 }

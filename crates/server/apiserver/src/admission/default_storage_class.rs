@@ -4,14 +4,14 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
-use super::{created, newest_default};
+use super::{newest_default, object_to_create};
 use crate::types::{AdmissionRequest, Lookup};
 
 const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let Some(claim) = created(request, "persistentvolumeclaims") else { return Ok(()) };
+    let Some(claim) = object_to_create(request, "persistentvolumeclaims") else { return Ok(()) };
     let has_class = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
     let has_beta_annotation = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class").is_some();
     if has_class || has_beta_annotation || !claim["spec"].is_object() {

@@ -3,14 +3,16 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use super::{is, list_mut};
+use super::{is_core_resource, list_mut};
 use crate::types::{AdmissionRequest, Operation};
 
 const KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 /// `seconds` are those for each of the keys.
 pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
-    if !is(request, "pods", "") || !matches!(request.operation, Operation::Create | Operation::Update) {
+    if !is_core_resource(request, "pods", "")
+        || !matches!(request.operation, Operation::Create | Operation::Update)
+    {
         return;
     }
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };

@@ -49,7 +49,7 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
 
 /// The error for an object that asks for admin access in a namespace without the label. As upstream, it is reported
 /// together with the errors of validation.
-pub async fn admin_access(
+pub async fn validate_admin_access(
     lookup: &dyn Lookup,
     request: &AdmissionRequest<'_>,
     object: &Value,
@@ -57,7 +57,7 @@ pub async fn admin_access(
     if request.resource.group != GROUP {
         return Ok(None);
     }
-    let Some(path) = requested_by(request, object) else { return Ok(None) };
+    let Some(path) = admin_access_path(request, object) else { return Ok(None) };
     let namespace = lookup.get("", "namespaces", "", &request.info.namespace).await?;
     if namespace.is_some_and(|namespace| meta::label(&namespace, LABEL) == Some("true")) {
         return Ok(None);
@@ -68,7 +68,7 @@ pub async fn admin_access(
 }
 
 /// The fields that request admin access, or allocate it for the first time.
-fn requested_by(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
+fn admin_access_path(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
     let exactly = |request: &Value| request["exactly"]["adminAccess"] == true;
     let allocated = |result: &Value| result["adminAccess"] == true;
     let results =
@@ -132,7 +132,7 @@ mod tests {
         for (plural, operation, subresource, namespace, object, old, want) in table {
             let kind = resource(GROUP, "ResourceClaim", plural, Scope::Namespaced);
             let mut write = Write::new(operation, kind, namespace, None, old).to(subresource, "c");
-            let error = admin_access(&*lookup, &write.request(), &object).await.expect("a lookup");
+            let error = validate_admin_access(&*lookup, &write.request(), &object).await.expect("a lookup");
             let field = error.map(|error| error.field);
             assert_eq!(field.as_deref(), want, "{operation:?} {plural}/{subresource} in {namespace}");
         }

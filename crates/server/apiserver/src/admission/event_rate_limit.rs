@@ -48,7 +48,7 @@ pub struct EventLimit {
 
 impl EventLimit {
     /// Takes a token from the bucket of `key`, if it has one.
-    fn take(&self, key: &str, now: Timestamp) -> bool {
+    fn take_token(&self, key: &str, now: Timestamp) -> bool {
         let interval = SignedDuration::from_nanos(1_000_000_000 / i64::from(self.qps.get()));
         let window = SignedDuration::from_nanos(
             i64::from(self.burst.get()) * (1_000_000_000 / i64::from(self.qps.get())),
@@ -70,7 +70,11 @@ impl EventLimit {
     }
 }
 
-pub fn check(limits: &[EventLimit], now: Timestamp, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+pub fn validate(
+    limits: &[EventLimit],
+    now: Timestamp,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
     let is_write = matches!(request.operation, Operation::Create | Operation::Update) && !request.dry_run;
     let is_event =
         request.resource.plural == "events" && matches!(&*request.resource.group, "" | "events.k8s.io");
@@ -83,7 +87,7 @@ pub fn check(limits: &[EventLimit], now: Timestamp, request: &AdmissionRequest<'
             LimitType::User => request.user.name.clone(),
             LimitType::SourceAndObject => SOURCE_AND_OBJECT.map(|pointer| event.str_at(pointer)).concat(),
         };
-        if !limit.take(&key, now) {
+        if !limit.take_token(&key, now) {
             reached.push(format!("limit reached on type {:?} for key {key}", limit.kind));
         }
     }
@@ -112,10 +116,10 @@ mod tests {
         let events = resource("", "Event", "events", Scope::Namespaced);
         let event = json!({"metadata": {"name": "x"}});
         let mut write = Write::new(Operation::Create, events, "a", Some(event), None);
-        assert_eq!(check(&limits, Timestamp::UNIX_EPOCH, &write.request()), Ok(()));
+        assert_eq!(validate(&limits, Timestamp::UNIX_EPOCH, &write.request()), Ok(()));
         let message = "Too many requests: [limit reached on type Server for key , limit reached on type Namespace for key a]";
         assert_eq!(
-            check(&limits, Timestamp::UNIX_EPOCH, &write.request()),
+            validate(&limits, Timestamp::UNIX_EPOCH, &write.request()),
             Err(ApiError::new(Reason::TooManyRequests, message))
         );
     }
@@ -124,7 +128,7 @@ mod tests {
     fn buckets_refill_at_the_rate_and_are_bounded() {
         let limit = json!({"type": "User", "qps": 2, "burst": 3, "cacheSize": 2});
         let limit: EventLimit = serde_json::from_value(limit).expect("a limit");
-        let take = |key, millis| limit.take(key, Timestamp::from_millisecond(millis).expect("a time"));
+        let take = |key, millis| limit.take_token(key, Timestamp::from_millisecond(millis).expect("a time"));
         assert_eq!(
             [0, 0, 0, 0, 499, 500, 500].map(|at| take("a", at)),
             [true, true, true, false, false, true, false]

@@ -8,11 +8,13 @@ use pod_rules::resources;
 use serde_json::json;
 use small_code::CollectBTree;
 
-use super::{is, list_mut};
+use super::{is_core_resource, list_mut};
 use crate::types::{AdmissionRequest, Operation};
 
 pub fn admit(request: &mut AdmissionRequest<'_>) {
-    if !is(request, "pods", "") || !matches!(request.operation, Operation::Create | Operation::Update) {
+    if !is_core_resource(request, "pods", "")
+        || !matches!(request.operation, Operation::Create | Operation::Update)
+    {
         return;
     }
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };

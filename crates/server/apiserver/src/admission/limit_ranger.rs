@@ -7,7 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts::{self, Amounts, Side};
 use serde_json::{Value, json};
 
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::references::spec;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -24,7 +24,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     let ranges = lookup.list("", "limitranges", Some(&request.info.namespace)).await?;
     let Some(pod) = request.object.as_deref_mut() else { return Ok(()) };
     for range in ranges {
-        complete(pod, &range);
+        apply_pod_defaults(pod, &range);
     }
     Ok(())
 }
@@ -32,13 +32,15 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
 /// Whether the request creates a pod, or resizes one that is not terminating.
 fn sets_pod_resources(request: &AdmissionRequest<'_>) -> bool {
     match request.operation {
-        Operation::Create => is(request, "pods", ""),
-        Operation::Update => is(request, "pods", "resize") && !request.old.is_some_and(meta::is_deleting),
+        Operation::Create => is_core_resource(request, "pods", ""),
+        Operation::Update => {
+            is_core_resource(request, "pods", "resize") && !request.old.is_some_and(meta::is_deleting)
+        }
         Operation::Delete | Operation::Connect => false,
     }
 }
 
-fn complete(pod: &mut Value, range: &Value) {
+fn apply_pod_defaults(pod: &mut Value, range: &Value) {
     let mut requests = Amounts::new();
     let mut limits = Amounts::new();
     for limit in limits_of(range, "Container") {
@@ -54,7 +56,7 @@ fn complete(pod: &mut Value, range: &Value) {
             for (side, defaults, side_name) in
                 [("requests", &requests, "request"), ("limits", &limits, "limit")]
             {
-                let set = fill(container, side, defaults);
+                let set = apply_container_defaults(container, side, defaults);
                 if !set.is_empty() {
                     reported.push(format!("{} {side_name} for {container_kind} {name}", set.join(", ")));
                 }
@@ -67,7 +69,7 @@ fn complete(pod: &mut Value, range: &Value) {
 }
 
 /// Applies defaults to a container and returns what was set.
-fn fill(container: &mut Value, side: &str, defaults: &Amounts) -> Vec<String> {
+fn apply_container_defaults(container: &mut Value, side: &str, defaults: &Amounts) -> Vec<String> {
     if !container["resources"].is_object() {
         container["resources"] = json!({});
     }
@@ -89,17 +91,18 @@ fn limits_of<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Va
     range.array_at("/spec/limits").iter().filter(move |limit| limit.str_field("type") == kind)
 }
 
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let creates = request.operation == Operation::Create;
     let updates = request.operation == Operation::Update;
     let is_pod = sets_pod_resources(request);
-    let is_pvc = (creates || updates) && is(request, "persistentvolumeclaims", "");
+    let is_pvc = (creates || updates) && is_core_resource(request, "persistentvolumeclaims", "");
     let Some(object) = request.object.as_deref().filter(|_| is_pod || is_pvc) else { return Ok(()) };
     if updates && meta::is_deleting(object) {
         return Ok(());
     }
     for range in lookup.list("", "limitranges", Some(&request.info.namespace)).await? {
-        let mut violations = if is_pod { of_pod(object, &range) } else { of_claim(object, &range) };
+        let mut violations =
+            if is_pod { pod_violations(object, &range) } else { pvc_violations(object, &range) };
         let mut seen = std::collections::BTreeSet::new();
         violations.retain(|violation| seen.insert(violation.clone()));
         match violations.as_slice() {
@@ -111,7 +114,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     Ok(())
 }
 
-fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
+fn pod_violations(pod: &Value, range: &Value) -> Vec<String> {
     let mut violations = Vec::new();
     for limit in range.array_at("/spec/limits") {
         match limit.str_field("type") {
@@ -119,7 +122,7 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
                 for container in CONTAINERS.iter().flat_map(|(list, _)| spec(pod).array_field(list).iter()) {
                     let requests = Side::Requests.of(container);
                     let limits = Side::Limits.of(container);
-                    evaluate("Container", limit, &requests, &limits, &mut violations);
+                    check_constraints("Container", limit, &requests, &limits, &mut violations);
                 }
             }
             "Pod" => {
@@ -127,7 +130,7 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
                 let mut declared = json!({"spec": spec(pod)});
                 declared["spec"]["overhead"] = Value::Null;
                 let sum = |side| amounts::of_pod(&declared, side);
-                evaluate("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut violations);
+                check_constraints("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut violations);
             }
             _ => {}
         }
@@ -135,13 +138,13 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
     violations
 }
 
-fn of_claim(pvc: &Value, range: &Value) -> Vec<String> {
+fn pvc_violations(pvc: &Value, range: &Value) -> Vec<String> {
     let requests = Side::Requests.of(spec(pvc));
     let kind = "PersistentVolumeClaim";
     let mut violations = Vec::new();
     for limit in limits_of(range, kind) {
         for (name, min) in amounts::read(limit.get("min")) {
-            violations.extend(too_little(kind, &name, min, requests.get(&name), None));
+            violations.extend(min_violation(kind, &name, min, requests.get(&name), None));
         }
         for (name, max) in amounts::read(limit.get("max")) {
             let usage = format!("maximum {name} usage per {kind} is {max}");
@@ -157,21 +160,33 @@ fn of_claim(pvc: &Value, range: &Value) -> Vec<String> {
     violations
 }
 
-fn evaluate(kind: &str, limit: &Value, requests: &Amounts, limits: &Amounts, violations: &mut Vec<String>) {
+fn check_constraints(
+    kind: &str,
+    limit: &Value,
+    requests: &Amounts,
+    limits: &Amounts,
+    violations: &mut Vec<String>,
+) {
     for (name, min) in amounts::read(limit.get("min")) {
-        violations.extend(too_little(kind, &name, min, requests.get(&name), limits.get(&name)));
+        violations.extend(min_violation(kind, &name, min, requests.get(&name), limits.get(&name)));
     }
     for (name, max) in amounts::read(limit.get("max")) {
-        violations.extend(too_much(kind, &name, max, requests.get(&name), limits.get(&name)));
+        violations.extend(max_violation(kind, &name, max, requests.get(&name), limits.get(&name)));
     }
     for (name, ratio) in amounts::read(limit.get("maxLimitRequestRatio")) {
-        violations.extend(too_far(kind, &name, ratio, requests.get(&name), limits.get(&name)));
+        violations.extend(ratio_violation(kind, &name, ratio, requests.get(&name), limits.get(&name)));
     }
 }
 
-type Found<'a> = Option<&'a Quantity>;
+type OptionalQuantity<'a> = Option<&'a Quantity>;
 
-fn too_little(kind: &str, name: &str, min: Quantity, request: Found, limit: Found) -> Option<String> {
+fn min_violation(
+    kind: &str,
+    name: &str,
+    min: Quantity,
+    request: OptionalQuantity,
+    limit: OptionalQuantity,
+) -> Option<String> {
     let usage = format!("minimum {name} usage per {kind} is {min}");
     match (request, limit) {
         (None, _) => Some(format!("{usage}.  No request is specified")),
@@ -181,7 +196,13 @@ fn too_little(kind: &str, name: &str, min: Quantity, request: Found, limit: Foun
     }
 }
 
-fn too_much(kind: &str, name: &str, max: Quantity, request: Found, limit: Found) -> Option<String> {
+fn max_violation(
+    kind: &str,
+    name: &str,
+    max: Quantity,
+    request: OptionalQuantity,
+    limit: OptionalQuantity,
+) -> Option<String> {
     let usage = format!("maximum {name} usage per {kind} is {max}");
     match (request, limit) {
         (_, None) => Some(format!("{usage}.  No limit is specified")),
@@ -192,9 +213,15 @@ fn too_much(kind: &str, name: &str, max: Quantity, request: Found, limit: Found)
 }
 
 /// Checks `maxLimitRequestRatio`.
-fn too_far(kind: &str, name: &str, max: Quantity, request: Found, limit: Found) -> Option<String> {
+fn ratio_violation(
+    kind: &str,
+    name: &str,
+    max: Quantity,
+    request: OptionalQuantity,
+    limit: OptionalQuantity,
+) -> Option<String> {
     let usage = format!("{name} max limit to request ratio per {kind} is {max}");
-    let non_zero = |amount: Found| amount.copied().filter(|amount| !amount.is_zero());
+    let non_zero = |amount: OptionalQuantity| amount.copied().filter(|amount| !amount.is_zero());
     let Some(request) = non_zero(request) else {
         return Some(format!("{usage}, but no request is specified or request is 0"));
     };
@@ -273,7 +300,7 @@ mod tests {
         let lookup = ranges(json!([{"type": "Pod", "max": {"cpu": "1"}}]));
         let mut spec = cpu("1", "1");
         spec["overhead"] = json!({"cpu": "100m"});
-        check(&*lookup, &pods(Operation::Create, spec).request()).await.expect("within the maximum");
+        validate(&*lookup, &pods(Operation::Create, spec).request()).await.expect("within the maximum");
     }
 
     fn cpu(request: &str, limit: &str) -> Value {
@@ -345,7 +372,7 @@ mod tests {
         ];
         for (limits, spec, want) in table {
             let mut write = pods(Operation::Create, spec.clone());
-            let found = check(&*ranges(limits.clone()), &write.request()).await.err();
+            let found = validate(&*ranges(limits.clone()), &write.request()).await.err();
             let found = found.map(|error| error.message().replace("pods \"p\" is forbidden: ", ""));
             assert_eq!(found.unwrap_or_default(), want, "{limits} {spec}");
         }
@@ -365,7 +392,7 @@ mod tests {
                 let claim = json!({"metadata": {"name": "p"}, "spec": {"resources": {"requests": {"storage": storage}}}});
                 let kind = resource("", "PersistentVolumeClaim", "persistentvolumeclaims", Scope::Namespaced);
                 let mut write = Write::new(operation, kind, "a", Some(claim), None);
-                let found = check(&*lookup, &write.request()).await.err();
+                let found = validate(&*lookup, &write.request()).await.err();
                 let found = found
                     .map(|error| error.message().split("forbidden: ").nth(1).unwrap_or_default().to_owned());
                 assert_eq!(found.unwrap_or_default(), want, "{storage}");

@@ -154,59 +154,61 @@ impl Admission {
         Ok(Vec::new())
     }
 
-    pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+    pub async fn validate(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let lookup = &*self.lookup;
         let settings = &*self.settings;
         let mut timer = PluginTimer::new(request, AdmissionPhase::Validating);
         if settings.runs("LimitRanger") {
-            timer.checked("LimitRanger", limit_ranger::check(lookup, request).await)?;
+            timer.checked("LimitRanger", limit_ranger::validate(lookup, request).await)?;
         }
         if settings.runs("ServiceAccount") {
-            timer.checked("ServiceAccount", service_account::check(lookup, request).await)?;
+            timer.checked("ServiceAccount", service_account::validate(lookup, request).await)?;
         }
         if settings.runs("AlwaysPullImages") {
-            timer.checked("AlwaysPullImages", always_pull_images::check(request))?;
+            timer.checked("AlwaysPullImages", always_pull_images::validate(request))?;
         }
         let mut warnings = Vec::new();
         if settings.runs("PodSecurity") {
-            warnings = timer
-                .checked("PodSecurity", pod_security::check(lookup, &settings.pod_security, request).await)?;
+            warnings = timer.checked(
+                "PodSecurity",
+                pod_security::validate(lookup, &settings.pod_security, request).await,
+            )?;
         }
         if settings.runs("PodNodeSelector") {
             timer.checked(
                 "PodNodeSelector",
-                pod_node_selector::check(lookup, &settings.node_selectors, request).await,
+                pod_node_selector::validate(lookup, &settings.node_selectors, request).await,
             )?;
         }
         if settings.runs("EventRateLimit") {
             timer.checked(
                 "EventRateLimit",
-                event_rate_limit::check(&settings.event_limits, self.clock.now(), request),
+                event_rate_limit::validate(&settings.event_limits, self.clock.now(), request),
             )?;
         }
         if settings.runs("DenyServiceExternalIPs") {
-            timer.checked("DenyServiceExternalIPs", deny_external_ips::check(request))?;
+            timer.checked("DenyServiceExternalIPs", deny_external_ips::validate(request))?;
         }
         if settings.runs("Priority") {
-            timer.checked("Priority", priority::check(lookup, request).await)?;
+            timer.checked("Priority", priority::validate(lookup, request).await)?;
         }
         if settings.runs("PersistentVolumeClaimResize") {
-            timer.checked("PersistentVolumeClaimResize", claim_resize::check(lookup, request).await)?;
+            timer.checked("PersistentVolumeClaimResize", claim_resize::validate(lookup, request).await)?;
         }
         if settings.runs("RuntimeClass") {
-            timer.checked("RuntimeClass", runtime_class::check(lookup, request).await)?;
+            timer.checked("RuntimeClass", runtime_class::validate(lookup, request).await)?;
         }
         Ok(warnings)
     }
 }
 
-fn is(request: &AdmissionRequest<'_>, plural: &str, subresource: &str) -> bool {
+fn is_core_resource(request: &AdmissionRequest<'_>, plural: &str, subresource: &str) -> bool {
     request.resource.group.is_empty()
         && request.resource.plural == plural
         && request.info.subresource == subresource
 }
 
-fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
+fn object_name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
     if !request.info.name.is_empty() {
         return &request.info.name;
     }
@@ -216,12 +218,12 @@ fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
 }
 
 fn forbidden(request: &AdmissionRequest<'_>, why: impl Display) -> ApiError {
-    ApiError::forbidden(&request.resource.group, &request.resource.plural, name(request), why)
+    ApiError::forbidden(&request.resource.group, &request.resource.plural, object_name(request), why)
 }
 
 /// The object, if this is a creation of one of a core resource.
-fn created<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'a mut Value> {
-    if request.operation != Operation::Create || !is(request, plural, "") {
+fn object_to_create<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'a mut Value> {
+    if request.operation != Operation::Create || !is_core_resource(request, plural, "") {
         return None;
     }
     request.object.as_deref_mut()
@@ -275,7 +277,7 @@ mod tests {
         let kind = resource("", "Pod", "pods", Scope::Namespaced);
         let mut write = Write::new(Operation::Create, kind, "a", Some(pod()), None);
         let response = if validating {
-            admission.check(&write.request()).await
+            admission.validate(&write.request()).await
         } else {
             admission.admit(&mut write.request()).await
         };

@@ -3,7 +3,7 @@
 use api_machinery::status::{ApiError, Cause};
 use api_machinery::value_ext::ValueExt;
 
-use super::{forbidden, name};
+use super::{forbidden, object_name};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -11,7 +11,7 @@ const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"]
 pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group.is_empty() && request.resource.plural == "namespaces" {
         let deletes_immortal =
-            request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&name(request));
+            request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&object_name(request));
         let why = "this namespace may not be deleted";
         return if deletes_immortal { Err(forbidden(request, why)) } else { Ok(()) };
     }

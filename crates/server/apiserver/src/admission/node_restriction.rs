@@ -15,12 +15,12 @@ use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use super::{forbidden, token_audience};
 use crate::authz::Authorizer;
-use crate::authz::node::{LEASES, identity};
+use crate::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
 use crate::references;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// The labels in Kubernetes' domains that a kubelet may set.
-const LABELS: [&str; 10] = [
+const KUBELET_LABELS: [&str; 10] = [
     "kubernetes.io/hostname",
     "kubernetes.io/arch",
     "kubernetes.io/os",
@@ -33,53 +33,55 @@ const LABELS: [&str; 10] = [
     "failure-domain.beta.kubernetes.io/region",
 ];
 /// The label prefixes that a kubelet may use.
-const PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+const KUBELET_LABEL_PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 /// The prefix of labels that no kubelet may set.
-const RESTRICTED: &str = "node-restriction.kubernetes.io";
+const RESTRICTED_LABEL_PREFIX: &str = "node-restriction.kubernetes.io";
 
 pub async fn admit(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
-    let Some(node) = identity(request.user) else { return Ok(()) };
+    let Some(node) = node_name_of(request.user) else { return Ok(()) };
     if request.operation == Operation::Connect {
         return Ok(());
     }
     if node.is_empty() {
-        return refuse(request, format_args!("could not determine node from user {:?}", request.user.name));
+        return deny(request, format_args!("could not determine node from user {:?}", request.user.name));
     }
     match (&*request.resource.group, &*request.resource.plural, request.info.subresource.as_str()) {
-        ("", "pods", "") => pod(lookup, node, request).await,
-        ("", "pods", "status") => pod_status(node, request),
-        ("", "pods", "eviction") => eviction(lookup, node, request).await,
-        ("", "pods", other) => refuse(
+        ("", "pods", "") => admit_pod(lookup, node, request).await,
+        ("", "pods", "status") => admit_pod_status(node, request),
+        ("", "pods", "eviction") => admit_eviction(lookup, node, request).await,
+        ("", "pods", other) => deny(
             request,
             format_args!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"),
         ),
-        ("", "nodes", _) => own_node(node, request),
-        ("", "persistentvolumeclaims", "status") => claim_status(node, request),
-        ("", "persistentvolumeclaims", _) => refuse(request, "may only update PVC status"),
-        ("", "serviceaccounts", "token") => token(lookup, authorizer, node, request).await,
-        ("coordination.k8s.io", "leases", _) => lease(node, request),
-        ("storage.k8s.io", "csinodes", _) => {
-            named(node, request, "can only access CSINode with the same name as the requesting node")
-        }
-        ("resource.k8s.io", "resourceslices", _) => slice(node, request),
-        ("certificates.k8s.io", "certificatesigningrequests", "") => signing_request(node, request),
+        ("", "nodes", _) => admit_node(node, request),
+        ("", "persistentvolumeclaims", "status") => admit_pvc_status(node, request),
+        ("", "persistentvolumeclaims", _) => deny(request, "may only update PVC status"),
+        ("", "serviceaccounts", "token") => admit_token_request(lookup, authorizer, node, request).await,
+        ("coordination.k8s.io", "leases", _) => admit_lease(node, request),
+        ("storage.k8s.io", "csinodes", _) => require_node_name(
+            node,
+            request,
+            "can only access CSINode with the same name as the requesting node",
+        ),
+        ("resource.k8s.io", "resourceslices", _) => admit_resource_slice(node, request),
+        ("certificates.k8s.io", "certificatesigningrequests", "") => admit_csr(node, request),
         ("certificates.k8s.io", "podcertificaterequests", _) => {
-            certificate(lookup, authorizer, node, request).await
+            admit_pod_certificate_request(lookup, authorizer, node, request).await
         }
         _ => Ok(()),
     }
 }
 
-fn refuse(request: &AdmissionRequest<'_>, why: impl Display) -> Result<(), ApiError> {
+fn deny(request: &AdmissionRequest<'_>, why: impl Display) -> Result<(), ApiError> {
     Err(forbidden(request, why))
 }
 
 /// A node requests kubelet certificates in its own name only.
-fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+fn admit_csr(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signers = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
     if request.operation != Operation::Create || !signers.contains(&object.str_at("/spec/signerName")) {
@@ -88,31 +90,30 @@ fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Api
     let block = STANDARD.decode(object.str_at("/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
     let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
     let Some((_, parsed)) = parsed else {
-        return refuse(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
+        return deny(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
     };
     let expected_name = format!("system:node:{node}");
     let names = parsed.certification_request_info.subject.iter_common_name();
     if !names.map(|name| name.as_str().ok()).eq([Some(expected_name.as_str())]) {
-        return refuse(request, format_args!("can only create a node CSR with CN={expected_name}"));
+        return deny(request, format_args!("can only create a node CSR with CN={expected_name}"));
     }
     Ok(())
 }
 
-async fn pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+async fn admit_pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     match request.operation {
         Operation::Create => {
             let why = match request.object.as_deref() {
-                Some(pod) => refused_pod(lookup, node, pod).await?,
+                Some(pod) => mirror_pod_denial(lookup, node, pod).await?,
                 None => None,
             };
-            why.map_or(Ok(()), |why| refuse(request, why))
+            why.map_or(Ok(()), |why| deny(request, why))
         }
         Operation::Delete if request.old.is_some_and(|pod| references::node_name(pod) == node) => Ok(()),
-        Operation::Delete => refuse(
-            request,
-            format_args!("node {node:?} can only delete pods with spec.nodeName set to itself"),
-        ),
-        other => refuse(
+        Operation::Delete => {
+            deny(request, format_args!("node {node:?} can only delete pods with spec.nodeName set to itself"))
+        }
+        other => deny(
             request,
             format_args!(
                 "unexpected operation {:?}, node {node:?} can only create and delete mirror pods",
@@ -123,9 +124,9 @@ async fn pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) ->
 }
 
 /// Why a node may not create a pod.
-async fn refused_pod(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Option<String>, ApiError> {
+async fn mirror_pod_denial(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Option<String>, ApiError> {
     if !references::is_mirror(pod) {
-        let mirror = references::MIRROR;
+        let mirror = references::MIRROR_ANNOTATION;
         return Ok(Some(format!(
             "pod does not have {mirror:?} annotation, node {node:?} can only create mirror pods"
         )));
@@ -202,52 +203,59 @@ fn referenced_objects(pod: &Value) -> Option<&'static str> {
     })
 }
 
-fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+fn admit_pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let (Operation::Update, Some(new), Some(old)) =
         (request.operation, request.object.as_deref(), request.old)
     else {
-        return refuse(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
+        return deny(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
     };
     if references::node_name(old) != node {
         let why =
             format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself");
-        return refuse(request, why);
+        return deny(request, why);
     }
     if !changed_keys(meta::labels(new), meta::labels(old)).is_empty() {
-        return refuse(request, format_args!("node {node:?} cannot update labels through pod status"));
+        return deny(request, format_args!("node {node:?} cannot update labels through pod status"));
     }
-    if !same(new.pointer("/metadata/ownerReferences"), old.pointer("/metadata/ownerReferences")) {
-        return refuse(
+    if !are_equal_lists(new.pointer("/metadata/ownerReferences"), old.pointer("/metadata/ownerReferences")) {
+        return deny(
             request,
             format_args!("node {node:?} cannot update owner references through pod status"),
         );
     }
-    if !same(new.pointer("/status/resourceClaimStatuses"), old.pointer("/status/resourceClaimStatuses")) {
-        return refuse(request, format_args!("node {node:?} cannot update resource claim statuses"));
+    if !are_equal_lists(
+        new.pointer("/status/resourceClaimStatuses"),
+        old.pointer("/status/resourceClaimStatuses"),
+    ) {
+        return deny(request, format_args!("node {node:?} cannot update resource claim statuses"));
     }
     // The Node authorizer would let the node read the ResourceClaim that it names there.
     if new["status"]["extendedResourceClaimStatus"] != old["status"]["extendedResourceClaimStatus"] {
-        return refuse(request, format_args!("node {node:?} cannot update extended resource claim status"));
+        return deny(request, format_args!("node {node:?} cannot update extended resource claim status"));
     }
     Ok(())
 }
 
-async fn eviction(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let name = super::name(request);
+async fn admit_eviction(
+    lookup: &dyn Lookup,
+    node: &str,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
+    let name = super::object_name(request);
     let Some(pod) = lookup.get("", "pods", &request.info.namespace, name).await? else {
         return Err(ApiError::not_found("", "pods", name));
     };
     if references::node_name(&pod) != node {
         let why = format!("node {node} can only evict pods with spec.nodeName set to itself");
-        return refuse(request, why);
+        return deny(request, why);
     }
     Ok(())
 }
 
-fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let requested = super::name(request);
+fn admit_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    let requested = super::object_name(request);
     if requested != node {
-        return refuse(request, format_args!("node {node:?} is not allowed to modify node {requested:?}"));
+        return deny(request, format_args!("node {node:?} is not allowed to modify node {requested:?}"));
     }
     let Some(new) = request.object.as_deref() else { return Ok(()) };
     let old = request.old.unwrap_or(&Value::Null);
@@ -257,28 +265,28 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> 
         .collect();
     let owners = |object: &Value| meta::owner_references(object).to_vec();
     match request.operation {
-        Operation::Create if !restricted.is_empty() => refuse(
+        Operation::Create if !restricted.is_empty() => deny(
             request,
             format_args!(
                 "node {node:?} is not allowed to set the following labels: {}",
                 restricted.join(", ")
             ),
         ),
-        Operation::Update if !same(new.pointer("/spec/taints"), old.pointer("/spec/taints")) => {
-            refuse(request, format_args!("node {node:?} is not allowed to modify taints"))
+        Operation::Update if !are_equal_lists(new.pointer("/spec/taints"), old.pointer("/spec/taints")) => {
+            deny(request, format_args!("node {node:?} is not allowed to modify taints"))
         }
         Operation::Update if !restricted.is_empty() => {
-            refuse(request, format_args!("is not allowed to modify labels: {}", restricted.join(", ")))
+            deny(request, format_args!("is not allowed to modify labels: {}", restricted.join(", ")))
         }
         _ if owners(new) != owners(old) => {
-            refuse(request, format_args!("node {node:?} is not allowed to modify ownerReferences"))
+            deny(request, format_args!("node {node:?} is not allowed to modify ownerReferences"))
         }
         _ => Ok(()),
     }
 }
 
 /// Equal, where nothing and an empty list are the same.
-fn same(one: Option<&Value>, other: Option<&Value>) -> bool {
+fn are_equal_lists(one: Option<&Value>, other: Option<&Value>) -> bool {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
     list(one) == list(other)
 }
@@ -298,18 +306,20 @@ fn is_restricted(key: &str) -> bool {
     let within = |parent: &str| {
         domain == parent || domain.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'))
     };
-    if within(RESTRICTED) {
+    if within(RESTRICTED_LABEL_PREFIX) {
         return true;
     }
     let kubernetes = within("kubernetes.io") || within("k8s.io");
-    kubernetes && !LABELS.contains(&key) && !PREFIXES.iter().any(|prefix| within(prefix))
+    kubernetes
+        && !KUBELET_LABELS.contains(&key)
+        && !KUBELET_LABEL_PREFIXES.iter().any(|prefix| within(prefix))
 }
 
-fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+fn admit_pvc_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let (Operation::Update, Some(new), Some(old)) =
         (request.operation, request.object.as_deref(), request.old)
     else {
-        return refuse(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
+        return deny(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
     };
     let strip = |pvc: &Value| {
         let mut pvc = pvc.clone();
@@ -329,7 +339,7 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiErr
         let why = format!(
             "node {node:?} is not allowed to update fields other than status.quantity and status.conditions"
         );
-        return refuse(request, why);
+        return deny(request, why);
     }
     Ok(())
 }
@@ -356,7 +366,7 @@ async fn is_granted(
 }
 
 /// A node gets tokens for its own pods, bound to them.
-async fn token(
+async fn admit_token_request(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
     node: &str,
@@ -366,11 +376,11 @@ async fn token(
     let field =
         |name: &str| reference.and_then(|reference| reference.get(name)?.as_str()).unwrap_or_default();
     if field("apiVersion") != "v1" || field("kind") != "Pod" || field("name").is_empty() {
-        return refuse(request, "node requested token not bound to a pod");
+        return deny(request, "node requested token not bound to a pod");
     }
     let uid = field("uid");
     if uid.is_empty() {
-        return refuse(request, "node requested token with a pod binding without a uid");
+        return deny(request, "node requested token with a pod binding without a uid");
     }
     let Some(pod) = lookup.get("", "pods", &request.info.namespace, field("name")).await? else {
         return Err(ApiError::not_found("", "pods", field("name")));
@@ -379,16 +389,16 @@ async fn token(
         let why = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
         );
-        return refuse(request, why);
+        return deny(request, why);
     }
     if references::node_name(&pod) != node {
-        return refuse(request, "node requested token bound to a pod scheduled on a different node");
+        return deny(request, "node requested token bound to a pod scheduled on a different node");
     }
-    audience(lookup, authorizer, &pod, request).await
+    validate_token_audience(lookup, authorizer, &pod, request).await
 }
 
 /// An audience must be one that the pod needs or that the node is granted, as for image registries.
-async fn audience(
+async fn validate_token_audience(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
     pod: &Value,
@@ -399,11 +409,11 @@ async fn audience(
     let audience = match requested[..] {
         [] => "",
         [audience] => audience,
-        _ => return refuse(request, "node may only request 0 or 1 audiences"),
+        _ => return deny(request, "node may only request 0 or 1 audiences"),
     };
     let verb = "request-serviceaccounts-token-audience";
     let account = &request.info.name;
-    if token_audience::is_wanted(lookup, pod, audience).await?
+    if token_audience::is_needed_by_pod(lookup, pod, audience).await?
         || is_granted(authorizer, request, verb, audience, account).await?
     {
         return Ok(());
@@ -412,18 +422,21 @@ async fn audience(
     let why = format!(
         "audience {audience:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
     );
-    refuse(request, why)
+    deny(request, why)
 }
 
-fn lease(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    if request.info.namespace != LEASES {
-        return refuse(request, format_args!("can only access leases in the {LEASES:?} system namespace"));
+fn admit_lease(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    if request.info.namespace != NODE_LEASE_NAMESPACE {
+        return deny(
+            request,
+            format_args!("can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"),
+        );
     }
-    named(node, request, "can only access node lease with the same name as the requesting node")
+    require_node_name(node, request, "can only access node lease with the same name as the requesting node")
 }
 
 /// The authorizer has checked the slice of an update; creates and collection deletes can only be checked here.
-fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+fn admit_resource_slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let (slice, verb) = match request.operation {
         Operation::Create => (request.object.as_deref(), "create"),
         Operation::Delete => (request.old, "delete"),
@@ -432,14 +445,11 @@ fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if slice.is_some_and(|slice| references::node_name(slice) == node) {
         return Ok(());
     }
-    refuse(
-        request,
-        format_args!("can only {verb} ResourceSlice with the same NodeName as the requesting node"),
-    )
+    deny(request, format_args!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
 }
 
 /// A node may request certificates for its own pods, from signers that these pods mount or that it is granted.
-async fn certificate(
+async fn admit_pod_certificate_request(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
     node: &str,
@@ -448,14 +458,14 @@ async fn certificate(
     let Some(spec) = request.object.as_deref().map(references::spec) else { return Ok(()) };
     let namespace = request.info.namespace.as_str();
     if request.operation != Operation::Create {
-        return refuse(request, format_args!("unexpected operation {}", request.operation.as_str()));
+        return deny(request, format_args!("unexpected operation {}", request.operation.as_str()));
     }
     if spec.str_field("nodeName") != node {
         let named = spec.str_field("nodeName");
         let why = format!(
             "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node {node:?}"
         );
-        return refuse(request, why);
+        return deny(request, why);
     }
     let name = spec.str_field("podName");
     let account = spec.str_field("serviceAccountName");
@@ -465,17 +475,17 @@ async fn certificate(
     if references::node_name(&pod) != node {
         let why =
             format!("pod {pod_key:?} is not running on node {node:?} named in the PodCertificateRequest");
-        return refuse(request, why);
+        return deny(request, why);
     }
     if references::is_mirror(&pod) {
-        return refuse(request, format_args!("pod {pod_key:?} is a mirror pod"));
+        return deny(request, format_args!("pod {pod_key:?} is a mirror pod"));
     }
     let runs_as = pod.str_at("/spec/serviceAccountName");
     if account != runs_as {
         let why = format!(
             "PodCertificateRequest for pod {pod_key:?} contains serviceAccountName ({account:?}) that differs from running pod ({runs_as:?})"
         );
-        return refuse(request, why);
+        return deny(request, why);
     }
     for (plural, in_namespace, name, field) in [
         ("nodes", "", node, "/nodeUID"),
@@ -490,7 +500,7 @@ async fn certificate(
                 meta::uid(&found),
                 spec.str_at(field)
             );
-            return refuse(request, why);
+            return deny(request, why);
         }
     }
     validate_signer(authorizer, request, &pod, &pod_key, spec.str_field("signerName")).await
@@ -518,11 +528,11 @@ async fn validate_signer(
     }
     let why =
         format!("pod {pod_key:?} does not mount a podCertificate projected volume for signer {signer:?}");
-    refuse(request, why)
+    deny(request, why)
 }
 
-fn named(node: &str, request: &AdmissionRequest<'_>, why: &str) -> Result<(), ApiError> {
-    if super::name(request) == node { Ok(()) } else { refuse(request, why) }
+fn require_node_name(node: &str, request: &AdmissionRequest<'_>, why: &str) -> Result<(), ApiError> {
+    if super::object_name(request) == node { Ok(()) } else { deny(request, why) }
 }
 
 #[cfg(test)]

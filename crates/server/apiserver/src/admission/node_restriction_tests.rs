@@ -179,7 +179,9 @@ async fn a_node_and_tokens_leases_evictions() {
         let write = Write::new(Operation::Create, accounts, "x", Some(request.clone()), None).by(node_user());
         assert_eq!(refusal(&lookup, write.to("token", "sa")).await.is_none(), allowed, "{request}");
     }
-    for (namespace, name, allowed) in [(LEASES, "a", true), (LEASES, "b", false), ("default", "a", false)] {
+    for (namespace, name, allowed) in
+        [(NODE_LEASE_NAMESPACE, "a", true), (NODE_LEASE_NAMESPACE, "b", false), ("default", "a", false)]
+    {
         let leases = resource("coordination.k8s.io", "Lease", "leases", Scope::Namespaced);
         let lease = json!({"metadata": {"name": name}});
         let write = Write::new(Operation::Create, leases, namespace, Some(lease), None).by(node_user());

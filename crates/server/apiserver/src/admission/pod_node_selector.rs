@@ -6,7 +6,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::{Map, Value};
 
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::references::spec;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -33,7 +33,7 @@ pub async fn admit(
     selectors: &NodeSelectors,
     request: &mut AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
-    let Some(merged) = merged(lookup, selectors, request).await? else { return Ok(()) };
+    let Some(merged) = merge_selectors(lookup, selectors, request).await? else { return Ok(()) };
     let spec = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")?.as_object_mut());
     if let Some(spec) = spec.filter(|_| !merged.is_empty()) {
         spec.insert("nodeSelector".to_owned(), merged.into());
@@ -41,12 +41,12 @@ pub async fn admit(
     Ok(())
 }
 
-pub async fn check(
+pub async fn validate(
     lookup: &dyn Lookup,
     selectors: &NodeSelectors,
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
-    let Some(merged) = merged(lookup, selectors, request).await? else { return Ok(()) };
+    let Some(merged) = merge_selectors(lookup, selectors, request).await? else { return Ok(()) };
     let allowed = selectors.get(&request.info.namespace).filter(|allowed| !allowed.is_empty());
     if allowed.is_some_and(|allowed| merged.iter().any(|(key, value)| allowed.get(key) != Some(value))) {
         return Err(forbidden(
@@ -58,12 +58,12 @@ pub async fn check(
 }
 
 /// The selectors of a new pod and of its namespace together; `None` for other requests.
-async fn merged(
+async fn merge_selectors(
     lookup: &dyn Lookup,
     selectors: &NodeSelectors,
     request: &AdmissionRequest<'_>,
 ) -> Result<Option<Map<String, Value>>, ApiError> {
-    let is_new = request.operation == Operation::Create && is(request, "pods", "");
+    let is_new = request.operation == Operation::Create && is_core_resource(request, "pods", "");
     let Some(pod) = request.object.as_deref().filter(|_| is_new) else { return Ok(None) };
     let name = &request.info.namespace;
     let namespace = lookup.get("", "namespaces", "", name).await?;

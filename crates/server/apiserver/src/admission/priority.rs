@@ -6,21 +6,21 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const GROUP: &str = "scheduling.k8s.io";
 const CLASSES: &str = "priorityclasses";
 const PREEMPT: &str = "PreemptLowerPriority";
-const SYSTEM: [&str; 2] = ["system-node-critical", "system-cluster-critical"];
+const SYSTEM_CLASSES: [&str; 2] = ["system-node-critical", "system-cluster-critical"];
 
 /// Resolves the class of a new pod; an update that leaves priority out keeps it.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
-    if !is(request, "pods", "") {
+    if !is_core_resource(request, "pods", "") {
         return Ok(());
     }
     match request.operation {
-        Operation::Create => create(lookup, request).await,
+        Operation::Create => admit_new_pod(lookup, request).await,
         Operation::Update => {
             let old = request.old;
             let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else {
@@ -40,18 +40,18 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     }
 }
 
-struct Resolved {
+struct ResolvedPriority {
     name: String,
     priority: i64,
     policy: String,
 }
 
-async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
+async fn admit_new_pod(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().and_then(|pod| pod.get("spec")) else { return Ok(()) };
     let requested = spec.str_field("priorityClassName").to_owned();
     let given = spec.get("priority").and_then(Value::as_i64);
     let given_policy = spec.get("preemptionPolicy").and_then(Value::as_str).map(str::to_owned);
-    let resolved = match resolve(lookup, &requested).await? {
+    let resolved = match resolve_priority(lookup, &requested).await? {
         Some(resolved) => resolved,
         None => {
             return Err(forbidden(request, format_args!("no PriorityClass with name {requested} was found")));
@@ -85,7 +85,10 @@ async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Resu
 }
 
 /// The named class or else the default; `None` if the named one does not exist.
-async fn resolve(lookup: &dyn Lookup, requested: &str) -> Result<Option<Resolved>, ApiError> {
+async fn resolve_priority(
+    lookup: &dyn Lookup,
+    requested: &str,
+) -> Result<Option<ResolvedPriority>, ApiError> {
     let class = if requested.is_empty() {
         default_class(lookup).await?
     } else {
@@ -96,10 +99,10 @@ async fn resolve(lookup: &dyn Lookup, requested: &str) -> Result<Option<Resolved
         found
     };
     let Some(class) = class else {
-        return Ok(Some(Resolved { name: String::new(), priority: 0, policy: PREEMPT.to_owned() }));
+        return Ok(Some(ResolvedPriority { name: String::new(), priority: 0, policy: PREEMPT.to_owned() }));
     };
     let policy = class.str_field("preemptionPolicy");
-    Ok(Some(Resolved {
+    Ok(Some(ResolvedPriority {
         name: meta::name(&class).to_owned(),
         priority: class.get("value").and_then(Value::as_i64).unwrap_or(0),
         policy: if policy.is_empty() { PREEMPT } else { policy }.to_owned(),
@@ -114,10 +117,10 @@ async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Valu
 }
 
 /// There is one default class at most, and the system's are not deleted.
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let is_class = request.resource.group == GROUP && request.resource.plural == CLASSES;
     let deleted = request.old.filter(|_| is_class && request.operation == Operation::Delete);
-    if deleted.is_some_and(|class| SYSTEM.contains(&meta::name(class))) {
+    if deleted.is_some_and(|class| SYSTEM_CLASSES.contains(&meta::name(class))) {
         return Err(forbidden(request, "this is a system priority class and cannot be deleted"));
     }
     let is_write = matches!(request.operation, Operation::Create | Operation::Update);
@@ -128,7 +131,8 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     }
     match default_class(lookup).await? {
         Some(other)
-            if request.operation == Operation::Create || meta::name(&other) != super::name(request) =>
+            if request.operation == Operation::Create
+                || meta::name(&other) != super::object_name(request) =>
         {
             let why = format!(
                 "PriorityClass {} is already marked as default. Only one default can exist",
@@ -212,7 +216,7 @@ mod tests {
             let object = json!({"metadata": {"name": name}, "value": 1, "globalDefault": true});
             let classes = resource(GROUP, "PriorityClass", CLASSES, Scope::Cluster);
             let mut write = Write::new(operation, classes, "", Some(object), None);
-            let result = check(&*lookup, &write.request()).await;
+            let result = validate(&*lookup, &write.request()).await;
             assert_eq!(result.is_err(), refused, "{operation:?} {name}");
         }
         for (name, refused) in
@@ -221,7 +225,7 @@ mod tests {
             let old = json!({"metadata": {"name": name}, "value": 1});
             let classes = resource(GROUP, "PriorityClass", CLASSES, Scope::Cluster);
             let mut write = Write::new(Operation::Delete, classes, "", None, Some(old));
-            assert_eq!(check(&*lookup, &write.request()).await.is_err(), refused, "{name}");
+            assert_eq!(validate(&*lookup, &write.request()).await.is_err(), refused, "{name}");
         }
     }
 }

@@ -8,10 +8,10 @@ use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts;
 use serde_json::{Value, json};
 
-use super::{created, forbidden, is};
+use super::{forbidden, is_core_resource, object_to_create};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-const DIFFERENT: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
+const OVERHEAD_MISMATCH: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 
 async fn class_of(
     lookup: &dyn Lookup,
@@ -19,7 +19,7 @@ async fn class_of(
 ) -> Result<Option<Arc<Value>>, ApiError> {
     let pod = request.object.as_deref();
     let name = pod.map(|pod| pod.str_at("/spec/runtimeClassName")).unwrap_or_default();
-    if request.operation != Operation::Create || !is(request, "pods", "") || name.is_empty() {
+    if request.operation != Operation::Create || !is_core_resource(request, "pods", "") || name.is_empty() {
         return Ok(None);
     }
     let found = lookup.get("node.k8s.io", "runtimeclasses", "", name).await?;
@@ -27,33 +27,37 @@ async fn class_of(
     found.ok_or_else(missing).map(Some)
 }
 
-fn overhead(class: &Value) -> Option<&Value> {
+fn class_overhead(class: &Value) -> Option<&Value> {
     meta::at(class, "/overhead/podFixed").filter(|overhead| overhead.is_object())
 }
 
-fn same(a: &Value, b: &Value) -> bool {
+fn is_same_overhead(a: &Value, b: &Value) -> bool {
     amounts::read(Some(a)) == amounts::read(Some(b))
 }
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(class) = class_of(lookup, request).await? else { return Ok(()) };
-    let Some(spec) = created(request, "pods").and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };
+    let Some(spec) = object_to_create(request, "pods").and_then(|pod| pod.get_mut("spec")) else {
+        return Ok(());
+    };
     let mut refusal = None;
-    if let Some(overhead) = overhead(&class) {
+    if let Some(overhead) = class_overhead(&class) {
         match spec
             .get("overhead")
             .filter(|of_pod| of_pod.as_object().is_some_and(|of_pod| !of_pod.is_empty()))
         {
-            Some(of_pod) if !same(of_pod, overhead) => refusal = Some(DIFFERENT.to_owned()),
+            Some(of_pod) if !is_same_overhead(of_pod, overhead) => {
+                refusal = Some(OVERHEAD_MISMATCH.to_owned())
+            }
             _ => spec["overhead"] = overhead.clone(),
         }
     }
-    let refusal = refusal.or_else(|| schedule(spec, class.get("scheduling")?));
+    let refusal = refusal.or_else(|| merge_scheduling(spec, class.get("scheduling")?));
     refusal.map_or(Ok(()), |why| Err(forbidden(request, why)))
 }
 
 /// Merges the class's node selector and tolerations into the pod's, and reports conflicts.
-fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
+fn merge_scheduling(spec: &mut Value, scheduling: &Value) -> Option<String> {
     let of_class = scheduling.get("nodeSelector").and_then(Value::as_object);
     if of_class.is_some_and(|of_class| !of_class.is_empty()) && !spec["nodeSelector"].is_object() {
         spec["nodeSelector"] = json!({});
@@ -106,15 +110,17 @@ fn covers(wide: &Value, narrow: &Value) -> bool {
 }
 
 /// The overhead must match the RuntimeClass.
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    if request.operation != Operation::Create || !is(request, "pods", "") {
+pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    if request.operation != Operation::Create || !is_core_resource(request, "pods", "") {
         return Ok(());
     }
     let class = class_of(lookup, request).await?;
     let of_pod = request.object.as_deref().and_then(|pod| meta::at(pod, "/spec/overhead"));
     let of_pod = of_pod.filter(|of_pod| of_pod.is_object());
-    let why = match (class.as_deref().and_then(overhead), of_pod) {
-        (Some(of_class), of_pod) if !of_pod.is_some_and(|of_pod| same(of_pod, of_class)) => DIFFERENT,
+    let why = match (class.as_deref().and_then(class_overhead), of_pod) {
+        (Some(of_class), of_pod) if !of_pod.is_some_and(|of_pod| is_same_overhead(of_pod, of_class)) => {
+            OVERHEAD_MISMATCH
+        }
         (None, Some(_)) => {
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead"
         }
@@ -169,7 +175,7 @@ mod tests {
             ),
             (json!({"runtimeClassName": "plain"}), Ok(json!({"runtimeClassName": "plain"}))),
             (json!({}), Ok(json!({}))),
-            (json!({"runtimeClassName": "sandbox", "overhead": {"cpu": "1"}}), Err(DIFFERENT)),
+            (json!({"runtimeClassName": "sandbox", "overhead": {"cpu": "1"}}), Err(OVERHEAD_MISMATCH)),
             (
                 json!({"runtimeClassName": "sandbox", "nodeSelector": {"sandbox": "no"}}),
                 Err(
@@ -193,7 +199,7 @@ mod tests {
             );
             let mut result = admit(&*lookup, &mut write.request()).await;
             if result.is_ok() {
-                result = check(&*lookup, &write.request()).await;
+                result = validate(&*lookup, &write.request()).await;
             }
             let found = result.map(|()| write.object.expect("still there")["spec"].clone());
             let found = found.map_err(|error| error.message().replace("pods \"p\" is forbidden: ", ""));

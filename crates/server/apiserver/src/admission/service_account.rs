@@ -9,15 +9,15 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use super::{created, forbidden, is, list_mut};
+use super::{forbidden, is_core_resource, list_mut, object_to_create};
 use crate::references::{self, CONTAINERS};
 use crate::tokens::POD_TOKEN_SECONDS;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DEFAULT: &str = "default";
-const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const VOLUME: &str = "kube-api-access-";
-const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
+const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
+const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 /// A controller creates the default service account of a new namespace, so a pod may arrive before it.
 const MAX_ATTEMPTS: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -29,10 +29,10 @@ pub async fn admit(
     request: &mut AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let namespace = request.info.namespace.clone();
-    let Some(pod) = created(request, "pods") else { return Ok(()) };
+    let Some(pod) = object_to_create(request, "pods") else { return Ok(()) };
     // As upstream, what `check` refuses is refused before validation too.
     if references::is_mirror(pod) {
-        return check(lookup, request).await;
+        return validate(lookup, request).await;
     }
     if !pod["spec"].is_object() {
         return Ok(());
@@ -45,14 +45,14 @@ pub async fn admit(
         spec["serviceAccountName"] = name.into();
     }
     let name = spec.str_field("serviceAccountName").to_owned();
-    let Some(account) = find(lookup, &namespace, &name).await? else {
-        return Err(missing(request, &namespace, &name));
+    let Some(account) = wait_for_account(lookup, &namespace, &name).await? else {
+        return Err(missing_account_error(request, &namespace, &name));
     };
-    let Some(pod) = created(request, "pods") else { return Ok(()) };
+    let Some(pod) = object_to_create(request, "pods") else { return Ok(()) };
     let spec = &mut pod["spec"];
     let automount = |object: &Value| object.get("automountServiceAccountToken").and_then(Value::as_bool);
     if automount(spec).or_else(|| automount(&account)).unwrap_or(true) {
-        mount(spec, entropy);
+        mount_token(spec, entropy);
     }
     let pull_secrets = account
         .get("imagePullSecrets")
@@ -62,10 +62,18 @@ pub async fn admit(
     {
         spec["imagePullSecrets"] = pull_secrets.clone();
     }
-    if meta::annotation(&account, ENFORCE).is_some() { check(lookup, request).await } else { Ok(()) }
+    if meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS).is_some() {
+        validate(lookup, request).await
+    } else {
+        Ok(())
+    }
 }
 
-async fn find(lookup: &dyn Lookup, namespace: &str, name: &str) -> Result<Option<Arc<Value>>, ApiError> {
+async fn wait_for_account(
+    lookup: &dyn Lookup,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<Arc<Value>>, ApiError> {
     for attempt in 0.. {
         let found = lookup.get("", "serviceaccounts", namespace, name).await?;
         if found.is_some() || name != DEFAULT || attempt == MAX_ATTEMPTS {
@@ -77,7 +85,7 @@ async fn find(lookup: &dyn Lookup, namespace: &str, name: &str) -> Result<Option
     Ok(None)
 }
 
-fn missing(request: &AdmissionRequest<'_>, namespace: &str, name: &str) -> ApiError {
+fn missing_account_error(request: &AdmissionRequest<'_>, namespace: &str, name: &str) -> ApiError {
     let cause = match api_machinery::names::is_path_segment(name).as_slice() {
         [] => format!("serviceaccount {name:?} not found"),
         problems => format!("invalid resource name {name:?}: [{}]", problems.join(" ")),
@@ -86,26 +94,29 @@ fn missing(request: &AdmissionRequest<'_>, namespace: &str, name: &str) -> ApiEr
 }
 
 /// Mounts the token, the cluster's CA and the namespace into every container that has nothing else there.
-fn mount(spec: &mut Value, entropy: &Entropy) {
+fn mount_token(spec: &mut Value, entropy: &Entropy) {
     let existing = spec
         .array_field("volumes")
         .iter()
         .map(|volume| volume.str_field("name"))
-        .find(|name| name.starts_with(VOLUME));
+        .find(|name| name.starts_with(TOKEN_VOLUME_PREFIX));
     let (name, is_new) = match existing {
         Some(name) => (name.to_owned(), false),
-        None => (format!("{VOLUME}{}", entropy.suffix(5)), true),
+        None => (format!("{TOKEN_VOLUME_PREFIX}{}", entropy.suffix(5)), true),
     };
     let mut used = false;
     for field in &CONTAINERS[..2] {
         let containers = spec.get_mut(*field).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
-            if container.array_field("volumeMounts").iter().any(|mount| mount.str_field("mountPath") == MOUNT)
+            if container
+                .array_field("volumeMounts")
+                .iter()
+                .any(|mount| mount.str_field("mountPath") == TOKEN_MOUNT_PATH)
             {
                 continue;
             }
             if let Some(mounts) = list_mut(container, "volumeMounts") {
-                mounts.push(json!({"name": name, "readOnly": true, "mountPath": MOUNT}));
+                mounts.push(json!({"name": name, "readOnly": true, "mountPath": TOKEN_MOUNT_PATH}));
                 used = true;
             }
         }
@@ -114,11 +125,11 @@ fn mount(spec: &mut Value, entropy: &Entropy) {
         && used
         && let Some(volumes) = list_mut(spec, "volumes")
     {
-        volumes.push(volume(&name));
+        volumes.push(token_volume(&name));
     }
 }
 
-fn volume(name: &str) -> Value {
+fn token_volume(name: &str) -> Value {
     json!({"name": name, "projected": {"defaultMode": 420, "sources": [
         {"serviceAccountToken": {"expirationSeconds": POD_TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
@@ -129,14 +140,15 @@ fn volume(name: &str) -> Value {
 }
 
 /// Enforces mountable secrets where the account requests it. Mirror pods may reference none.
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let creates_pod = request.operation == Operation::Create && is(request, "pods", "");
-    let adds_ephemeral = request.operation == Operation::Update && is(request, "pods", "ephemeralcontainers");
+pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    let creates_pod = request.operation == Operation::Create && is_core_resource(request, "pods", "");
+    let adds_ephemeral =
+        request.operation == Operation::Update && is_core_resource(request, "pods", "ephemeralcontainers");
     let Some(pod) = request.object.as_deref().filter(|_| creates_pod || adds_ephemeral) else {
         return Ok(());
     };
     if creates_pod && references::is_mirror(pod) {
-        return mirror(request, pod);
+        return validate_mirror_pod(request, pod);
     }
     let name = pod.str_at("/spec/serviceAccountName");
     let namespace = &request.info.namespace;
@@ -148,23 +160,25 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     }
     // Without the account, its restrictions are unknown.
     let Some(account) = lookup.get("", "serviceaccounts", namespace, name).await? else {
-        return Err(missing(request, namespace, name));
+        return Err(missing_account_error(request, namespace, name));
     };
     // `strconv.ParseBool` of upstream.
-    let enforced =
-        matches!(meta::annotation(&account, ENFORCE), Some("1" | "t" | "T" | "true" | "TRUE" | "True"));
+    let enforced = matches!(
+        meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS),
+        Some("1" | "t" | "T" | "true" | "TRUE" | "True")
+    );
     if !enforced {
         return Ok(());
     }
     let refused = if adds_ephemeral {
-        refused_environment(&account, pod, &CONTAINERS[2..])
+        environment_secret_denial(&account, pod, &CONTAINERS[2..])
     } else {
-        refused(&account, pod)
+        secret_denial(&account, pod)
     };
     refused.map_or(Ok(()), |why| Err(forbidden(request, why)))
 }
 
-fn mirror(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
+fn validate_mirror_pod(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
     let projects_token = pod.array_at("/spec/volumes").iter().any(|volume| {
         volume.get("projected").is_some_and(|projected| {
             projected.array_field("sources").iter().any(|source| source.get("serviceAccountToken").is_some())
@@ -182,35 +196,35 @@ fn mirror(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
     Err(forbidden(request, why))
 }
 
-fn lists(account: &Value, field: &str, secret: &str) -> bool {
+fn lists_secret(account: &Value, field: &str, secret: &str) -> bool {
     account.array_field(field).iter().any(|entry| entry.str_field("name") == secret)
 }
 
 /// The first secret that the account does not list, as an error.
-fn refused(account: &Value, pod: &Value) -> Option<String> {
+fn secret_denial(account: &Value, pod: &Value) -> Option<String> {
     let account_name = meta::name(account);
     for volume in pod.array_at("/spec/volumes") {
         let secret = volume.str_at("/secret/secretName");
-        if !secret.is_empty() && !lists(account, "secrets", secret) {
+        if !secret.is_empty() && !lists_secret(account, "secrets", secret) {
             return Some(format!(
                 "volume with secret.secretName={secret:?} is not allowed because service account {account_name} does not reference that secret"
             ));
         }
         let sources = volume.array_at("/projected/sources").iter();
         for secret in sources.map(|source| source.str_at("/secret/name")) {
-            if !secret.is_empty() && !lists(account, "secrets", secret) {
+            if !secret.is_empty() && !lists_secret(account, "secrets", secret) {
                 return Some(format!(
                     "volume with projected secret {secret:?} is not allowed because service account {account_name} does not reference that secret"
                 ));
             }
         }
     }
-    if let Some(why) = refused_environment(account, pod, &CONTAINERS) {
+    if let Some(why) = environment_secret_denial(account, pod, &CONTAINERS) {
         return Some(why);
     }
     pod.array_at("/spec/imagePullSecrets").iter().enumerate().find_map(|(index, secret)| {
         let secret = secret.str_field("name");
-        (!lists(account, "imagePullSecrets", secret)).then(|| {
+        (!lists_secret(account, "imagePullSecrets", secret)).then(|| {
             format!(
                 "imagePullSecrets[{index}].name={secret:?} is not allowed because service account {account_name} does not reference that imagePullSecret"
             )
@@ -219,7 +233,7 @@ fn refused(account: &Value, pod: &Value) -> Option<String> {
 }
 
 /// The same for the environment of containers.
-fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<String> {
+fn environment_secret_denial(account: &Value, pod: &Value, kinds: &[&str]) -> Option<String> {
     let account_name = meta::name(account);
     let because = |secret: &str| {
         format!(
@@ -236,7 +250,7 @@ fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<S
             let name = container.str_field("name");
             for variable in container.array_field("env") {
                 let secret = variable.str_at("/valueFrom/secretKeyRef/name");
-                if !secret.is_empty() && !lists(account, "secrets", secret) {
+                if !secret.is_empty() && !lists_secret(account, "secrets", secret) {
                     return Some(format!(
                         "{container_kind} {name} with envVar {} {}",
                         variable.str_field("name"),
@@ -246,7 +260,7 @@ fn refused_environment(account: &Value, pod: &Value, kinds: &[&str]) -> Option<S
             }
             for source in container.array_field("envFrom") {
                 let secret = source.str_at("/secretRef/name");
-                if !secret.is_empty() && !lists(account, "secrets", secret) {
+                if !secret.is_empty() && !lists_secret(account, "secrets", secret) {
                     return Some(format!("{container_kind} {name} with envFrom {}", because(secret)));
                 }
             }
@@ -278,7 +292,7 @@ mod tests {
         let lookup = account(json!({"imagePullSecrets": [{"name": "pull"}]}));
         let pod = json!({"metadata": {"name": "p"}, "spec": {
             "initContainers": [{"name": "i"}],
-            "containers": [{"name": "c"}, {"name": "own", "volumeMounts": [{"name": "x", "mountPath": MOUNT}]}],
+            "containers": [{"name": "c"}, {"name": "own", "volumeMounts": [{"name": "x", "mountPath": TOKEN_MOUNT_PATH}]}],
         }});
         let mut write = write(pod);
         admit(&*lookup, &Entropy::seeded(1), &mut write.request()).await.expect("admitted");
@@ -287,7 +301,10 @@ mod tests {
         assert_eq!(spec["serviceAccountName"], "default");
         assert_eq!(spec["imagePullSecrets"][0]["name"], "pull");
         let name = spec.str_at("/volumes/0/name");
-        assert!(name.starts_with(VOLUME) && name.len() == VOLUME.len() + 5, "{name}");
+        assert!(
+            name.starts_with(TOKEN_VOLUME_PREFIX) && name.len() == TOKEN_VOLUME_PREFIX.len() + 5,
+            "{name}"
+        );
         assert_eq!(
             spec["volumes"][0]["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"],
             3607
@@ -321,7 +338,7 @@ mod tests {
     #[tokio::test]
     async fn references_to_secrets_are_refused_before_validation() {
         let lookup = account(
-            json!({"metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE: "true"}}}),
+            json!({"metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE_MOUNTABLE_SECRETS: "true"}}}),
         );
         for annotations in [json!({}), json!({"kubernetes.io/config.mirror": "x"})] {
             let spec = json!({"volumes": [{"secret": {"secretName": "no"}}]});
@@ -358,7 +375,7 @@ mod tests {
     #[tokio::test]
     async fn secrets_that_the_account_does_not_list() {
         let lookup = account(json!({
-            "metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE: "true"}},
+            "metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE_MOUNTABLE_SECRETS: "true"}},
             "secrets": [{"name": "ok"}],
         }));
         let env =
@@ -378,7 +395,7 @@ mod tests {
         for (mut spec, want) in table {
             spec["serviceAccountName"] = "default".into();
             let mut write = write(json!({"metadata": {"name": "p"}, "spec": spec}));
-            let result = check(&*lookup, &write.request()).await;
+            let result = validate(&*lookup, &write.request()).await;
             assert_eq!(result.is_ok(), want, "{:?}: {result:?}", write.object);
         }
         let late = json!({"metadata": {"name": "p"}, "spec": {
@@ -388,9 +405,10 @@ mod tests {
         let pods = resource("", "Pod", "pods", Scope::Namespaced);
         let mut write = Write::new(Operation::Update, pods, "a", Some(late.clone()), Some(late))
             .to("ephemeralcontainers", "p");
-        let error = check(&*lookup, &write.request()).await.expect_err("refused");
+        let error = validate(&*lookup, &write.request()).await.expect_err("refused");
         assert!(error.message().contains("ephemeral container e with envFrom"), "{error}");
-        let error = check(&*Objects::of(&[]), &write.request()).await.expect_err("the account was deleted");
+        let error =
+            validate(&*Objects::of(&[]), &write.request()).await.expect_err("the account was deleted");
         assert!(error.message().contains("error looking up service account"), "{error}");
     }
 }

@@ -51,7 +51,7 @@ fn write(plural: &'static str, namespace: &str, spec: Value, old: Option<Value>)
 /// The admitted spec, or the message of the rejection.
 async fn run(admission: &Admission, mut write: Write) -> Result<Value, String> {
     admission.admit(&mut write.request()).await.map_err(|error| error.message().to_owned())?;
-    admission.check(&write.request()).await.map_err(|error| error.message().to_owned())?;
+    admission.validate(&write.request()).await.map_err(|error| error.message().to_owned())?;
     Ok(write.object.expect("an object")["spec"].take())
 }
 
@@ -84,7 +84,7 @@ async fn labels_on_an_exempt_namespace_give_a_warning() {
         let namespace = json!({"metadata": {"name": "exempt", "labels": labels}});
         let kind = resource("", "Namespace", "namespaces", Scope::Cluster);
         let mut write = Write::new(Operation::Create, kind, "", Some(namespace), None);
-        assert_eq!(admission.check(&write.request()).await.expect("admitted"), expected);
+        assert_eq!(admission.validate(&write.request()).await.expect("admitted"), expected);
     }
 }
 
@@ -123,7 +123,7 @@ async fn new_images_are_always_pulled() {
         run(&admission, write("pods", "a", spec.clone(), Some(spec.clone()))).await.expect("admitted");
     assert_eq!(updated["containers"], spec["containers"], "the policy of an existing pod is immutable");
     let reverted =
-        admission.check(&write("pods", "a", spec, None).request()).await.expect_err("a webhook reset it");
+        admission.validate(&write("pods", "a", spec, None).request()).await.expect_err("a webhook reset it");
     assert!(reverted.message().contains("spec.containers[0].imagePullPolicy: Unsupported value: \"Never\""));
 }
 

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::{created, list_mut};
+use super::{list_mut, object_to_create};
 use crate::types::AdmissionRequest;
 
 const KEY: &str = "node.kubernetes.io/not-ready";
 const EFFECT: &str = "NoSchedule";
 
 pub fn admit(request: &mut AdmissionRequest<'_>) {
-    let Some(node) = created(request, "nodes") else { return };
+    let Some(node) = object_to_create(request, "nodes") else { return };
     if !node["spec"].is_object() {
         node["spec"] = json!({});
     }

@@ -20,13 +20,13 @@ const MIGRATED: [(&str, &str); 7] = [
 ];
 
 /// The driver that mounts what a volume of a pod or the spec of a PersistentVolume describes, or nothing.
-fn driver(source: &Value) -> &str {
+fn csi_driver(source: &Value) -> &str {
     let migrated = MIGRATED.iter().find(|(field, _)| source.get(field).is_some_and(|found| !found.is_null()));
     migrated.map_or_else(|| source.str_at("/csi/driver"), |(_, driver)| driver)
 }
 
 /// Whether a pod needs a token for this audience; an empty one is the API server. Missing objects need none.
-pub async fn is_wanted(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Result<bool, ApiError> {
+pub async fn is_needed_by_pod(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Result<bool, ApiError> {
     let volumes = || pod.array_at("/spec/volumes").iter();
     let sources = volumes().filter_map(|volume| volume.get("projected"));
     let mut tokens = sources.flat_map(|projected| projected.array_field("sources"));
@@ -35,12 +35,12 @@ pub async fn is_wanted(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Resu
     }) {
         return Ok(true);
     }
-    let mut drivers: Vec<String> = volumes().map(|volume| driver(volume).to_owned()).collect();
-    for claim in references::claims(pod) {
+    let mut drivers: Vec<String> = volumes().map(|volume| csi_driver(volume).to_owned()).collect();
+    for claim in references::pvcs(pod) {
         let claim = lookup.get("", "persistentvolumeclaims", meta::namespace(pod), &claim).await?;
         let volume = claim.as_deref().map(|claim| claim.str_at("/spec/volumeName")).unwrap_or_default();
         if let Some(volume) = lookup.get("", "persistentvolumes", "", volume).await? {
-            drivers.push(driver(references::spec(&volume)).to_owned());
+            drivers.push(csi_driver(references::spec(&volume)).to_owned());
         }
     }
     drivers.retain(|driver| !driver.is_empty());
@@ -101,10 +101,10 @@ mod tests {
             ("unused", false),
             ("", false),
         ] {
-            let found = is_wanted(&*lookup, &pod, audience).await.expect("looked up");
+            let found = is_needed_by_pod(&*lookup, &pod, audience).await.expect("looked up");
             assert_eq!(found, wanted, "{audience:?}");
         }
         let plain = json!({"spec": {"volumes": [{"projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]}});
-        assert!(is_wanted(&*lookup, &plain, "").await.expect("looked up"), "the API server");
+        assert!(is_needed_by_pod(&*lookup, &plain, "").await.expect("looked up"), "the API server");
     }
 }

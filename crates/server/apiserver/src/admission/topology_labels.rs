@@ -6,7 +6,7 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use super::is;
+use super::is_core_resource;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
@@ -15,8 +15,8 @@ const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes
 /// they can be trusted.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let node_pointer = match request.operation {
-        Operation::Create if is(request, "pods", "") => "/spec/nodeName",
-        Operation::Create if is(request, "pods", "binding") => "/target/name",
+        Operation::Create if is_core_resource(request, "pods", "") => "/spec/nodeName",
+        Operation::Create if is_core_resource(request, "pods", "binding") => "/target/name",
         _ => return Ok(()),
     };
     let Some(object) = request.object.as_deref_mut() else { return Ok(()) };
@@ -33,7 +33,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
 }
 
 /// The labels of a binding are its pod's from then on.
-pub fn hand_on(binding: &Value, pod: &mut Value) {
+pub fn copy_to_pod(binding: &Value, pod: &mut Value) {
     for (label, value) in meta::labels(binding).into_iter().flatten() {
         meta::set_label(pod, label, value.str_or_empty());
     }

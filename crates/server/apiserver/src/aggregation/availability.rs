@@ -13,16 +13,16 @@ pub struct Availability {
 }
 
 impl Availability {
-    fn no(reason: &'static str, message: String) -> Availability {
+    fn unavailable(reason: &'static str, message: String) -> Availability {
         Availability { available: false, reason, message }
     }
 
-    pub fn requested(response: anyhow::Result<()>) -> Availability {
+    pub fn from_probe(response: anyhow::Result<()>) -> Availability {
         match response {
             Ok(()) => {
                 Availability { available: true, reason: "Passed", message: "all checks passed".to_owned() }
             }
-            Err(error) => Availability::no("FailedDiscoveryCheck", error.to_string()),
+            Err(error) => Availability::unavailable("FailedDiscoveryCheck", error.to_string()),
         }
     }
 
@@ -33,7 +33,7 @@ impl Availability {
     }
 
     /// The conditions of an APIService with this availability; `None` if they are unchanged.
-    pub fn conditions(&self, api_service: &Value, now: &str) -> Option<Value> {
+    pub fn updated_conditions(&self, api_service: &Value, now: &str) -> Option<Value> {
         let status = if self.available { "True" } else { "False" };
         let mut conditions: Vec<Value> = api_service.array_at("/status/conditions").to_vec();
         match conditions.iter_mut().find(|condition| condition["type"] == "Available") {
@@ -44,11 +44,11 @@ impl Availability {
                 if is_unchanged {
                     return None;
                 }
-                fill(condition, status, self, now);
+                update_condition(condition, status, self, now);
             }
             None => {
                 let mut condition = json!({"type": "Available"});
-                fill(&mut condition, status, self, now);
+                update_condition(&mut condition, status, self, now);
                 conditions.push(condition);
             }
         }
@@ -62,7 +62,7 @@ pub fn is_available(api_service: &Value) -> bool {
     conditions.any(|condition| condition["type"] == "Available" && condition["status"] == "True")
 }
 
-fn fill(condition: &mut Value, status: &str, availability: &Availability, now: &str) {
+fn update_condition(condition: &mut Value, status: &str, availability: &Availability, now: &str) {
     if condition["status"] != status {
         condition["lastTransitionTime"] = now.into();
     }
@@ -82,7 +82,7 @@ pub fn of_service<'a>(
     let port = spec["service"]["port"].as_u64().unwrap_or(443);
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
-        return Some(Availability::no("ServiceNotFound", message));
+        return Some(Availability::unavailable("ServiceNotFound", message));
     };
     if !matches!(service.str_at("/spec/type"), "ClusterIP" | "") {
         return None;
@@ -90,12 +90,12 @@ pub fn of_service<'a>(
     let mut ports = service.array_at("/spec/ports").iter();
     let Some(port_name) = ports.find(|one| one["port"] == port).map(|one| one.str_field("name")) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
-        return Some(Availability::no("ServicePortError", message));
+        return Some(Availability::unavailable("ServicePortError", message));
     };
     let mut slices = slices.peekable();
     if slices.peek().is_none() {
         let message = format!("cannot find endpointslices for service/{name} in {namespace:?}");
-        return Some(Availability::no("EndpointsNotFound", message));
+        return Some(Availability::unavailable("EndpointsNotFound", message));
     }
     let serves = |slice: &Value| {
         let ready = |one: &Value| one["conditions"]["ready"] != false;
@@ -108,7 +108,7 @@ pub fn of_service<'a>(
     let message = format!(
         "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}"
     );
-    Some(Availability::no("MissingEndpoints", message))
+    Some(Availability::unavailable("MissingEndpoints", message))
 }
 
 #[cfg(test)]
@@ -156,17 +156,17 @@ mod tests {
     #[test]
     fn conditions_are_written_when_they_change() {
         let mut api_service = json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}});
-        let failed = |why: &str| Availability::requested(Err(anyhow::anyhow!("{why}")));
-        let first = failed("no").conditions(&api_service, "1").expect("new");
+        let failed = |why: &str| Availability::from_probe(Err(anyhow::anyhow!("{why}")));
+        let first = failed("no").updated_conditions(&api_service, "1").expect("new");
         assert_eq!(first[1]["lastTransitionTime"], "1");
         api_service["status"]["conditions"] = first;
-        assert_eq!(failed("no").conditions(&api_service, "2"), None);
-        let second = failed("still no").conditions(&api_service, "2").expect("another message");
+        assert_eq!(failed("no").updated_conditions(&api_service, "2"), None);
+        let second = failed("still no").updated_conditions(&api_service, "2").expect("another message");
         assert_eq!(
             (&second[1]["lastTransitionTime"], &second[1]["message"]),
             (&json!("1"), &json!("still no"))
         );
-        let third = Availability::requested(Ok(())).conditions(&api_service, "3").expect("better");
+        let third = Availability::from_probe(Ok(())).updated_conditions(&api_service, "3").expect("better");
         let passed = json!({"type": "Available", "status": "True", "lastTransitionTime": "3", "reason": "Passed",
             "message": "all checks passed"});
         assert_eq!(third, json!([{"type": "Other", "status": "True"}, passed]));

@@ -52,7 +52,7 @@ pub struct BackendClient {
 
 impl BackendClient {
     /// The TLS configuration for a backend, with the front proxy certificate if there is one.
-    pub(super) fn tls(
+    pub(super) fn tls_config(
         &self,
         endpoint: &Endpoint,
         insecure: bool,

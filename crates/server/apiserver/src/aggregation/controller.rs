@@ -27,7 +27,7 @@ use super::remote::{BackendDiscovery, RemoteApiService};
 use crate::egress::service::SERVICE_NAME;
 use crate::loopback::{self, ControllerContext};
 use crate::metrics::UNAVAILABLE_API_SERVICES;
-use crate::watch::{Cached, ResourceCache, Selection};
+use crate::watch::{CachedObject, ResourceCache, Selection};
 
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// How often an available backend is probed.
@@ -78,9 +78,9 @@ impl Controller {
         loop {
             let (_, mut crd_changes) = self.crds.list_and_subscribe(&Selection::all(""));
             let (all, mut changes) = self.api_services.list_and_subscribe(&Selection::all(""));
-            self.read(&all);
-            self.probe();
-            match self.step().await {
+            self.observe(&all);
+            self.sync_probes();
+            match self.reconcile_local().await {
                 // Wait until the cache has the writes before reconciling again.
                 Ok(true) => {
                     if let Err(error) = self.prober.context.cache.catch_up().await {
@@ -99,7 +99,7 @@ impl Controller {
         }
     }
 
-    fn read(&mut self, all: &[Arc<Cached>]) {
+    fn observe(&mut self, all: &[Arc<CachedObject>]) {
         let mut before = std::mem::take(&mut self.known);
         for object in all {
             let known = before.remove(object.name()).filter(|known| known.revision == object.revision);
@@ -110,7 +110,7 @@ impl Controller {
     }
 
     /// Runs one probe task for the current spec of each remote APIService.
-    fn probe(&mut self) {
+    fn sync_probes(&mut self) {
         while self.tasks.try_join_next().is_some() {}
         let remotes = self.prober.index.all();
         // A recreated APIService starts without earlier results.
@@ -132,19 +132,19 @@ impl Controller {
     }
 
     /// Reconciles the local APIServices. Returns whether anything was written.
-    async fn step(&self) -> Result<bool, kube::Error> {
+    async fn reconcile_local(&self) -> Result<bool, kube::Error> {
         // A write that is refused does not hold up the others.
         let mut writes = Vec::new();
-        let desired = local::custom(&self.prober.context.cache.catalog());
+        let desired = local::crd_group_versions(&self.prober.context.cache.catalog());
         for (name, (group, version)) in &desired {
-            let api_service = || local::of_definition(group, version);
+            let api_service = || local::crd_api_service(group, version);
             let sent = match self.known.get(name) {
-                None if self.api_services.get(name).is_some_and(|found| found.content().is_none()) => {
+                None if self.api_services.get(name).is_some_and(|found| found.shared_value().is_none()) => {
                     continue;
                 }
                 None => self.prober.send("POST", PATH, &api_service()).await,
                 Some(known) if known.managed && !known.has_desired_spec => {
-                    self.prober.replace(name, api_service()).await
+                    self.prober.replace_spec(name, api_service()).await
                 }
                 Some(_) => continue,
             };
@@ -155,7 +155,7 @@ impl Controller {
                 let options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
                 writes.push(self.prober.send("DELETE", &format!("{PATH}/{name}"), &options).await.map(drop));
             } else if known.lacks_condition {
-                writes.push(self.prober.write(name, Availability::local()).await.map(drop));
+                writes.push(self.prober.update_condition(name, Availability::local()).await.map(drop));
             }
         }
         let has_written = !writes.is_empty();
@@ -167,22 +167,26 @@ impl Controller {
 }
 
 impl ObservedApiService {
-    fn of(object: &Cached) -> Option<ObservedApiService> {
-        let value = object.content()?;
+    fn of(object: &CachedObject) -> Option<ObservedApiService> {
+        let value = object.shared_value()?;
         let spec = &value["spec"];
         let is_local = !value["spec"]["service"].is_object();
-        let desired = local::of_definition(spec.str_field("group"), spec.str_field("version"));
+        let desired = local::crd_api_service(spec.str_field("group"), spec.str_field("version"));
         Some(ObservedApiService {
             revision: object.revision,
-            managed: meta::label(&value, local::MANAGED) == Some(local::ALWAYS),
+            managed: meta::label(&value, local::AUTOMANAGED_LABEL) == Some(local::ALWAYS),
             has_desired_spec: *spec == desired["spec"],
-            lacks_condition: is_local && Availability::local().conditions(&value, "").is_some(),
+            lacks_condition: is_local && Availability::local().updated_conditions(&value, "").is_some(),
         })
     }
 }
 
 /// The availability that follows from the Service and its EndpointSlices alone.
-fn of_objects(spec: &Value, service: &[Arc<Cached>], slices: &[Arc<Cached>]) -> Option<Availability> {
+fn service_availability(
+    spec: &Value,
+    service: &[Arc<CachedObject>],
+    slices: &[Arc<CachedObject>],
+) -> Option<Availability> {
     let service = service.first().and_then(|service| service.value());
     let slices: Vec<Arc<Value>> = slices.iter().filter_map(|slice| slice.value()).collect();
     availability::of_service(spec, service.as_deref(), slices.iter().map(|slice| &**slice))
@@ -213,18 +217,21 @@ impl AvailabilityProber {
         loop {
             let (found, mut service_changes) = self.services.list_and_subscribe(&service);
             let (slices, mut slice_changes) = self.slices.list_and_subscribe(&slices);
-            let verdict = match of_objects(&remote.spec, &found, &slices) {
+            let verdict = match service_availability(&remote.spec, &found, &slices) {
                 Some(verdict) => {
-                    self.note(&remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
+                    self.record_discovery(
+                        &remote,
+                        BackendDiscovery { stale: true, ..remote.discovery_state() },
+                    );
                     verdict
                 }
-                None => Availability::requested(self.probe(&remote).await),
+                None => Availability::from_probe(self.probe(&remote).await),
             };
             if verdict.available {
                 backoff.reset();
             }
             let mut wait = if verdict.available { PROBE_INTERVAL } else { backoff.next_delay() };
-            match self.write(&remote.name, verdict).await {
+            match self.update_condition(&remote.name, verdict).await {
                 Ok(true) => {}
                 Ok(false) => wait = RETRY_BACKOFF.delay(0),
                 Err(error) => {
@@ -243,32 +250,32 @@ impl AvailabilityProber {
     async fn probe(&self, remote: &RemoteApiService) -> anyhow::Result<()> {
         let response = remote.get(&self.backends, &remote.path()).await;
         let Ok(list) = response else {
-            self.note(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
+            self.record_discovery(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
             return response.map(drop);
         };
         // A backend with an invalid document is still available.
         let list = serde_json::from_slice(&list).unwrap_or(Value::Null);
         let index = remote.get(&self.backends, "/openapi/v3").await.unwrap_or_default();
         let index = serde_json::from_slice(&index).unwrap_or(Value::Null);
-        let resources = documents::resources(remote, &list);
-        let openapi = documents::openapi(remote, &index);
-        self.note(remote, BackendDiscovery { resources: Some(resources), stale: false, openapi });
+        let resources = documents::to_aggregated_resources(remote, &list);
+        let openapi = documents::openapi_v3_url(remote, &index);
+        self.record_discovery(remote, BackendDiscovery { resources: Some(resources), stale: false, openapi });
         Ok(())
     }
 
-    fn note(&self, remote: &RemoteApiService, discovery_state: BackendDiscovery) {
+    fn record_discovery(&self, remote: &RemoteApiService, discovery_state: BackendDiscovery) {
         if remote.set_discovery_state(discovery_state) {
             self.index.invalidate_discovery();
         }
     }
 
     /// Updates the `Available` condition if needed. Returns whether it is now current.
-    async fn write(&self, name: &str, verdict: Availability) -> Result<bool, kube::Error> {
+    async fn update_condition(&self, name: &str, verdict: Availability) -> Result<bool, kube::Error> {
         let now = rfc3339(self.context.clock.now());
         let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
             return Ok(true);
         };
-        let Some(conditions) = verdict.conditions(&found, &now) else { return Ok(true) };
+        let Some(conditions) = verdict.updated_conditions(&found, &now) else { return Ok(true) };
         let is_lost = !verdict.available && availability::is_available(&found);
         let mut found = Arc::unwrap_or_clone(found);
         found["status"]["conditions"] = conditions;
@@ -281,7 +288,7 @@ impl AvailabilityProber {
     }
 
     /// Replaces the spec of an APIService.
-    async fn replace(&self, name: &str, api_service: Value) -> Result<bool, kube::Error> {
+    async fn replace_spec(&self, name: &str, api_service: Value) -> Result<bool, kube::Error> {
         let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
             return Ok(true);
         };
@@ -292,7 +299,7 @@ impl AvailabilityProber {
 
     /// Writes an APIService. Returns `false` after a conflict, which calls for another pass.
     async fn send(&self, method: &str, path: &str, object: &Value) -> Result<bool, kube::Error> {
-        match self.context.client.request::<Value>(loopback::send(method, path, object)).await {
+        match self.context.client.request::<Value>(loopback::json_request(method, path, object)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(false),
             reply => reply.map(|_| true),
         }

@@ -9,7 +9,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
-use super::local::{CRD_GROUP_PRIORITY, CRD_VERSION_PRIORITY, priority};
+use super::local::{CRD_GROUP_PRIORITY, CRD_VERSION_PRIORITY, group_priority};
 use super::remote::RemoteApiService;
 use crate::catalog::Catalog;
 use crate::discovery::{GroupDiscovery, RootDiscovery};
@@ -25,13 +25,13 @@ pub fn merge<'a>(
     }
     let mut all: Vec<(i64, GroupDiscovery)> = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| !group.resources().is_empty()) {
-        let local = priority(group.name());
+        let local = group_priority(group.name());
         let aggregated = by_group.remove(group.name()).unwrap_or_default();
         let highest = aggregated.iter().map(|remote| remote.group_priority).chain([local]).max();
         let discovery = if aggregated.is_empty() {
-            group.described().clone()
+            group.discovery().clone()
         } else {
-            merge_group(group.name(), Some(group.described()), &aggregated)
+            merge_group(group.name(), Some(group.discovery()), &aggregated)
         };
         all.push((highest.unwrap_or(local), discovery));
     }
@@ -64,7 +64,8 @@ fn merge_group(
             versions.push((CRD_VERSION_PRIORITY, version.clone()));
         }
     }
-    versions.extend(aggregated.iter().map(|remote| (remote.version_priority, of_other(remote))));
+    versions
+        .extend(aggregated.iter().map(|remote| (remote.version_priority, remote_version_discovery(remote))));
     let version_name = |version: &Value| version.str_field("version").to_owned();
     versions.stable_sort_by(|(a, first), (b, second)| {
         b.cmp(a).then_with(|| custom::compare(&version_name(second), &version_name(first)))
@@ -74,7 +75,7 @@ fn merge_group(
     GroupDiscovery::listing(name, &names.iter().map(String::as_str).collect::<Vec<_>>(), versions)
 }
 
-fn of_other(remote: &RemoteApiService) -> Value {
+fn remote_version_discovery(remote: &RemoteApiService) -> Value {
     let discovery_state = remote.discovery_state();
     let freshness =
         if discovery_state.stale || discovery_state.resources.is_none() { "Stale" } else { "Current" };

@@ -15,7 +15,7 @@ use super::remote::RemoteApiService;
 const MAX_RESOURCES: usize = 5000;
 
 /// An `APIResourceList` as aggregated discovery has it.
-pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
+pub fn to_aggregated_resources(remote: &RemoteApiService, list: &Value) -> Value {
     let mut all: Vec<Value> = Vec::new();
     for entry in list.array_field("resources").iter().take(MAX_RESOURCES) {
         let field_or = |pointer: &str, other: &str| match entry.str_at(pointer) {
@@ -56,7 +56,7 @@ pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
 }
 
 /// The URL of this version's OpenAPI v3 document, from the backend's index.
-pub fn openapi(remote: &RemoteApiService, index: &Value) -> Option<String> {
+pub fn openapi_v3_url(remote: &RemoteApiService, index: &Value) -> Option<String> {
     let entry = &index["paths"][remote.path().trim_start_matches('/')];
     entry["serverRelativeURL"].as_str().filter(|url| url.starts_with('/')).map(str::to_owned)
 }
@@ -67,7 +67,7 @@ struct OpenApiPart {
     definitions: Map<String, Value>,
 }
 
-fn part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
+fn extract_part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
     let own = remote.path();
     let below = format!("{}/", remote.path());
     let paths = document["paths"].as_object().into_iter().flatten();
@@ -98,13 +98,13 @@ fn part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
 const DEFINITIONS: &str = "#/definitions/";
 
 /// Merges one backend's part. A definition whose name is taken by a different one is renamed.
-fn add(merged: &mut Value, part: OpenApiPart) {
+fn merge_part(merged: &mut Value, part: OpenApiPart) {
     let OpenApiPart { mut paths, definitions } = part;
     let renamed: BTreeSet<String> = definitions
         .iter()
         .filter(|(name, new)| match merged["definitions"].get(name.as_str()) {
             Some(known) => known != *new,
-            None => is_own(name),
+            None => is_built_in_definition(name),
         })
         .map(|(name, _)| name.clone())
         .collect_btree();
@@ -116,10 +116,10 @@ fn add(merged: &mut Value, part: OpenApiPart) {
     };
     let name_of = |name: &str| if renamed.contains(name) { free(name) } else { name.to_owned() };
     for item in paths.values_mut() {
-        refer(item, &name_of);
+        rewrite_references(item, &name_of);
     }
     for (name, mut definition) in definitions {
-        refer(&mut definition, &name_of);
+        rewrite_references(&mut definition, &name_of);
         merged["definitions"][name_of(&name)] = definition;
     }
     for (path, item) in paths {
@@ -128,11 +128,11 @@ fn add(merged: &mut Value, part: OpenApiPart) {
 }
 
 /// Rewrites references to renamed definitions.
-fn refer(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
+fn rewrite_references(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
     match value {
         Value::Array(values) => {
             for value in values {
-                refer(value, name_of);
+                rewrite_references(value, name_of);
             }
         }
         Value::Object(fields) => {
@@ -141,7 +141,7 @@ fn refer(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
                 fields.insert("$ref".to_owned(), format!("{DEFINITIONS}{name}").into());
             }
             for value in fields.values_mut() {
-                refer(value, name_of);
+                rewrite_references(value, name_of);
             }
         }
         _ => {}
@@ -149,17 +149,17 @@ fn refer(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
 }
 
 /// Names of definitions that may be this server's own.
-fn is_own(name: &str) -> bool {
+fn is_built_in_definition(name: &str) -> bool {
     let packages = ["api", "apimachinery", "apiextensions-apiserver", "kube-aggregator"];
     let below = name.strip_prefix("io.k8s.").and_then(|rest| rest.split('.').next());
     below.is_some_and(|package| packages.contains(&package))
 }
 
 /// One backend's part of the v2 document, if it can be fetched.
-async fn own_part(client: &BackendClient, remote: &RemoteApiService) -> Option<OpenApiPart> {
+async fn fetch_part(client: &BackendClient, remote: &RemoteApiService) -> Option<OpenApiPart> {
     let read = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(anyhow::Error::from);
     match remote.get(client, "/openapi/v2").await.and_then(read) {
-        Ok(document) => Some(part(remote, &document)),
+        Ok(document) => Some(extract_part(remote, &document)),
         Err(error) => {
             tracing::debug!(
                 name = &*remote.name,
@@ -172,13 +172,13 @@ async fn own_part(client: &BackendClient, remote: &RemoteApiService) -> Option<O
 }
 
 /// The paths and definitions that the available backends add to the v2 document.
-pub async fn foreign(client: &BackendClient, all: &[Arc<RemoteApiService>]) -> Value {
+pub async fn fetch_openapi_v2(client: &BackendClient, all: &[Arc<RemoteApiService>]) -> Value {
     let mut merged = json!({"paths": {}, "definitions": {}});
 
     let requested = all.iter().filter(|remote| remote.unavailable.is_none());
-    let requested: Vec<_> = requested.map(|remote| own_part(client, remote)).collect();
+    let requested: Vec<_> = requested.map(|remote| fetch_part(client, remote)).collect();
     for part in join_all(requested).await.into_iter().flatten() {
-        add(&mut merged, part);
+        merge_part(&mut merged, part);
     }
     merged
 }
@@ -189,7 +189,7 @@ mod tests {
 
     fn remote() -> RemoteApiService {
         let spec = json!({"group": "x.io", "version": "v1", "service": {"namespace": "n", "name": "s"}});
-        RemoteApiService::read(&json!({"metadata": {"name": "v1.x.io"}, "spec": spec}), None)
+        RemoteApiService::parse(&json!({"metadata": {"name": "v1.x.io"}, "spec": spec}), None)
             .expect("another server")
     }
 
@@ -211,8 +211,8 @@ mod tests {
             {"resource": "cells", "responseKind": kind("Cell"), "scope": "Cluster", "singularResource": "cell",
                 "verbs": ["list"]},
         ]);
-        assert_eq!(resources(&remote(), &list), wanted);
-        assert_eq!(resources(&remote(), &json!({"resources": 7})), json!([]));
+        assert_eq!(to_aggregated_resources(&remote(), &list), wanted);
+        assert_eq!(to_aggregated_resources(&remote(), &json!({"resources": 7})), json!([]));
     }
 
     #[test]
@@ -220,9 +220,9 @@ mod tests {
         let index =
             |url: &str| json!({"paths": {"apis/x.io/v1": {"serverRelativeURL": url}, "apis/y.io/v1": {}}});
         let url = "/openapi/v3/apis/x.io/v1?hash=A";
-        assert_eq!(openapi(&remote(), &index(url)).as_deref(), Some(url));
-        assert_eq!(openapi(&remote(), &index("https://example.com/x")), None);
-        assert_eq!(openapi(&remote(), &json!({})), None);
+        assert_eq!(openapi_v3_url(&remote(), &index(url)).as_deref(), Some(url));
+        assert_eq!(openapi_v3_url(&remote(), &index("https://example.com/x")), None);
+        assert_eq!(openapi_v3_url(&remote(), &json!({})), None);
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
                 "io.k8s.api.Meta": {"type": "object"}, "Other": {}},
         });
         let mut merged = json!({"paths": {}, "definitions": {}});
-        add(&mut merged, part(&remote(), &document));
+        merge_part(&mut merged, extract_part(&remote(), &document));
         let thing = json!({"properties": {"metadata": to("io.k8s.api.Meta_v2"), "next": to("Thing")}});
         let wanted = json!({
             "paths": {"/apis/x.io/v1/things": {"get": to("Thing")}},
@@ -242,11 +242,11 @@ mod tests {
         });
         assert_eq!(merged, wanted);
         // Merging the same definition again changes nothing; a different one of that name is added beside it.
-        add(&mut merged, part(&remote(), &json!({"paths": {}, "definitions": {}})));
+        merge_part(&mut merged, extract_part(&remote(), &json!({"paths": {}, "definitions": {}})));
         assert_eq!(merged, wanted);
         let other =
             json!({"paths": {"/apis/x.io/v1/cells": {"get": to("Thing")}}, "definitions": {"Thing": {}}});
-        add(&mut merged, part(&remote(), &other));
+        merge_part(&mut merged, extract_part(&remote(), &other));
         assert_eq!(merged["paths"]["/apis/x.io/v1/cells"]["get"], to("Thing_v2"));
         assert_eq!(merged["definitions"]["Thing_v2"], json!({}));
     }

@@ -12,7 +12,7 @@ use super::remote::RemoteApiService;
 use crate::catalog::Catalog;
 use crate::discovery::RootDiscovery;
 use crate::types::RequestInfo;
-use crate::watch::{Cache, Cached, ResourceCache, Selection};
+use crate::watch::{Cache, CachedObject, ResourceCache, Selection};
 
 /// By group and version.
 type RemoteApiServices = BTreeMap<(Arc<str>, Arc<str>), Arc<RemoteApiService>>;
@@ -28,7 +28,7 @@ pub struct ApiServiceIndex {
 }
 
 /// The revision of an APIService, and its backend unless it is local.
-type Read = (u64, Option<Arc<RemoteApiService>>);
+type IndexEntry = (u64, Option<Arc<RemoteApiService>>);
 
 /// All APIServices at one revision.
 #[derive(Clone, Default)]
@@ -36,7 +36,7 @@ struct Snapshot {
     /// The latest change that it includes.
     changed_at: u64,
     /// All APIServices by name; most are local.
-    read: Arc<BTreeMap<String, Read>>,
+    read: Arc<BTreeMap<String, IndexEntry>>,
     remotes: Arc<RemoteApiServices>,
 }
 
@@ -66,13 +66,13 @@ impl ApiServiceIndex {
         if snapshot.changed_at == changed_at {
             return snapshot.clone();
         }
-        let read = |object: Arc<Cached>| {
+        let read = |object: Arc<CachedObject>| {
             let known = snapshot.read.get(object.name());
             let remote = match known {
                 Some((revision, remote)) if *revision == object.revision => remote.clone(),
                 _ => {
                     let before = known.and_then(|(_, remote)| remote.as_deref());
-                    object.value().and_then(|value| RemoteApiService::read(&value, before)).map(Arc::new)
+                    object.value().and_then(|value| RemoteApiService::parse(&value, before)).map(Arc::new)
                 }
             };
             (object.name().to_owned(), (object.revision, remote))
@@ -95,7 +95,7 @@ impl ApiServiceIndex {
     }
 
     /// The remote APIService that serves a request, if there is one.
-    pub fn responsible(&self, info: &RequestInfo) -> Option<Arc<RemoteApiService>> {
+    pub fn find_for_request(&self, info: &RequestInfo) -> Option<Arc<RemoteApiService>> {
         if info.is_resource {
             return self.find(&info.api_group, &info.api_version);
         }
@@ -112,11 +112,11 @@ impl ApiServiceIndex {
     }
 
     /// The root discovery documents, including the remote APIServices.
-    pub fn whole(&self, catalog: &Arc<Catalog>) -> Arc<RootDiscovery> {
+    pub fn root_discovery(&self, catalog: &Arc<Catalog>) -> Arc<RootDiscovery> {
         let discovery_generation = self.discovery_generation.load(Ordering::Acquire);
         let snapshot = self.current();
         if snapshot.remotes.is_empty() {
-            return catalog.whole().clone();
+            return catalog.root_discovery().clone();
         }
         let merged = self.merged.read().unwrap_or_else(PoisonError::into_inner);
         let is_current = |known: &&MergedDiscovery| {

@@ -14,7 +14,7 @@ pub const GROUP: &str = "apiregistration.k8s.io";
 pub const PLURAL: &str = "apiservices";
 
 /// The label that marks APIServices which the server manages.
-pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+pub const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The label value for APIServices that are reconciled continuously.
 pub const ALWAYS: &str = "true";
 /// Upstream's priorities, by group.
@@ -49,7 +49,7 @@ pub const CRD_GROUP_PRIORITY: i64 = 1000;
 /// The version priority of CRDs, and of local versions in a group that is shared with aggregated servers.
 pub const CRD_VERSION_PRIORITY: i64 = 100;
 
-pub fn priority(group: &str) -> i64 {
+pub fn group_priority(group: &str) -> i64 {
     let known = PRIORITIES.iter().find(|(known, _)| *known == group);
     match known {
         Some((_, priority)) => *priority,
@@ -75,14 +75,14 @@ pub fn built_in(catalog: &Catalog) -> Vec<Value> {
                 // The preferred one comes first.
                 _ => 15 * i64::try_from(group.versions().len() - rank).unwrap_or(1),
             };
-            all.push(registration(group.name(), version, order, "onstart"));
+            all.push(new_api_service(group.name(), version, order, "onstart"));
         }
     }
     all
 }
 
 /// The group versions of established CRDs, by APIService name.
-pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
+pub fn crd_group_versions(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     let mut all = BTreeMap::new();
     for group in catalog.groups() {
         for version in group.versions().into_iter().filter(|version| !is_built_in(group, version)) {
@@ -93,8 +93,8 @@ pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     all
 }
 
-pub fn of_definition(group: &str, version: &str) -> Value {
-    registration(group, version, CRD_VERSION_PRIORITY, ALWAYS)
+pub fn crd_api_service(group: &str, version: &str) -> Value {
+    new_api_service(group, version, CRD_VERSION_PRIORITY, ALWAYS)
 }
 
 fn is_built_in(group: &Group, version: &str) -> bool {
@@ -102,11 +102,11 @@ fn is_built_in(group: &Group, version: &str) -> bool {
     of_version.any(|resource| resource.defined.is_none())
 }
 
-fn registration(group: &str, version: &str, order: i64, managed: &str) -> Value {
+fn new_api_service(group: &str, version: &str, order: i64, managed: &str) -> Value {
     json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "APIService",
-        "metadata": {"name": format!("{version}.{group}"), "labels": {MANAGED: managed}},
-        "spec": {"group": group, "version": version, "groupPriorityMinimum": priority(group), "versionPriority": order},
+        "metadata": {"name": format!("{version}.{group}"), "labels": {AUTOMANAGED_LABEL: managed}},
+        "spec": {"group": group, "version": version, "groupPriorityMinimum": group_priority(group), "versionPriority": order},
     })
 }
 
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn every_built_in_group_has_a_priority() {
         let catalog = Catalog::built_in();
-        let unknown = |group: &&str| priority(group) == CRD_GROUP_PRIORITY;
+        let unknown = |group: &&str| group_priority(group) == CRD_GROUP_PRIORITY;
         let groups: Vec<&str> = catalog.groups().iter().map(|group| group.name()).filter(unknown).collect();
         assert!(groups.is_empty(), "{groups:?}");
         let all = built_in(&catalog);
@@ -131,6 +131,6 @@ mod tests {
         assert!(
             !all.iter().any(|one| one["spec"]["group"] == GROUP || one["spec"]["group"] == "metrics.k8s.io")
         );
-        assert!(custom(&catalog).is_empty());
+        assert!(crd_group_versions(&catalog).is_empty());
     }
 }

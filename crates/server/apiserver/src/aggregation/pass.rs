@@ -9,9 +9,9 @@ use streaming::upgrade;
 
 use super::client::BackendClient;
 use super::remote::RemoteApiService;
-use crate::body::held;
+use crate::body::with_guard;
 use crate::exchange::Exchanged;
-use crate::proxy::{carry, headers, reply, take_upgrade, unreachable};
+use crate::proxy::{client_response, headers, relay_upgraded, take_upgrade, unreachable_error};
 use crate::types::{Body, PeerAddress, Permit, RequestBody, RequestInfo, UserInfo};
 
 /// The timeout for the response headers of a watch or an upgrade.
@@ -25,7 +25,7 @@ pub struct AggregatedRequest {
     pub permit: Permit,
 }
 
-pub async fn pass(
+pub async fn forward(
     backends: &BackendClient,
     remote: &RemoteApiService,
     forwarded: AggregatedRequest,
@@ -44,16 +44,16 @@ pub async fn pass(
     *outgoing.method_mut() = parts.method.clone();
     *outgoing.uri_mut() =
         target.parse().map_err(|error| ApiError::bad_request(format!("the path: {error}")))?;
-    *outgoing.headers_mut() = headers::of_request(parts.headers, client_ip, parts.uri.path());
+    *outgoing.headers_mut() = headers::forward_request_headers(parts.headers, client_ip, parts.uri.path());
     let is_long_running = upgrading || info.verb == "watch";
     let timeout = if is_long_running { LONG_RUNNING_TIMEOUT } else { backends.request_timeout };
     let sent = remote.send(backends, user, outgoing, timeout).await;
-    let Exchanged { response, upgraded } = sent.map_err(|why| unreachable(upgrading, &why))?;
+    let Exchanged { response, upgraded } = sent.map_err(|why| unreachable_error(upgrading, &why))?;
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
-        let relaying = carry(client, backend, permit, None);
+        let relaying = relay_upgraded(client, backend, permit, None);
         backends.lifecycle.spawn_until_shutdown(relaying);
-        return Ok(reply(response, &[], None));
+        return Ok(client_response(response, &[], None));
     }
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
     if redirects || (upgrading && status.as_u16() < 400) {
@@ -66,5 +66,5 @@ pub async fn pass(
     }
     // A watch does not count against the in-flight limit while it streams.
     let permit = (!is_long_running).then_some(permit);
-    Ok(reply(response, &[], None).map(|body| held(body, permit)))
+    Ok(client_response(response, &[], None).map(|body| with_guard(body, permit)))
 }

@@ -62,11 +62,11 @@ pub struct BackendDiscovery {
 
 impl RemoteApiService {
     /// Parses an APIService; `None` if it is local. `before` is its previous state.
-    pub fn read(api_service: &Value, before: Option<&RemoteApiService>) -> Option<RemoteApiService> {
+    pub fn parse(api_service: &Value, before: Option<&RemoteApiService>) -> Option<RemoteApiService> {
         let spec = api_service.get("spec").filter(|spec| spec["service"].is_object())?;
         let backend = match before.filter(|before| before.spec == *spec) {
             Some(before) => before.backend.clone(),
-            None => Endpoint::of(spec, "").map(|endpoint| {
+            None => Endpoint::from_client_config(spec, "").map(|endpoint| {
                 let insecure_skip_verify = spec["insecureSkipTLSVerify"] == true;
                 Arc::new(Backend { endpoint, insecure_skip_verify, discovery_state: Mutex::default() })
             }),
@@ -78,7 +78,7 @@ impl RemoteApiService {
             version: spec.str_field("version").into(),
             group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or_default(),
             version_priority: spec["versionPriority"].as_i64().unwrap_or_default(),
-            unavailable: unavailable(api_service),
+            unavailable: unavailability_reason(api_service),
             spec: spec.clone(),
             backend,
         })
@@ -121,7 +121,10 @@ impl RemoteApiService {
         let host = HeaderValue::from_str(&backend.endpoint.server_name())?;
         headers.insert(HOST, host);
         // Set before `connect`, which would otherwise build a configuration without the front proxy certificate.
-        backend.endpoint.tls.get_or_init(|| client.tls(&backend.endpoint, backend.insecure_skip_verify));
+        backend
+            .endpoint
+            .tls
+            .get_or_init(|| client.tls_config(&backend.endpoint, backend.insecure_skip_verify));
         let stream = webhook::connect(&client.routes, &backend.endpoint).await?;
         let _span = crate::telemetry::client_span(&mut request);
         Ok(exchange(stream, request, timeout).await?)
@@ -158,7 +161,7 @@ impl RemoteApiService {
 }
 
 /// Why an APIService is unavailable. One that was never probed counts as unavailable.
-fn unavailable(api_service: &Value) -> Option<String> {
+fn unavailability_reason(api_service: &Value) -> Option<String> {
     let mut conditions = api_service.array_at("/status/conditions").iter();
     match conditions.find(|condition| condition["type"] == "Available") {
         Some(condition) if condition["status"] == "True" => None,

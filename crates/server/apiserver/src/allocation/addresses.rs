@@ -16,7 +16,7 @@ use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::allocator::{ServiceAllocator, ServiceWrite, pick_upper, refused};
+use super::allocator::{ServiceAllocator, ServiceWrite, allocation_error, pick_upper};
 use super::bitmaps::{Bitmaps, Slot};
 use crate::watch::{Cache, ResourceCache, Selection};
 use crate::{storage, storage_keys};
@@ -44,7 +44,7 @@ pub(super) fn key(address: IpAddr) -> String {
     format!("{}{address}", storage_keys::prefix_of(GROUP, "ipaddresses"))
 }
 
-pub(super) fn object(
+pub(super) fn encode_ip_address(
     allocator: &ServiceAllocator,
     address: IpAddr,
     service: &Value,
@@ -65,19 +65,19 @@ pub(super) fn object(
 }
 
 /// Whether the allocator created this IPAddress.
-pub(super) fn is_ours(object: &Value) -> bool {
+pub(super) fn is_managed(object: &Value) -> bool {
     meta::label(object, MANAGED_BY) == Some(ALLOCATOR)
 }
 
 /// The key of the Service in an IPAddress's `parentRef`.
-pub(super) fn parent(object: &Value) -> Option<String> {
+pub(super) fn parent_service_key(object: &Value) -> Option<String> {
     let parent = object.pointer("/spec/parentRef")?;
     let is_service = parent.str_field("group").is_empty() && parent.str_field("resource") == "services";
     is_service.then(|| storage_keys::key(parent.str_field("namespace"), parent.str_field("name")))
 }
 
 /// The cache of a resource that is always served.
-pub(super) fn cache(all: &Cache, group: &str, plural: &str) -> Result<Arc<ResourceCache>, ApiError> {
+pub(super) fn required_cache(all: &Cache, group: &str, plural: &str) -> Result<Arc<ResourceCache>, ApiError> {
     all.by_name(group, plural).ok_or_else(|| ApiError::internal(format!("{plural} are not served")))
 }
 
@@ -87,24 +87,24 @@ pub(super) fn ranges(object: &Value) -> impl Iterator<Item = Range> + '_ {
 }
 
 /// The offsets that can be allocated: all but the network address and IPv4's broadcast address.
-fn offsets(range: &Range) -> std::ops::Range<u128> {
+fn allocatable_offsets(range: &Range) -> std::ops::Range<u128> {
     1..range.size() - u128::from(range.is_v4())
 }
 
-pub(super) fn offers(range: &Range, address: IpAddr) -> bool {
-    let offsets = offsets(range);
+pub(super) fn is_allocatable(range: &Range, address: IpAddr) -> bool {
+    let offsets = allocatable_offsets(range);
     range.contains(address)
         && range.nth(0) != Some(address)
         && (!range.is_v4() || range.nth(offsets.end) != Some(address))
 }
 
 /// The size of the lower band that is kept for static assignment (KEP-3070).
-fn reserved(range: &Range) -> u128 {
+fn static_band_size(range: &Range) -> u128 {
     if range.size() <= 16 { 0 } else { (range.size() / 16).clamp(16, 256) }
 }
 
 /// A range to allocate from, with the key and revision of its ServiceCIDR.
-struct Source {
+struct CidrRange {
     range: Range,
     key: String,
     revision: u64,
@@ -114,7 +114,7 @@ struct Source {
 pub(super) struct Addresses {
     ip_addresses: Arc<ResourceCache>,
     pub bitmaps: Bitmaps,
-    sources: Vec<Source>,
+    sources: Vec<CidrRange>,
     /// The addresses of the server's own Services, never assigned dynamically even while those are being recreated.
     reserved_addresses: Vec<IpAddr>,
     entropy: Entropy,
@@ -122,24 +122,24 @@ pub(super) struct Addresses {
 
 impl Addresses {
     /// Takes a snapshot that includes the allocations of all servers.
-    pub async fn now(allocator: &ServiceAllocator) -> Result<Addresses, ApiError> {
+    pub async fn snapshot(allocator: &ServiceAllocator) -> Result<Addresses, ApiError> {
         let (_, bitmaps) =
             futures::future::try_join(allocator.cache.catch_up(), Bitmaps::read(&allocator.backend)).await?;
-        let objects = cache(&allocator.cache, GROUP, "servicecidrs")?;
+        let objects = required_cache(&allocator.cache, GROUP, "servicecidrs")?;
         let prefix = storage_keys::prefix(objects.resource());
         let mut sources = Vec::new();
         for object in objects.list(&Selection::all("")) {
-            let value = object.content().filter(|value| is_ready(value)).unwrap_or_default();
+            let value = object.shared_value().filter(|value| is_ready(value)).unwrap_or_default();
             for range in ranges(&value) {
                 if range.is_v4() || range.prefix() >= MIN_IPV6_PREFIX {
                     let key = format!("{prefix}{}", object.key);
-                    sources.push(Source { range, key, revision: object.revision });
+                    sources.push(CidrRange { range, key, revision: object.revision });
                 }
             }
         }
 
         Ok(Addresses {
-            ip_addresses: cache(&allocator.cache, GROUP, "ipaddresses")?,
+            ip_addresses: required_cache(&allocator.cache, GROUP, "ipaddresses")?,
             bitmaps,
             sources,
             reserved_addresses: allocator
@@ -172,16 +172,16 @@ impl Addresses {
             let source = match addresses.get(index) {
                 Some(chosen) => match chosen.parse() {
                     Ok(address) if write.before.addresses.contains(&address) => continue,
-                    Ok(address) => self.check(address, write.dry_run),
+                    Ok(address) => self.check_requested(address, write.dry_run),
                     Err(_) => Err(AddressError::MismatchedNetwork),
                 }
                 .map_err(|why| {
                     let why = format!("failed to allocate IP {chosen}: {why}");
-                    refused(service, &Path::new("spec").child("clusterIPs"), addresses.clone(), why)
+                    allocation_error(service, &Path::new("spec").child("clusterIPs"), addresses.clone(), why)
                 })?,
                 None => {
                     let (address, source) = self
-                        .any(family)
+                        .pick_free(family)
                         .ok_or_else(|| ApiError::internal("failed to allocate a serviceIP: range is full"))?;
                     addresses.push(address.to_string());
                     source
@@ -196,7 +196,7 @@ impl Addresses {
         Ok(())
     }
 
-    fn any(&self, family: &str) -> Option<(IpAddr, &Source)> {
+    fn pick_free(&self, family: &str) -> Option<(IpAddr, &CidrRange)> {
         let sources = self.sources.iter().filter(|source| source.range.family() == family);
         sources.into_iter().find_map(|source| {
             let range = &source.range;
@@ -205,18 +205,18 @@ impl Addresses {
                 let free = !self.reserved_addresses.contains(&address) && !self.is_taken(address);
                 free.then_some((address, source))
             };
-            pick_upper(&self.entropy, offsets(range), reserved(range), free)
+            pick_upper(&self.entropy, allocatable_offsets(range), static_band_size(range), free)
         })
     }
 
     /// The range of a requested address, if the address is free. As upstream, a dry run checks only the range, and has a
     /// message of its own.
-    fn check(&self, address: IpAddr, dry_run: bool) -> Result<&Source, AddressError> {
-        match self.sources.iter().find(|source| offers(&source.range, address)) {
+    fn check_requested(&self, address: IpAddr, dry_run: bool) -> Result<&CidrRange, AddressError> {
+        match self.sources.iter().find(|source| is_allocatable(&source.range, address)) {
             Some(source) if dry_run || !self.is_taken(address) => Ok(source),
             Some(_) => Err(AddressError::Allocated),
             None => match self.sources.iter().find(|source| source.range.is_v4() == address.is_ipv4()) {
-                Some(Source { range, .. }) if dry_run => {
+                Some(CidrRange { range, .. }) if dry_run => {
                     Err(AddressError::NotInRange { address, range: *range })
                 }
                 _ => Err(AddressError::MismatchedNetwork),
@@ -230,9 +230,10 @@ impl Addresses {
     }
 
     /// The revision of an IPAddress, if its parent is `service`.
-    pub fn object_of(&self, address: IpAddr, service: &str) -> Option<u64> {
+    pub fn revision_if_owned(&self, address: IpAddr, service: &str) -> Option<u64> {
         let object = self.ip_addresses.get(&address.to_string())?;
-        let held = object.content().is_some_and(|value| parent(&value).as_deref() == Some(service));
+        let held =
+            object.shared_value().is_some_and(|value| parent_service_key(&value).as_deref() == Some(service));
         held.then_some(object.revision)
     }
 }
@@ -262,15 +263,16 @@ mod tests {
         ];
         for (text, size, chosen, inside, outside) in table {
             let range: Range = text.parse().expect("a range");
-            let offsets = offsets(&range);
-            assert_eq!((offsets.end - offsets.start, reserved(&range)), (size, chosen), "{text}");
-            let is_offered = |address: &str| offers(&range, address.parse().expect("an address"));
+            let offsets = allocatable_offsets(&range);
+            assert_eq!((offsets.end - offsets.start, static_band_size(&range)), (size, chosen), "{text}");
+            let is_offered = |address: &str| is_allocatable(&range, address.parse().expect("an address"));
             assert!(is_offered(inside) && !is_offered(outside), "{text}");
         }
         for nothing in ["10.43.0.0/32", "10.43.0.0/31", "fd00::/128"] {
             let range: Range = nothing.parse().expect("a range");
             assert!(
-                offsets(&range).is_empty() && !offers(&range, range.nth(0).expect("the first")),
+                allocatable_offsets(&range).is_empty()
+                    && !is_allocatable(&range, range.nth(0).expect("the first")),
                 "{nothing}"
             );
         }

@@ -95,14 +95,14 @@ impl ServiceWrite {
 }
 
 /// The error for a field whose value cannot be allocated.
-pub fn refused(service: &Value, path: &Path<'_>, value: impl Into<Value>, why: String) -> ApiError {
+pub fn allocation_error(service: &Value, path: &Path<'_>, value: impl Into<Value>, why: String) -> ApiError {
     let mut errors = Errors::new();
     errors.invalid(path, value, why);
     ApiError::invalid("", "Service", meta::name(service), errors)
 }
 
 /// The first success of `attempt`, from a random offset so that released values are not reused at once.
-fn pick<T>(
+fn pick_random<T>(
     entropy: &Entropy,
     offsets: std::ops::Range<u128>,
     attempt: impl Fn(u128) -> Option<T>,
@@ -112,7 +112,7 @@ fn pick<T>(
     (0..size).map(|step| offsets.start + (start + step) % size).find_map(attempt)
 }
 
-/// Like [`pick`], but uses the first `reserved` offsets only when all others are taken.
+/// Like [`pick_random`], but uses the first `reserved` offsets only when all others are taken.
 pub fn pick_upper<T>(
     entropy: &Entropy,
     offsets: std::ops::Range<u128>,
@@ -120,5 +120,6 @@ pub fn pick_upper<T>(
     attempt: impl Fn(u128) -> Option<T>,
 ) -> Option<T> {
     let middle = offsets.start.saturating_add(reserved).min(offsets.end);
-    pick(entropy, middle..offsets.end, &attempt).or_else(|| pick(entropy, offsets.start..middle, &attempt))
+    pick_random(entropy, middle..offsets.end, &attempt)
+        .or_else(|| pick_random(entropy, offsets.start..middle, &attempt))
 }

@@ -42,7 +42,7 @@ impl Slot {
         }
     }
 
-    fn is_like(self, other: Slot) -> bool {
+    fn is_same_kind(self, other: Slot) -> bool {
         match (self, other) {
             (Slot::Port(_), Slot::Port(_)) => true,
             (Slot::Address(one), Slot::Address(other)) => one.is_ipv4() == other.is_ipv4(),
@@ -82,7 +82,7 @@ pub(super) struct Bitmap {
 }
 
 /// The first value and the size of a range such as `30000-32767` or `10.0.0.0/24`.
-fn extent(text: &str) -> Option<(Slot, u128)> {
+fn parse_range(text: &str) -> Option<(Slot, u128)> {
     if let Some((first, last)) = text.split_once('-') {
         let first = first.parse::<u16>().ok()?;
         let last = last.parse::<u16>().ok()?;
@@ -103,7 +103,7 @@ impl Bitmap {
                 RangeAllocation { range: object["range"].as_str()?.to_owned(), data }
             }
         };
-        let (first, size) = extent(&range)?;
+        let (first, size) = parse_range(&range)?;
         data.reverse();
         let key = item.key.clone();
         let revision = item.mod_revision;
@@ -123,7 +123,7 @@ impl Bitmap {
     /// The bit of a value, if it is in the range.
     pub fn offset(&self, slot: Slot) -> Option<usize> {
         let offset = slot.number().checked_sub(self.first.number());
-        usize::try_from(offset.filter(|offset| slot.is_like(self.first) && *offset < self.size)?).ok()
+        usize::try_from(offset.filter(|offset| slot.is_same_kind(self.first) && *offset < self.size)?).ok()
     }
 
     /// The offsets that may be set.

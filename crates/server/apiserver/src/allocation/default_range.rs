@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use super::addresses;
 use super::allocator::ServiceAllocator;
 use crate::error::StartError;
-use crate::loopback::{ControllerContext, send};
+use crate::loopback::{ControllerContext, json_request};
 
 const NAME: &str = "kubernetes";
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
 
-pub fn range(allocator: &ServiceAllocator) -> Value {
+pub fn default_service_cidr(allocator: &ServiceAllocator) -> Value {
     let texts: Vec<String> = allocator.ranges().map(|range| range.to_string()).collect();
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": NAME},
@@ -27,7 +27,8 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         what: format!("the status of ServiceCIDR {NAME}"),
         error: error.to_string(),
     };
-    let mut object: Value = context.client.request(send("GET", PATH, &Value::Null)).await.map_err(failed)?;
+    let mut object: Value =
+        context.client.request(json_request("GET", PATH, &Value::Null)).await.map_err(failed)?;
     if !addresses::ranges(&object).eq(addresses::ranges(wanted)) {
         let found = &object["spec"]["cidrs"];
         let flags = &wanted["spec"]["cidrs"];
@@ -42,7 +43,7 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes default Service CIDR is ready",
         "lastTransitionTime": context.clock.now_rfc3339(),
     }]});
-    match context.client.request::<Value>(send("PUT", &format!("{PATH}/status"), &object)).await {
+    match context.client.request::<Value>(json_request("PUT", &format!("{PATH}/status"), &object)).await {
         Ok(_) => Ok(()),
         // Another server was faster.
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),

@@ -27,7 +27,7 @@ use store::{Compare, Txn};
 use self::addresses::Addresses;
 pub use self::allocator::ServiceAllocator;
 use self::allocator::{Assigned, ServiceWrite};
-pub use self::default_range::{declare_ready, range};
+pub use self::default_range::{declare_ready, default_service_cidr};
 pub use self::repair::run as run_repair;
 use self::reservation::{MAX_INLINE_PORTS, Reservation};
 use crate::call::{AdmissionAttributes, ResourceCall};
@@ -53,8 +53,10 @@ impl Allocations {
         txn: Txn,
         commit: impl FnOnce(Txn) -> F,
     ) -> Result<Committed, ApiError> {
-        let Some(mut reservation) = self.reservation.take() else { return commit(self.join(txn)).await };
-        let reserved = Box::pin(reservation.reserve(allocator, self.join(txn))).await;
+        let Some(mut reservation) = self.reservation.take() else {
+            return commit(self.add_to_txn(txn)).await;
+        };
+        let reserved = Box::pin(reservation.reserve(allocator, self.add_to_txn(txn))).await;
         let (result, is_certain) = match reserved {
             Ok(Some(txn)) => {
                 let result = commit(txn).await;
@@ -71,7 +73,7 @@ impl Allocations {
         result
     }
 
-    fn join(self, mut txn: Txn) -> Txn {
+    fn add_to_txn(self, mut txn: Txn) -> Txn {
         for (key, revision) in self.unchanged {
             txn = txn.when(key, Compare::ModRevision(revision));
         }
@@ -83,12 +85,12 @@ impl Allocations {
     }
 }
 
-pub fn holds(resource: &Resource) -> bool {
+pub fn applies_to(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }
 
 /// Sets a Service's address families before validation. Other kinds pass through.
-pub fn settle(
+pub fn set_ip_families(
     allocator: &ServiceAllocator,
     call: &ResourceCall,
     old: Option<&Value>,
@@ -108,7 +110,7 @@ pub fn settle(
 
 /// Whether a request writes the spec of a Service.
 fn writes_spec(call: &ResourceCall) -> bool {
-    holds(&call.stored) && call.info.subresource.is_empty()
+    applies_to(&call.stored) && call.info.subresource.is_empty()
 }
 
 /// Fills in the addresses and ports of `new`, and returns what the write allocates and releases. Other kinds and status
@@ -130,7 +132,7 @@ pub async fn plan_removal(
     call: &ResourceCall,
     old: &Value,
 ) -> Result<Allocations, ApiError> {
-    if !holds(&call.stored) {
+    if !applies_to(&call.stored) {
         return Ok(Allocations::default());
     }
     Box::pin(plan_service(allocator, Some(old), None, false)).await
@@ -147,7 +149,7 @@ async fn plan_service(
     if new.is_none() && write.before == Assigned::default() {
         return Ok(allocations);
     }
-    let addresses = Addresses::now(allocator).await?;
+    let addresses = Addresses::snapshot(allocator).await?;
     if let Some(service) = new.as_deref_mut().filter(|service| service["spec"]["type"] != "ExternalName") {
         addresses.allocate(&write, service, &mut allocations.unchanged)?;
         ports::allocate(allocator, &addresses.bitmaps, &write, service).await?;
@@ -155,15 +157,15 @@ async fn plan_service(
     let before = write.before;
     let after = new.as_deref().map(Assigned::of).unwrap_or_default();
     let service = new.as_deref().or(old).unwrap_or(&Value::Null);
-    let mut reservation = Reservation { owner: owner(service), ..Reservation::default() };
+    let mut reservation = Reservation { owner: service_key(service), ..Reservation::default() };
     for address in after.addresses.difference(&before.addresses) {
         allocations
             .allocate
-            .push((addresses::key(*address), addresses::object(allocator, *address, service)?));
+            .push((addresses::key(*address), addresses::encode_ip_address(allocator, *address, service)?));
     }
     // An IPAddress with another parent is left alone.
     for address in before.addresses.difference(&after.addresses) {
-        if let Some(revision) = addresses.object_of(*address, &reservation.owner) {
+        if let Some(revision) = addresses.revision_if_owned(*address, &reservation.owner) {
             allocations.unchanged.insert(addresses::key(*address), revision);
             allocations.release.push(addresses::key(*address));
         }
@@ -171,7 +173,7 @@ async fn plan_service(
     reservation.new_ports = after.ports.difference(&before.ports).copied().collect();
     if reservation.new_ports.len() <= MAX_INLINE_PORTS {
         for port in reservation.new_ports.drain(..) {
-            allocations.allocate.push((ports::key(port), owner(service).into()));
+            allocations.allocate.push((ports::key(port), service_key(service).into()));
         }
     }
     reservation.old_ports = before.ports.difference(&after.ports).copied().collect();
@@ -188,7 +190,7 @@ async fn plan_service(
 }
 
 /// The name of a Service in its allocations.
-fn owner(service: &Value) -> String {
+fn service_key(service: &Value) -> String {
     storage_keys::key(meta::namespace(service), meta::name(service))
 }
 
@@ -208,7 +210,7 @@ pub async fn preview(
     let allocating = async {
         let write = ServiceWrite::new(request.old, request.dry_run);
         let mut service = service.clone();
-        let addresses = Addresses::now(allocator).await?;
+        let addresses = Addresses::snapshot(allocator).await?;
         if request.old.is_none_or(|old| old["spec"]["type"] == "ExternalName") && kind != "ExternalName" {
             addresses.allocate(&write, &mut service, &mut BTreeMap::new())?;
         }

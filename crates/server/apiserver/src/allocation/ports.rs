@@ -10,8 +10,8 @@ use serde_json::Value;
 use small_code::CollectBTree;
 use store::{Compare, Item, ListOptions};
 
-use super::addresses::cache;
-use super::allocator::{Assigned, ServiceAllocator, ServiceWrite, pick_upper, refused};
+use super::addresses::required_cache;
+use super::allocator::{Assigned, ServiceAllocator, ServiceWrite, allocation_error, pick_upper};
 use super::bitmaps::{Bitmaps, Slot};
 use crate::storage::{self, Committed, store_error};
 use crate::storage_keys::prefix_of;
@@ -30,11 +30,11 @@ pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
 }
 
-pub(super) fn number(claim: &Item) -> Option<u16> {
+pub(super) fn port_of(claim: &Item) -> Option<u16> {
     claim.key.strip_prefix(PREFIX)?.parse().ok()
 }
 
-pub(super) async fn claims(allocator: &ServiceAllocator) -> Result<Vec<Item>, ApiError> {
+pub(super) async fn list_allocations(allocator: &ServiceAllocator) -> Result<Vec<Item>, ApiError> {
     let mut claims: Vec<Item> = Vec::new();
     loop {
         let after: Option<Arc<str>> = claims.last().map(|claim| claim.key.clone());
@@ -50,14 +50,14 @@ pub(super) async fn claims(allocator: &ServiceAllocator) -> Result<Vec<Item>, Ap
 /// Removes an allocation, unless the Service that it names uses the port or is unreadable. Returns whether it did.
 pub(super) async fn remove_if_leaked(allocator: &ServiceAllocator, claim: &Item) -> Result<bool, ApiError> {
     let owner = String::from_utf8_lossy(&claim.value);
-    let service = cache(&allocator.cache, "", "services")?.get(&owner);
+    let service = required_cache(&allocator.cache, "", "services")?.get(&owner);
     let uses =
-        |service: &Value| number(claim).is_some_and(|port| Assigned::of(service).ports.contains(&port));
-    if service.as_ref().is_some_and(|service| service.content().is_none_or(|service| uses(&service))) {
+        |service: &Value| port_of(claim).is_some_and(|port| Assigned::of(service).ports.contains(&port));
+    if service.as_ref().is_some_and(|service| service.shared_value().is_none_or(|service| uses(&service))) {
         return Ok(false);
     }
     let unchanged = service.map_or(Compare::Absent, |service| Compare::ModRevision(service.revision));
-    let txn = storage::removal(&claim.key, claim.mod_revision)
+    let txn = storage::delete_txn(&claim.key, claim.mod_revision)
         .when(format!("{}{owner}", prefix_of("", "services")), unchanged)
         .put(REPAIR_KEY, "");
     Ok(allocator.backend.commit(txn).await? != Committed::Conflict)
@@ -88,12 +88,12 @@ struct PortAllocation<'a> {
 }
 
 impl PortAllocation<'_> {
-    async fn contains(&mut self, port: u16) -> Result<bool, ApiError> {
+    async fn is_taken(&mut self, port: u16) -> Result<bool, ApiError> {
         if self.lookups <= MAX_LOOKUPS && !self.taken.contains(&port) {
             self.lookups += 1;
             let allocator = self.allocator;
             let (ports, claims) = if self.lookups > MAX_LOOKUPS {
-                (allocator.node_ports.clone(), claims(allocator).await?)
+                (allocator.node_ports.clone(), list_allocations(allocator).await?)
             } else {
                 let claim = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
                 (port..=port, Vec::from_iter(claim))
@@ -101,7 +101,7 @@ impl PortAllocation<'_> {
             let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
             self.taken.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
             for claim in claims {
-                let Some(port) = number(&claim) else { continue };
+                let Some(port) = port_of(&claim) else { continue };
                 // A stock server that deletes a Service clears only its bitmap.
                 if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &claim).await? {
                     self.taken.insert(port);
@@ -119,7 +119,7 @@ impl PortAllocation<'_> {
             return Ok(Some(port));
         }
         while let Some(port) = self.pick() {
-            if !self.contains(port).await? {
+            if !self.is_taken(port).await? {
                 self.own.insert(port);
                 self.allocated.insert(port.into());
                 return Ok(Some(port.into()));
@@ -140,11 +140,11 @@ impl PortAllocation<'_> {
     }
 
     /// Allocates a requested port, or returns why it is unavailable. As upstream, a dry run does not check the range.
-    async fn claim(&mut self, port: i64) -> Result<Option<PortError>, ApiError> {
+    async fn take_requested(&mut self, port: i64) -> Result<Option<PortError>, ApiError> {
         let range = self.allocator.node_ports.clone();
         let in_range = u16::try_from(port).ok().filter(|port| range.contains(port));
         let is_taken = match in_range {
-            Some(port) => self.contains(port).await?,
+            Some(port) => self.is_taken(port).await?,
             None if self.dry_run => false,
             None => return Ok(Some(PortError::NotInRange { first: *range.start(), last: *range.end() })),
         };
@@ -159,13 +159,13 @@ impl PortAllocation<'_> {
     ///
     /// As upstream, a create shares a node port between the entries with one port number, and between no others. An update
     /// shares what the request shares.
-    async fn service_ports(
+    async fn allocate_service_ports(
         &mut self,
         write: &ServiceWrite,
         service: &mut Value,
         fills_missing: bool,
     ) -> Result<(), ApiError> {
-        let ports = numbers(service);
+        let ports = ports_and_node_ports(service);
         // The first request for each port number.
         let requested: BTreeMap<i64, i64> =
             ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect_btree();
@@ -188,10 +188,15 @@ impl PortAllocation<'_> {
             if port == 0 {
                 let full = || ApiError::internal("failed to allocate a nodePort: range is full");
                 port = self.take_free().await?.ok_or_else(full)?;
-            } else if !is_allocated && let Some(why) = self.claim(port).await? {
+            } else if !is_allocated && let Some(why) = self.take_requested(port).await? {
                 let why = why.to_string();
                 let spec = Path::new("spec");
-                return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), port, why));
+                return Err(allocation_error(
+                    service,
+                    &spec.child("ports").index(index).child("nodePort"),
+                    port,
+                    why,
+                ));
             }
             shared.entry(number).or_insert(port);
             service["spec"]["ports"][index]["nodePort"] = port.into();
@@ -201,7 +206,7 @@ impl PortAllocation<'_> {
 }
 
 /// The port number and the node port of each entry of `spec.ports`; 0 where there is none.
-fn numbers(service: &Value) -> Vec<(i64, i64)> {
+fn ports_and_node_ports(service: &Value) -> Vec<(i64, i64)> {
     let number = |port: &Value, field: &str| port[field].as_i64().unwrap_or(0);
     let ports = service.array_at("/spec/ports").iter();
     ports.map(|port| (number(port, "port"), number(port, "nodePort"))).collect()
@@ -232,14 +237,14 @@ pub(super) async fn allocate(
         own,
         allocated: BTreeSet::new(),
     };
-    allocation.service_ports(write, service, fills_missing).await?;
+    allocation.allocate_service_ports(write, service, fills_missing).await?;
     if health_port == 0 && needs_health_check {
         let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
         let port = allocation.take_free().await?.ok_or_else(full)?;
         service["spec"]["healthCheckNodePort"] = port.into();
     } else if health_port != 0
         && !write.has_port(health_port)
-        && let Some(why) = allocation.claim(health_port).await?
+        && let Some(why) = allocation.take_requested(health_port).await?
     {
         let why = format!("failed to allocate requested HealthCheck NodePort {health_port}: {why}");
         return Err(ApiError::internal(why));

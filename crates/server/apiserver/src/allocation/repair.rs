@@ -18,14 +18,14 @@ use small_code::CollectBTree;
 use store::{Compare, Txn};
 use tokio::time::{Instant, sleep_until};
 
-use super::addresses::{self, GROUP, cache, is_ours, offers, parent};
+use super::addresses::{self, GROUP, is_allocatable, is_managed, parent_service_key, required_cache};
 use super::allocator::{Assigned, ServiceAllocator};
 use super::bitmaps::Bitmaps;
 use super::ports;
-use crate::loopback::send;
+use crate::loopback::json_request;
 use crate::storage;
 use crate::storage_keys::prefix_of;
-use crate::watch::{Cached, Event, Next, ResourceCache, Selection};
+use crate::watch::{CachedObject, Event, NextEvents, ResourceCache, Selection};
 
 /// The interval between full comparisons, as upstream.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
@@ -45,7 +45,7 @@ pub async fn run(allocator: Arc<ServiceAllocator>, client: kube::Client) {
     let mut compared = None;
     loop {
         let deadline = Instant::now() + REPAIR_INTERVAL;
-        match repair.once(compared, deadline).await {
+        match repair.run_round(compared, deadline).await {
             Ok(at) => compared = Some(at),
             Err(error) => {
                 tracing::warn!(%error, "failed to repair cluster IP and node port allocations");
@@ -67,22 +67,26 @@ struct Repair {
 
 /// A Service that has an address. It is not kept decoded, since a comparison has all Services.
 struct Holder {
-    service: Arc<Cached>,
+    service: Arc<CachedObject>,
 }
 
 impl Holder {
     fn value(&self) -> Arc<Value> {
-        self.service.content().unwrap_or_default()
+        self.service.shared_value().unwrap_or_default()
     }
 }
 
 impl Repair {
     /// Compares, unless nothing has changed since `compared`, and watches until `deadline`.
-    async fn once(&mut self, compared: Option<Revisions>, deadline: Instant) -> Result<Revisions, ApiError> {
+    async fn run_round(
+        &mut self,
+        compared: Option<Revisions>,
+        deadline: Instant,
+    ) -> Result<Revisions, ApiError> {
         let allocator = self.allocator.clone();
-        let ip_addresses = cache(&allocator.cache, GROUP, "ipaddresses")?;
-        let services = cache(&allocator.cache, "", "services")?;
-        let service_cidrs = cache(&allocator.cache, GROUP, "servicecidrs")?;
+        let ip_addresses = required_cache(&allocator.cache, GROUP, "ipaddresses")?;
+        let services = required_cache(&allocator.cache, "", "services")?;
+        let service_cidrs = required_cache(&allocator.cache, GROUP, "servicecidrs")?;
         // Later deletions are handled below.
         let deletions = ip_addresses.subscribe(&Selection::all(""), None);
         let mut deletions = deletions.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
@@ -116,10 +120,12 @@ impl Repair {
 
     /// Restores a deleted IPAddress if its Service still uses the address.
     async fn handle_deletion(&self, event: &Event, services: &ResourceCache) -> Result<(), ApiError> {
-        let Some(object) = event.object.content().filter(|object| is_ours(object)) else { return Ok(()) };
-        let service = parent(&object).and_then(|service| services.get(&service));
+        let Some(object) = event.object.shared_value().filter(|object| is_managed(object)) else {
+            return Ok(());
+        };
+        let service = parent_service_key(&object).and_then(|service| services.get(&service));
         let Some((service, address)) = service.zip(event.object.name().parse().ok()) else { return Ok(()) };
-        let value = service.content().unwrap_or_default();
+        let value = service.shared_value().unwrap_or_default();
         if Assigned::of(&value).addresses.contains(&address) {
             self.restore(address, &Holder { service }).await?;
         }
@@ -129,8 +135,9 @@ impl Repair {
     /// Creates an IPAddress, unless it exists or its Service has changed.
     async fn restore(&self, address: IpAddr, holder: &Holder) -> Result<(), ApiError> {
         let key = addresses::key(address);
-        let bytes = addresses::object(&self.allocator, address, &holder.value())?;
-        let txn = unchanged(&holder.service).when(key.as_str(), Compare::Absent).put(key.as_str(), bytes);
+        let bytes = addresses::encode_ip_address(&self.allocator, address, &holder.value())?;
+        let txn =
+            txn_if_unchanged(&holder.service).when(key.as_str(), Compare::Absent).put(key.as_str(), bytes);
         if let storage::Committed::Done(_) = self.allocator.backend.commit(txn).await? {
             let note = format!("Cluster IP [{}]: {address} is not allocated; repairing", family(address));
             self.emit_event(&holder.value(), address, "ClusterIPNotAllocated", note).await;
@@ -152,7 +159,7 @@ impl Repair {
         let mut used = BTreeSet::new();
         let mut all_readable = true;
         for service in &services {
-            match service.content() {
+            match service.shared_value() {
                 Some(service) => used.extend(Assigned::of(&service).slots()),
                 None => all_readable = false,
             }
@@ -193,18 +200,20 @@ impl Repair {
         let ip_addresses = allocator.cache.snapshot(ip_addresses, &everything, usize::MAX).await?.objects;
         let services = allocator.cache.snapshot(services, &everything, usize::MAX).await?.objects;
         let service_cidrs = service_cidrs.list(&everything);
-        let service_cidrs: Vec<_> = service_cidrs.iter().filter_map(|source| source.content()).collect();
+        let service_cidrs: Vec<_> = service_cidrs.iter().filter_map(|source| source.shared_value()).collect();
         let ranges: Vec<Range> = service_cidrs.iter().flat_map(|source| addresses::ranges(source)).collect();
-        let ip_addresses: BTreeMap<IpAddr, Arc<Cached>> = ip_addresses
+        let ip_addresses: BTreeMap<IpAddr, Arc<CachedObject>> = ip_addresses
             .into_iter()
             .filter_map(|object| Some((object.name().parse().ok()?, object)))
             .collect_btree();
-        let holders = holders(&services, |held| held.addresses);
+        let holders = services_by_value(&services, |held| held.addresses);
         let mut has_young = false;
         for (address, object) in ip_addresses.iter().filter(|(address, _)| !holders.contains_key(address)) {
-            let may_be_held =
-                |object: &Value| parent(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()));
-            let Some(value) = object.content().filter(|object| is_ours(object) && !may_be_held(object))
+            let may_be_held = |object: &Value| {
+                parent_service_key(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()))
+            };
+            let Some(value) =
+                object.shared_value().filter(|object| is_managed(object) && !may_be_held(object))
             else {
                 continue;
             };
@@ -218,8 +227,8 @@ impl Repair {
         }
         for (address, sharing) in &holders {
             let object = ip_addresses.get(address);
-            let named = object.and_then(|object| object.content()).filter(|object| is_ours(object));
-            let named = named.and_then(|object| parent(&object));
+            let named = object.and_then(|object| object.shared_value()).filter(|object| is_managed(object));
+            let named = named.and_then(|object| parent_service_key(&object));
             let owner_index =
                 sharing.iter().position(|holder| Some(&*holder.service.key) == named.as_deref());
             if owner_index.is_none() {
@@ -242,7 +251,7 @@ impl Repair {
         ranges: &[Range],
     ) {
         let family = family(address);
-        let outside = !ranges.iter().any(|range| offers(range, address));
+        let outside = !ranges.iter().any(|range| is_allocatable(range, address));
         for (index, holder) in sharing.iter().enumerate() {
             if outside {
                 let note = format!(
@@ -261,13 +270,13 @@ impl Repair {
 
     async fn compare_ports(&self, services: &ResourceCache) -> Result<(), ApiError> {
         let allocator = &*self.allocator;
-        let claims = ports::claims(allocator).await?;
+        let claims = ports::list_allocations(allocator).await?;
         // The Services of all these allocations are then in the cache.
         allocator.cache.catch_up().await?;
         let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
-        let mut holders = holders(&services, |held| held.ports);
+        let mut holders = services_by_value(&services, |held| held.ports);
         for claim in claims {
-            let Some(port) = ports::number(&claim) else { continue };
+            let Some(port) = ports::port_of(&claim) else { continue };
             let sharing = holders.remove(&port).unwrap_or_default();
             let is_right = sharing.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]);
             if !is_right && ports::remove_if_leaked(allocator, &claim).await? && !sharing.is_empty() {
@@ -277,7 +286,7 @@ impl Repair {
         for (port, sharing) in holders {
             let key = ports::key(port);
             let service = &sharing[0].service;
-            let txn = unchanged(service)
+            let txn = txn_if_unchanged(service)
                 .when(key.as_str(), Compare::Absent)
                 .put(key.as_str(), service.key.to_string());
             allocator.backend.commit(txn).await?;
@@ -286,7 +295,7 @@ impl Repair {
     }
 
     async fn remove(&self, key: &str, revision: u64) -> Result<(), ApiError> {
-        self.allocator.backend.commit(storage::removal(key, revision)).await.map(drop)
+        self.allocator.backend.commit(storage::delete_txn(key, revision)).await.map(drop)
     }
 
     /// Emits an Event for a Service. Its fixed name limits it to one per Event TTL.
@@ -309,7 +318,7 @@ impl Repair {
             },
         });
         let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
-        match self.client.request::<Value>(send("POST", &path, &event)).await {
+        match self.client.request::<Value>(json_request("POST", &path, &event)).await {
             Ok(_) => {}
             // The Event exists already.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
@@ -319,16 +328,19 @@ impl Repair {
 }
 
 /// Whether the Service with this key exists but cannot be read. It keeps its addresses and ports.
-fn is_unreadable(services: &[Arc<Cached>], key: &[u8]) -> bool {
+fn is_unreadable(services: &[Arc<CachedObject>], key: &[u8]) -> bool {
     let found = services.binary_search_by(|service| service.key.as_bytes().cmp(key));
-    found.is_ok_and(|index| services[index].content().is_none())
+    found.is_ok_and(|index| services[index].shared_value().is_none())
 }
 
 /// The Services that use each value; `of` selects addresses or ports.
-fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) -> BTreeMap<T, Vec<Holder>> {
+fn services_by_value<T: Ord>(
+    services: &[Arc<CachedObject>],
+    of: fn(Assigned) -> BTreeSet<T>,
+) -> BTreeMap<T, Vec<Holder>> {
     let mut holders: BTreeMap<T, Vec<Holder>> = BTreeMap::new();
     for service in services {
-        let value = service.content().unwrap_or_default();
+        let value = service.shared_value().unwrap_or_default();
         for assigned in of(Assigned::of(&value)) {
             holders.entry(assigned).or_default().push(Holder { service: service.clone() });
         }
@@ -336,7 +348,7 @@ fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) ->
     holders
 }
 
-fn unchanged(service: &Cached) -> Txn {
+fn txn_if_unchanged(service: &CachedObject) -> Txn {
     let prefix = prefix_of("", "services");
     Txn::new().when(format!("{prefix}{}", service.key), Compare::ModRevision(service.revision))
 }

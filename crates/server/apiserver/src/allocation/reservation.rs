@@ -89,7 +89,7 @@ impl Reservation {
                 txn.when(&**key, Compare::ModRevision(*revision)).delete(&**key)
             });
             let count = batch.len();
-            match allocator.backend.attempt(txn).await? {
+            match allocator.backend.commit_with_outcome(txn).await? {
                 Outcome::Committed { .. } => {
                     keys.drain(..count);
                 }
@@ -113,8 +113,9 @@ impl Reservation {
         if self.old_ports.is_empty() {
             return Ok(Vec::new());
         }
-        let claims = ports::claims(allocator).await?.into_iter().filter(|claim| {
-            let is_old = ports::number(claim).is_some_and(|port| self.old_ports.binary_search(&port).is_ok());
+        let claims = ports::list_allocations(allocator).await?.into_iter().filter(|claim| {
+            let is_old =
+                ports::port_of(claim).is_some_and(|port| self.old_ports.binary_search(&port).is_ok());
             is_old && claim.mod_revision < revision && claim.value == self.owner
         });
         Ok(claims.map(|claim| (claim.key.to_string(), claim.mod_revision)).collect())

@@ -21,7 +21,7 @@ use crate::types::UserInfo;
 const INVALID: &str = "invalid bearer token";
 
 /// What accepted a token, which determines the audiences that it is valid for.
-pub enum Origin {
+pub enum TokenOrigin {
     ServiceAccount(Arc<Claims>),
     /// Valid for the server's audiences.
     Bootstrap,
@@ -31,7 +31,7 @@ pub enum Origin {
     Verified(Vec<String>),
 }
 
-pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
+pub fn token_from_header(header: Option<&HeaderValue>) -> Option<&str> {
     // A header that is not text still counts as credentials: it becomes an empty token, which fails.
     // `to_str` gives the same, but checks a byte at a time.
     let text = str::from_utf8(header?.as_bytes()).ok().filter(|text| text.is_ascii()).unwrap_or("Bearer ?");
@@ -61,25 +61,30 @@ pub fn websocket_token(headers: &HeaderMap) -> Result<Option<String>, ApiError> 
 }
 
 /// The user of a token. The reason for a rejection is logged, not returned.
-pub async fn user(authenticator: &Authenticator, token: &str) -> Result<(UserInfo, Origin), ApiError> {
-    check(authenticator, token, authenticator.tokens.audiences()).await.map_err(|failure| match failure {
-        TokenFailure::Rejected { reason } => {
-            tracing::debug!(reason, "rejected a bearer token");
-            ApiError::unauthorized()
-        }
-        TokenFailure::Internal(error) => error,
-    })
+pub async fn authenticate(
+    authenticator: &Authenticator,
+    token: &str,
+) -> Result<(UserInfo, TokenOrigin), ApiError> {
+    verify_token(authenticator, token, authenticator.tokens.audiences()).await.map_err(
+        |failure| match failure {
+            TokenFailure::Rejected { reason } => {
+                tracing::debug!(reason, "rejected a bearer token");
+                ApiError::unauthorized()
+            }
+            TokenFailure::Internal(error) => error,
+        },
+    )
 }
 
 /// Fills in the status of a TokenReview.
-pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
+pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
     let token = review.str_at("/spec/token");
     let listed = review.pointer("/spec/audiences").and_then(Value::as_array);
     let listed: Vec<String> =
         listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
     let server_audiences = authenticator.tokens.audiences();
     let wanted: &[String] = if listed.is_empty() { server_audiences } else { &listed };
-    let result = check(authenticator, token, wanted).await;
+    let result = verify_token(authenticator, token, wanted).await;
     // As upstream, the fields of the request's status that the result does not have are returned as they were sent.
     let mut status = review["status"].as_object().cloned().unwrap_or_default();
     match result {
@@ -119,11 +124,11 @@ pub fn user_value(user: &UserInfo) -> Value {
 }
 
 /// The user of a token for one of the `wanted` audiences.
-async fn check(
+async fn verify_token(
     authenticator: &Authenticator,
     token: &str,
     wanted: &[String],
-) -> Result<(UserInfo, Origin), TokenFailure> {
+) -> Result<(UserInfo, TokenOrigin), TokenFailure> {
     let now = authenticator.clock.now();
     let server_audiences = authenticator.tokens.audiences();
     let configured = &authenticator.methods.sign_in.authentication;
@@ -139,7 +144,7 @@ async fn check(
     }
     match authenticator.tokens.verify(token, wanted, now) {
         Ok(claims) => {
-            return match service_account::user(authenticator, token, &claims, now).await {
+            return match service_account::authenticate(authenticator, token, &claims, now).await {
                 Ok(user) => Ok((user, Origin::ServiceAccount(claims))),
                 Err(TokenFailure::Rejected { reason }) => Err(rejected(&[reason])),
                 Err(internal) => Err(internal),
@@ -152,7 +157,7 @@ async fn check(
     if let Some((id, secret)) = bootstrap_token::parse(token)
         && authenticator.methods.bootstrap_tokens
         && is_for_server()
-        && let Some(user) = Box::pin(bootstrap_token::user(authenticator, id, secret)).await?
+        && let Some(user) = Box::pin(bootstrap_token::authenticate(authenticator, id, secret)).await?
     {
         return Ok((user, Origin::Bootstrap));
     }
@@ -183,11 +188,11 @@ mod tests {
             ("abc", None),
         ];
         for (header, want) in table {
-            assert_eq!(token(Some(&HeaderValue::from_static(header))), want, "{header}");
+            assert_eq!(token_from_header(Some(&HeaderValue::from_static(header))), want, "{header}");
         }
-        assert_eq!(token(None), None);
+        assert_eq!(token_from_header(None), None);
         let bytes = HeaderValue::from_bytes(b"Bearer \xff").expect("allowed in a header");
-        assert_eq!(token(Some(&bytes)), Some("?"));
+        assert_eq!(token_from_header(Some(&bytes)), Some("?"));
     }
 
     #[test]

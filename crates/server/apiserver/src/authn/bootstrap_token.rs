@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use small_code::StableSort;
 
-use super::{AUTHENTICATED, Authenticator, same};
+use super::{AUTHENTICATED, Authenticator, constant_time_eq};
 use crate::types::UserInfo;
 
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
@@ -25,7 +25,7 @@ pub fn parse(token: &str) -> Option<(&str, &str)> {
 }
 
 /// The user of a token. The reason for a rejection is logged, not returned.
-pub async fn user(
+pub async fn authenticate(
     authenticator: &Authenticator,
     id: &str,
     secret: &str,
@@ -33,7 +33,7 @@ pub async fn user(
     let name = format!("bootstrap-token-{id}");
     let stored = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
     let checked = match &stored {
-        Some(stored) => check(stored, id, secret, authenticator.clock.now()),
+        Some(stored) => validate_secret(stored, id, secret, authenticator.clock.now()),
         None => Err(anyhow!("there is no such token")),
     };
     if let Err(error) = &checked {
@@ -42,7 +42,7 @@ pub async fn user(
     Ok(checked.ok())
 }
 
-fn check(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Result<UserInfo> {
+fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Result<UserInfo> {
     if meta::deletion_timestamp(stored).is_some() {
         bail!("the token is being deleted");
     }
@@ -54,7 +54,7 @@ fn check(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Resu
         let bytes = STANDARD.decode(encoded).unwrap_or_default();
         String::from_utf8(bytes).unwrap_or_default()
     };
-    if !same(entry("token-secret").as_bytes(), secret.as_bytes()) || entry("token-id") != id {
+    if !constant_time_eq(entry("token-secret").as_bytes(), secret.as_bytes()) || entry("token-id") != id {
         bail!("the token secret does not match");
     }
     let expiration = entry("expiration");
@@ -67,7 +67,7 @@ fn check(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Resu
     let mut groups = vec![BOOTSTRAPPERS.to_owned()];
     let extra = entry("auth-extra-groups");
     for group in extra.split(',').map(str::trim).filter(|group| !group.is_empty()) {
-        if !is_group(group) {
+        if !is_bootstrap_group(group) {
             bail!("{group:?} is not a group for bootstrap tokens");
         }
         groups.push(group.to_owned());
@@ -79,7 +79,7 @@ fn check(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Resu
 }
 
 /// `system:bootstrappers:` and a name after it.
-fn is_group(group: &str) -> bool {
+fn is_bootstrap_group(group: &str) -> bool {
     let Some(name) = group.strip_prefix("system:bootstrappers:") else { return false };
     let letter = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
     name.len() <= 256
@@ -123,7 +123,7 @@ mod tests {
             }
             object
         };
-        let user = check(&secret(&[]), "abcdef", "0123456789abcdef", now).expect("good");
+        let user = validate_secret(&secret(&[]), "abcdef", "0123456789abcdef", now).expect("good");
         assert_eq!(user.name, "system:bootstrap:abcdef");
         assert_eq!(
             user.groups,
@@ -134,7 +134,7 @@ mod tests {
                 "system:authenticated"
             ]
         );
-        assert!(check(&secret(&[("expiration", "")]), "abcdef", "0123456789abcdef", now).is_ok());
+        assert!(validate_secret(&secret(&[("expiration", "")]), "abcdef", "0123456789abcdef", now).is_ok());
         let table: [&[(&str, &str)]; 6] = [
             &[("expiration", "2026-06-01T12:00:00Z")],
             &[("expiration", "soon")],
@@ -144,14 +144,17 @@ mod tests {
             &[("token-id", "abcdeg")],
         ];
         for changes in table {
-            assert!(check(&secret(changes), "abcdef", "0123456789abcdef", now).is_err(), "{changes:?}");
+            assert!(
+                validate_secret(&secret(changes), "abcdef", "0123456789abcdef", now).is_err(),
+                "{changes:?}"
+            );
         }
-        assert!(check(&secret(&[]), "abcdef", "0123456789abcdeg", now).is_err());
+        assert!(validate_secret(&secret(&[]), "abcdef", "0123456789abcdeg", now).is_err());
         let mut other = secret(&[]);
         other["type"] = "Opaque".into();
-        assert!(check(&other, "abcdef", "0123456789abcdef", now).is_err());
+        assert!(validate_secret(&other, "abcdef", "0123456789abcdef", now).is_err());
         let mut deleted = secret(&[]);
         deleted["metadata"]["deletionTimestamp"] = "2026-06-01T00:00:00Z".into();
-        assert!(check(&deleted, "abcdef", "0123456789abcdef", now).is_err());
+        assert!(validate_secret(&deleted, "abcdef", "0123456789abcdef", now).is_err());
     }
 }

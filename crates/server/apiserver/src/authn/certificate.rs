@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{AUTHENTICATED, CREDENTIAL};
+use super::{AUTHENTICATED, CREDENTIAL_ID_KEY};
 use crate::metrics::CERTIFICATE_EXPIRATION;
 use crate::types::UserInfo;
 
@@ -43,7 +43,7 @@ impl ClientCertificate {
         }
         let digest = ring::digest::digest(&ring::digest::SHA256, der);
         let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let extra = [(CREDENTIAL.to_owned(), vec![format!("X509SHA256={hex}")])];
+        let extra = [(CREDENTIAL_ID_KEY.to_owned(), vec![format!("X509SHA256={hex}")])];
         let validity = certificate.validity();
         Some(ClientCertificate {
             user: UserInfo { name: name.to_owned(), uid: String::new(), groups, extra: extra.into() },
@@ -72,13 +72,13 @@ impl ClientCertificate {
     }
 
     /// The end of the validity period.
-    pub fn ends(&self) -> Timestamp {
+    pub fn not_after(&self) -> Timestamp {
         self.not_after
     }
 }
 
 /// The end of a certificate's validity period; `None` if it cannot be parsed.
-pub fn ends(der: &CertificateDer<'_>) -> Option<Timestamp> {
+pub fn expiry(der: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
 }
@@ -125,7 +125,7 @@ pub(super) mod tests {
         let user = node.user(at("2026-06-01T00:00:00Z")).expect("good");
         assert_eq!(user.name, "system:node:a");
         assert_eq!(user.groups, ["system:nodes", "system:authenticated"]);
-        assert_eq!(user.extra[CREDENTIAL][0].len(), "X509SHA256=".len() + 64);
+        assert_eq!(user.extra[CREDENTIAL_ID_KEY][0].len(), "X509SHA256=".len() + 64);
     }
 
     #[test]

@@ -60,11 +60,11 @@ pub struct RequestHeader {
 impl RequestHeader {
     /// Trusts the API servers that share `pki` as front proxies.
     pub fn from_pki(pki: &pki::Pki) -> RequestHeader {
-        RequestHeader::usual(pki.front_proxy_ca_certificate(), &[pki::FRONT_PROXY])
+        RequestHeader::with_default_headers(pki.front_proxy_ca_certificate(), &[pki::FRONT_PROXY])
     }
 
     /// Trusts certificates of these CAs, with the conventional headers.
-    pub fn usual(authorities: &str, allowed_names: &[&str]) -> RequestHeader {
+    pub fn with_default_headers(authorities: &str, allowed_names: &[&str]) -> RequestHeader {
         let one = |name: &str| vec![name.to_owned()];
         RequestHeader {
             authorities: authorities.to_owned(),
@@ -85,7 +85,11 @@ pub struct FrontProxy {
 }
 
 /// The user that a front proxy asserts; `None` if it names none, an error if the proxy's name is not allowed.
-pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<Option<UserInfo>, ApiError> {
+pub fn authenticate(
+    proxy: &FrontProxy,
+    headers: &HeaderMap,
+    now: Timestamp,
+) -> Result<Option<UserInfo>, ApiError> {
     let FrontProxy { certificate, rules } = proxy;
     let names = |names: &[String]| names.iter().filter_map(|name| name.parse::<HeaderName>().ok()).collect();
     let users: Vec<_> = names(&rules.username_headers);
@@ -156,7 +160,10 @@ mod tests {
 
     fn proxy(name: &str, allowed: &[&str]) -> FrontProxy {
         let certificate = ClientCertificate::read(&client(name)).expect("for clients");
-        FrontProxy { certificate: certificate.into(), rules: Arc::new(RequestHeader::usual("", allowed)) }
+        FrontProxy {
+            certificate: certificate.into(),
+            rules: Arc::new(RequestHeader::with_default_headers("", allowed)),
+        }
     }
 
     fn now() -> Timestamp {
@@ -171,7 +178,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         set_user_headers(&ann, &mut headers).expect("headers");
         assert!(headers.contains_key("x-remote-extra-acme.com%2fproject%25"), "{headers:?}");
-        let understood = user(&proxy("front", &["front"]), &headers, now()).expect("allowed");
+        let understood = authenticate(&proxy("front", &["front"]), &headers, now()).expect("allowed");
         assert_eq!(understood, Some(ann));
         assert!(set_user_headers(&UserInfo::new("a\nb", &[]), &mut headers).is_err());
     }
@@ -181,7 +188,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         set_user_headers(&UserInfo::new("ann", &[]), &mut headers).expect("headers");
         let code = |proxy: &FrontProxy, headers: &HeaderMap, now| {
-            user(proxy, headers, now).map(|user| user.is_some()).map_err(|error| error.code())
+            authenticate(proxy, headers, now).map(|user| user.is_some()).map_err(|error| error.code())
         };
         assert_eq!(code(&proxy("front", &[]), &headers, now()), Ok(true), "any name will do");
         assert_eq!(code(&proxy("other", &["front"]), &headers, now()), Err(401));
@@ -198,7 +205,8 @@ mod tests {
     fn anonymous_stays_anonymous() {
         let mut headers = HeaderMap::new();
         set_user_headers(&UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]), &mut headers).expect("headers");
-        let understood = user(&proxy("front", &[]), &headers, now()).expect("allowed").expect("somebody");
+        let understood =
+            authenticate(&proxy("front", &[]), &headers, now()).expect("allowed").expect("somebody");
         assert_eq!(understood.groups, [UNAUTHENTICATED]);
     }
 }

@@ -25,7 +25,7 @@ struct Impersonation {
 }
 
 impl Impersonation {
-    fn of(headers: &HeaderMap) -> Result<Option<Impersonation>, ApiError> {
+    fn from_headers(headers: &HeaderMap) -> Result<Option<Impersonation>, ApiError> {
         let mut requested = Impersonation::default();
         let mut parts = 0;
         for (name, value) in headers {
@@ -63,7 +63,7 @@ impl Impersonation {
     }
 
     /// The permissions that the impersonation needs.
-    fn rights(&self) -> Vec<RequestInfo> {
+    fn required_permissions(&self) -> Vec<RequestInfo> {
         let permission = |group: &str, resource: &str, name: &str| RequestInfo {
             verb: "impersonate".to_owned(),
             api_group: group.to_owned(),
@@ -111,8 +111,8 @@ pub async fn apply(
     headers: &HeaderMap,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    let Some(requested) = Impersonation::of(headers).transpose() else { return Ok(user) };
-    telemetry::impersonating(&user);
+    let Some(requested) = Impersonation::from_headers(headers).transpose() else { return Ok(user) };
+    telemetry::record_impersonator(&user);
     // Boxed, so that other requests do not pay for its size.
     Box::pin(authorize(user, requested?, authorizer)).await
 }
@@ -122,7 +122,7 @@ async fn authorize(
     requested: Impersonation,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    for permission in requested.rights() {
+    for permission in requested.required_permissions() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
             authorizer.explain(&user, &permission).await?
         {
@@ -147,7 +147,7 @@ mod tests {
         for (name, value) in pairs {
             headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).expect("a header"));
         }
-        Impersonation::of(&headers)
+        Impersonation::from_headers(&headers)
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
         ];
         let found = requested(&parts).expect("well formed").expect("something");
         let rights: Vec<String> = found
-            .rights()
+            .required_permissions()
             .iter()
             .map(|right| {
                 format!("{}/{}/{}/{}", right.api_group, right.resource, right.subresource, right.name)
@@ -183,7 +183,7 @@ mod tests {
         let account = requested(&[("impersonate-user", "system:serviceaccount:ns:sa")])
             .expect("well formed")
             .expect("something");
-        assert_eq!(account.rights()[0].namespace, "ns");
+        assert_eq!(account.required_permissions()[0].namespace, "ns");
         assert!(account.into_user().groups.contains(&"system:serviceaccounts:ns".to_owned()));
         let nobody = requested(&[("impersonate-user", ANONYMOUS)]).expect("well formed").expect("something");
         assert_eq!(nobody.into_user().groups, [UNAUTHENTICATED]);

@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::{Authenticator, TokenFailure, same};
+use super::{Authenticator, TokenFailure, constant_time_eq};
 
 pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 /// Set by upstream's cleaner on a token that was unused for too long; the token is then rejected.
@@ -33,7 +33,7 @@ pub(super) async fn check(
         return Err(TokenFailure::rejected("Token has been invalidated"));
     };
     let stored_token = secret.str_at("/data/token");
-    if !same(&STANDARD.decode(stored_token).unwrap_or_default(), token.as_bytes()) {
+    if !constant_time_eq(&STANDARD.decode(stored_token).unwrap_or_default(), token.as_bytes()) {
         return Err(TokenFailure::rejected("Token does not match server's copy"));
     }
     let account = meta::annotation(&secret, "kubernetes.io/service-account.name").unwrap_or_default();
@@ -41,7 +41,7 @@ pub(super) async fn check(
         "authentication.k8s.io/legacy-token",
         &format!("system:serviceaccount:{namespace}:{account}"),
     );
-    if !is_noted(&secret, now) {
+    if !is_use_recorded(&secret, now) {
         authenticator.used.add(namespace, name);
     }
     if meta::label(&secret, INVALID_SINCE).is_some_and(|since| !since.is_empty()) {
@@ -52,14 +52,15 @@ pub(super) async fn check(
 }
 
 /// A time as the value of [`LAST_USED`].
-pub fn day(time: Timestamp) -> String {
+pub fn format_day(time: Timestamp) -> String {
     time.strftime("%Y-%m-%d").to_string()
 }
 
 /// Whether a Secret already records today's use, allowing for a server whose clock is ahead.
-fn is_noted(secret: &Value, now: Timestamp) -> bool {
+fn is_use_recorded(secret: &Value, now: Timestamp) -> bool {
     let tomorrow = now.checked_add(SignedDuration::from_hours(24)).unwrap_or(now);
-    meta::label(secret, LAST_USED).is_some_and(|noted| noted == day(now) || noted == day(tomorrow))
+    meta::label(secret, LAST_USED)
+        .is_some_and(|noted| noted == format_day(now) || noted == format_day(tomorrow))
 }
 
 /// The Secrets whose last-used label needs an update.

@@ -22,9 +22,9 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use tokio::time::Instant;
 
-use self::bearer::Origin;
-pub use self::bearer::{review, user_value};
-pub use self::certificate::{ClientCertificate, PeerCertificate, ends as certificate_ends};
+use self::bearer::TokenOrigin;
+pub use self::bearer::{review_token, user_value};
+pub use self::certificate::{ClientCertificate, PeerCertificate, expiry as certificate_ends};
 use self::front_proxy::FrontProxy;
 use self::legacy_token::UsedSecrets;
 pub use self::service_account::account_user;
@@ -116,7 +116,7 @@ impl Authenticator {
 
     async fn identify(&self, request: &Parts) -> Result<UserInfo, ApiError> {
         if let Some(proxy) = request.extensions.get::<FrontProxy>()
-            && let Some(user) = front_proxy::user(proxy, &request.headers, self.clock.now())?
+            && let Some(user) = front_proxy::authenticate(proxy, &request.headers, self.clock.now())?
         {
             return Ok(user);
         }
@@ -126,7 +126,7 @@ impl Authenticator {
                 return Ok(user.clone());
             }
         }
-        let token = match bearer::token(request.headers.get(AUTHORIZATION)) {
+        let token = match bearer::token_from_header(request.headers.get(AUTHORIZATION)) {
             Some(token) => Some(Cow::Borrowed(token)),
             None => bearer::websocket_token(&request.headers)?.map(Cow::Owned),
         };
@@ -137,7 +137,7 @@ impl Authenticator {
                 Err(ApiError::unauthorized())
             };
         };
-        let (mut user, origin) = bearer::user(self, &token).await?;
+        let (mut user, origin) = bearer::authenticate(self, &token).await?;
         if matches!(origin, Origin::Bootstrap)
             && request.uri.path().ends_with("/certificatesigningrequests")
             && request.extensions.get::<LocalConnection>().is_some()
@@ -149,10 +149,10 @@ impl Authenticator {
 }
 
 /// The `extra` key that identifies the credential that was used.
-const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
+const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 
 /// Compares two secrets in constant time.
-fn same(a: &[u8], b: &[u8]) -> bool {
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let differences = a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b));
     a.len() == b.len() && differences == 0
 }

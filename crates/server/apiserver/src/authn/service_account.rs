@@ -7,9 +7,9 @@ use api_machinery::meta;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL, TokenFailure, legacy_token, metrics};
+use super::{AUTHENTICATED, Authenticator, CREDENTIAL_ID_KEY, TokenFailure, legacy_token, metrics};
 use crate::telemetry;
-use crate::tokens::{Claims, LEEWAY, Reference};
+use crate::tokens::{Claims, LEEWAY_SECONDS, Reference};
 use crate::types::UserInfo;
 
 pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
@@ -23,7 +23,7 @@ pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
 }
 
 /// The user of a verified token.
-pub(super) async fn user(
+pub(super) async fn authenticate(
     authenticator: &Authenticator,
     token: &str,
     claims: &Claims,
@@ -32,7 +32,7 @@ pub(super) async fn user(
     let bound = &claims.kubernetes;
     let mut must_exist = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
     must_exist.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
-    if let Some(name) = claims.held_by() {
+    if let Some(name) = claims.legacy_secret_name() {
         Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await?;
     } else {
         must_exist.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
@@ -43,7 +43,7 @@ pub(super) async fn user(
     }
     for (plural, namespace, reference) in must_exist {
         let found = authenticator.lookup.get("", plural, namespace, &reference.name).await?;
-        lives(found, plural, reference, now)?;
+        check_bound_object(found, plural, reference, now)?;
     }
     let user = user_of(claims);
     if claims.sub != user.name {
@@ -64,7 +64,7 @@ fn record_staleness(claims: &Claims, now: Timestamp) {
     }
 }
 
-fn lives(
+fn check_bound_object(
     found: Option<Arc<Value>>,
     plural: &str,
     reference: &Reference,
@@ -76,7 +76,7 @@ fn lives(
     if meta::uid(&found) != reference.uid {
         return reject("has a different UID");
     }
-    let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY)).unwrap_or(now);
+    let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY_SECONDS)).unwrap_or(now);
     match meta::deletion_timestamp(&found) {
         Some(deadline) if deadline < horizon => reject("has been deleted"),
         _ => Ok(()),
@@ -99,7 +99,7 @@ fn user_of(claims: &Claims) -> UserInfo {
         }
     }
     if !claims.jti.is_empty() {
-        user.extra.insert(CREDENTIAL.to_owned(), vec![["JTI=", &claims.jti].concat()]);
+        user.extra.insert(CREDENTIAL_ID_KEY.to_owned(), vec![["JTI=", &claims.jti].concat()]);
     }
     user
 }

@@ -24,7 +24,7 @@ static DURATION: Histogram<1> = Histogram::new(
 pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Result<(), ApiError> {
     let started = Instant::now();
     let decision = gate.authorize(user, info).await;
-    telemetry::authorized(&decision);
+    telemetry::record_authorization(&decision);
     let (result, outcome) = match decision {
         Ok(Decision::Allow) => ("allowed", Ok(())),
         Ok(Decision::Deny(reason)) => ("no-opinion", Err(forbidden(user, info, &reason))),

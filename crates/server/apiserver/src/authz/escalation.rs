@@ -7,7 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::rbac::GROUP;
-use super::rules::{Rule, go_list, missing};
+use super::rules::{Rule, go_list, missing_permissions};
 use super::{Authorizer, MASTERS};
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
@@ -22,8 +22,8 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
         return Ok(());
     }
     match &*request.resource.plural {
-        "roles" | "clusterroles" => role(authorizer, request, object).await,
-        "rolebindings" | "clusterrolebindings" => binding(authorizer, request, object).await,
+        "roles" | "clusterroles" => check_role(authorizer, request, object).await,
+        "rolebindings" | "clusterrolebindings" => check_binding(authorizer, request, object).await,
         _ => Ok(()),
     }
 }
@@ -40,16 +40,24 @@ pub fn only_collector_fields_changed(new: &Value, old: Option<&Value>) -> bool {
     old.is_some_and(|old| strip(new) == strip(old))
 }
 
-async fn role(authorizer: &Authorizer, request: &AdmissionRequest<'_>, role: &Value) -> Result<(), ApiError> {
-    if may(authorizer, request, "escalate", &request.resource.plural, &request.info.name).await? {
+async fn check_role(
+    authorizer: &Authorizer,
+    request: &AdmissionRequest<'_>,
+    role: &Value,
+) -> Result<(), ApiError> {
+    if has_permission(authorizer, request, "escalate", &request.resource.plural, &request.info.name).await? {
         return Ok(());
     }
-    holds(authorizer, request, role, &Rule::of_role(role)).await?;
+    require_rules_held(authorizer, request, role, &Rule::of_role(role)).await?;
     // An aggregated role can collect any rule, and its labels can pass those on to other aggregated roles.
     if has_aggregation_rule(role) || request.old.is_some_and(has_aggregation_rule) {
-        let held = holds(authorizer, request, role, &Rule::everything()).await;
+        let held = require_rules_held(authorizer, request, role, &Rule::everything()).await;
         return held.map_err(|_| {
-            refuse(request, role, "must have cluster-admin privileges to use the aggregationRule".to_owned())
+            escalation_error(
+                request,
+                role,
+                "must have cluster-admin privileges to use the aggregationRule".to_owned(),
+            )
         });
     }
     Ok(())
@@ -59,7 +67,7 @@ fn has_aggregation_rule(role: &Value) -> bool {
     !role.array_at("/aggregationRule/clusterRoleSelectors").is_empty()
 }
 
-async fn binding(
+async fn check_binding(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
     binding: &Value,
@@ -67,16 +75,16 @@ async fn binding(
     let kind = binding.str_at("/roleRef/kind");
     let name = binding.str_at("/roleRef/name");
     let plural = if kind == "Role" { "roles" } else { "clusterroles" };
-    if may(authorizer, request, "bind", plural, name).await? {
+    if has_permission(authorizer, request, "bind", plural, name).await? {
         return Ok(());
     }
-    match authorizer.rbac().role(kind, name, &request.info.namespace).await? {
-        Some(rules) => holds(authorizer, request, binding, &rules).await,
+    match authorizer.rbac().role_rules(kind, name, &request.info.namespace).await? {
+        Some(rules) => require_rules_held(authorizer, request, binding, &rules).await,
         None => Err(ApiError::not_found(GROUP, plural, name)),
     }
 }
 
-async fn may(
+async fn has_permission(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
     verb: &str,
@@ -97,14 +105,14 @@ async fn may(
 }
 
 /// Passes if the user holds all of `wanted`, or names what is missing.
-async fn holds(
+async fn require_rules_held(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
     object: &Value,
     wanted: &[Rule],
 ) -> Result<(), ApiError> {
     let (held, errors) = authorizer.rbac().rules(request.user, &request.info.namespace).await?;
-    let missing = missing(held.iter(), wanted);
+    let missing = missing_permissions(held.iter(), wanted);
     if missing.is_empty() {
         return Ok(());
     }
@@ -117,9 +125,9 @@ async fn holds(
     if !errors.is_empty() {
         why.push_str(&format!("; resolution errors: [{}]", errors.join(" ")));
     }
-    Err(refuse(request, object, why))
+    Err(escalation_error(request, object, why))
 }
 
-fn refuse(request: &AdmissionRequest<'_>, object: &Value, why: String) -> ApiError {
+fn escalation_error(request: &AdmissionRequest<'_>, object: &Value, why: String) -> ApiError {
     ApiError::forbidden(GROUP, &request.resource.plural, meta::name(object), why)
 }

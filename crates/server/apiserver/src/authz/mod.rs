@@ -144,7 +144,7 @@ impl Authorizer {
         let unresolved = |name: &str| format!("{name} authorizer does not support user rule resolution");
         for link in links.iter() {
             match &link.mode {
-                Mode::Node if node::identity(user).is_some() => errors.push(unresolved("node")),
+                Mode::Node if node::node_name_of(user).is_some() => errors.push(unresolved("node")),
                 Mode::Node | Mode::AlwaysDeny => {}
                 Mode::Rbac => {
                     let (found, failures) = self.rbac.rules(user, namespace).await?;

@@ -15,16 +15,16 @@ use super::{Verdict, bootstrap_policy};
 use crate::references;
 use crate::types::{Lookup, RequestInfo, UserInfo};
 
-pub const NODES: &str = "system:nodes";
+pub const NODES_GROUP: &str = "system:nodes";
 const PREFIX: &str = "system:node:";
 /// The Secrets of a CSI PersistentVolume that the kubelet reads.
 const NODE_SECRET_FIELDS: [&str; 3] = ["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
-pub const LEASES: &str = "kube-node-lease";
+pub const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// The node name of a user: `None` if it is not a node, empty if the name is missing.
-pub fn identity(user: &UserInfo) -> Option<&str> {
+pub fn node_name_of(user: &UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix(PREFIX)?;
-    user.in_group(NODES).then_some(name)
+    user.in_group(NODES_GROUP).then_some(name)
 }
 
 /// Authorizes the requests of kubelets.
@@ -33,11 +33,11 @@ pub struct NodeAuthorizer {
     rules: Vec<Rule>,
 }
 
-fn no(reason: &str) -> Result<Verdict, ApiError> {
+fn no_opinion(reason: &str) -> Result<Verdict, ApiError> {
     Ok(Verdict::NoOpinion(reason.to_owned()))
 }
 
-fn yes() -> Result<Verdict, ApiError> {
+fn allow() -> Result<Verdict, ApiError> {
     Ok(Verdict::Allow(String::new()))
 }
 
@@ -47,152 +47,158 @@ impl NodeAuthorizer {
     }
 
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
-        let Some(node) = identity(user) else { return no("") };
+        let Some(node) = node_name_of(user) else { return no_opinion("") };
         if node.is_empty() {
-            return no(&format!("unknown node for user {:?}", user.name));
+            return no_opinion(&format!("unknown node for user {:?}", user.name));
         }
         if info.is_resource {
             match (info.api_group.as_str(), info.resource.as_str()) {
-                ("", "secrets" | "configmaps") => return self.read(node, info).await,
+                ("", "secrets" | "configmaps") => return self.authorize_read(node, info).await,
                 ("", "persistentvolumeclaims") if info.subresource == "status" => {
-                    return self.claim_status(node, info).await;
+                    return self.authorize_pvc_status(node, info).await;
                 }
                 ("", "persistentvolumeclaims" | "persistentvolumes")
                 | ("storage.k8s.io", "volumeattachments") => {
-                    return self.get(node, info).await;
+                    return self.authorize_get(node, info).await;
                 }
-                ("", "serviceaccounts") => return self.accounts(node, info).await,
-                ("", "nodes") => return own_node(node, info),
-                ("", "pods") => return self.pods(node, info).await,
-                ("coordination.k8s.io", "leases") => return lease(node, info),
-                ("storage.k8s.io", "csinodes") => return csi_node(node, info),
-                ("resource.k8s.io", "resourceclaims") => return self.get(node, info).await,
-                ("resource.k8s.io", "resourceslices") => return self.slices(node, info).await,
+                ("", "serviceaccounts") => return self.authorize_service_account(node, info).await,
+                ("", "nodes") => return authorize_node(node, info),
+                ("", "pods") => return self.authorize_pod(node, info).await,
+                ("coordination.k8s.io", "leases") => return authorize_lease(node, info),
+                ("storage.k8s.io", "csinodes") => return authorize_csi_node(node, info),
+                ("resource.k8s.io", "resourceclaims") => return self.authorize_get(node, info).await,
+                ("resource.k8s.io", "resourceslices") => {
+                    return self.authorize_resource_slice(node, info).await;
+                }
                 ("certificates.k8s.io", "podcertificaterequests") => {
-                    return self.certificate_requests(node, info).await;
+                    return self.authorize_pod_certificate_request(node, info).await;
                 }
                 _ => {}
             }
         }
         if let Some(other) = info.tunnel_node() {
             return if other == node {
-                yes()
+                allow()
             } else {
-                no(&format!("node '{node}' can only open its own tunnel"))
+                no_opinion(&format!("node '{node}' can only open its own tunnel"))
             };
         }
-        if self.rules.iter().any(|rule| rule.allows(info)) { yes() } else { no("") }
+        if self.rules.iter().any(|rule| rule.allows(info)) { allow() } else { no_opinion("") }
     }
 
-    async fn read(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_read(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if !matches!(info.verb.as_str(), "get" | "list" | "watch") {
-            return no("can only read resources of this type");
+            return no_opinion("can only read resources of this type");
         }
         if !info.subresource.is_empty() {
-            return no("cannot read subresource");
+            return no_opinion("cannot read subresource");
         }
         if info.namespace.is_empty() {
-            return no("can only read namespaced object of this type");
+            return no_opinion("can only read namespaced object of this type");
         }
-        self.related(node, info).await
+        self.allow_if_related(node, info).await
     }
 
-    async fn get(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_get(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if info.verb != "get" {
-            return no("can only get individual resources of this type");
+            return no_opinion("can only get individual resources of this type");
         }
         if !info.subresource.is_empty() {
-            return no("cannot get subresource");
+            return no_opinion("cannot get subresource");
         }
-        self.related(node, info).await
+        self.allow_if_related(node, info).await
     }
 
-    async fn claim_status(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_pvc_status(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if !matches!(info.verb.as_str(), "update" | "patch") {
-            return no("can only get/update/patch this type");
+            return no_opinion("can only get/update/patch this type");
         }
-        self.related(node, info).await
+        self.allow_if_related(node, info).await
     }
 
-    async fn accounts(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_service_account(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if (info.verb.as_str(), info.subresource.as_str()) == ("get", "") {
-            return self.related(node, info).await;
+            return self.allow_if_related(node, info).await;
         }
         if info.verb != "create" || info.name.is_empty() {
-            return no("can only create tokens for individual service accounts");
+            return no_opinion("can only create tokens for individual service accounts");
         }
         if info.subresource != "token" {
-            return no("can only create token subresource of serviceaccount");
+            return no_opinion("can only create token subresource of serviceaccount");
         }
-        self.related(node, info).await
+        self.allow_if_related(node, info).await
     }
 
-    async fn pods(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_pod(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         match (info.subresource.as_str(), info.verb.as_str()) {
-            ("", "get") => self.related(node, info).await,
+            ("", "get") => self.allow_if_related(node, info).await,
             ("", "list" | "watch") => {
                 if selects_only_node(node, info) {
-                    return yes();
+                    return allow();
                 }
                 if !info.name.is_empty() {
-                    return self.related(node, info).await;
+                    return self.allow_if_related(node, info).await;
                 }
-                no("can only list/watch pods with spec.nodeName field selector")
+                no_opinion("can only list/watch pods with spec.nodeName field selector")
             }
             // Admission checks that they are the node's own.
-            ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => yes(),
-            _ => no(""),
+            ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => allow(),
+            _ => no_opinion(""),
         }
     }
 
-    async fn slices(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_resource_slice(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if !info.subresource.is_empty() {
-            return no("cannot authorize ResourceSlice subresources");
+            return no_opinion("cannot authorize ResourceSlice subresources");
         }
         match info.verb.as_str() {
             // Admission checks that it is the node's own.
-            "create" => yes(),
-            "get" | "update" | "patch" | "delete" => self.related(node, info).await,
+            "create" => allow(),
+            "get" | "update" | "patch" | "delete" => self.allow_if_related(node, info).await,
             "list" | "watch" | "deletecollection" => {
                 if selects_only_node(node, info) {
-                    return yes();
+                    return allow();
                 }
-                no("can only list/watch/deletecollection resourceslices with nodeName field selector")
+                no_opinion("can only list/watch/deletecollection resourceslices with nodeName field selector")
             }
-            _ => no(
+            _ => no_opinion(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
         }
     }
 
-    async fn certificate_requests(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn authorize_pod_certificate_request(
+        &self,
+        node: &str,
+        info: &RequestInfo,
+    ) -> Result<Verdict, ApiError> {
         match (info.subresource.as_str(), info.verb.as_str()) {
             // Admission checks that it is for one of the node's pods.
-            ("", "create") => yes(),
-            ("", "get") => self.related(node, info).await,
+            ("", "create") => allow(),
+            ("", "get") => self.allow_if_related(node, info).await,
             ("", "list" | "watch") => {
                 if selects_only_node(node, info) {
-                    return yes();
+                    return allow();
                 }
-                no("can only list/watch podcertificaterequests with nodeName field selector")
+                no_opinion("can only list/watch podcertificaterequests with nodeName field selector")
             }
-            _ => no("can only create, get, list and watch podcertificaterequests"),
+            _ => no_opinion("can only create, get, list and watch podcertificaterequests"),
         }
     }
 
-    async fn related(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+    async fn allow_if_related(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if info.name.is_empty() {
-            return no("No Object name found");
+            return no_opinion("No Object name found");
         }
         if self.is_related(node, info).await? {
-            return yes();
+            return allow();
         }
         // The pod may have been bound a moment ago.
         self.lookup.wait_until_fresh().await?;
         if self.is_related(node, info).await? {
-            return yes();
+            return allow();
         }
-        no(&format!("no relationship found between node '{node}' and this object"))
+        no_opinion(&format!("no relationship found between node '{node}' and this object"))
     }
 
     async fn is_related(&self, node: &str, info: &RequestInfo) -> Result<bool, ApiError> {
@@ -204,25 +210,35 @@ impl NodeAuthorizer {
                 Ok(pod.is_some_and(|pod| references::node_name(&pod) == node))
             }
             "secrets" => {
-                let by_pod =
-                    self.used(node, namespace, name, |pod| references::secrets(pod).contains(&name)).await?;
+                let by_pod = self
+                    .any_pod_matches(node, namespace, name, |pod| references::secrets(pod).contains(&name))
+                    .await?;
                 Ok(by_pod || self.used_by_csi_volume(node, namespace, name).await?)
             }
             "configmaps" => {
-                self.used(node, namespace, name, |pod| references::config_maps(pod).contains(&name)).await
+                self.any_pod_matches(node, namespace, name, |pod| {
+                    references::config_maps(pod).contains(&name)
+                })
+                .await
             }
             "serviceaccounts" => {
-                self.used(node, namespace, name, |pod| pod.str_at("/spec/serviceAccountName") == name).await
+                self.any_pod_matches(node, namespace, name, |pod| {
+                    pod.str_at("/spec/serviceAccountName") == name
+                })
+                .await
             }
-            "persistentvolumeclaims" => self.uses_claim(node, namespace, name).await,
+            "persistentvolumeclaims" => self.uses_pvc(node, namespace, name).await,
             "persistentvolumes" => {
                 let volume = self.lookup.get("", "persistentvolumes", "", name).await?;
                 let Some(volume) = volume else { return Ok(false) };
                 let claim = volume.str_at("/spec/claimRef/name");
-                self.uses_claim(node, volume.str_at("/spec/claimRef/namespace"), claim).await
+                self.uses_pvc(node, volume.str_at("/spec/claimRef/namespace"), claim).await
             }
             "resourceclaims" => {
-                self.used(node, namespace, name, |pod| references::device_claims(pod).contains(&name)).await
+                self.any_pod_matches(node, namespace, name, |pod| {
+                    references::resource_claims(pod).contains(&name)
+                })
+                .await
             }
             plural @ ("volumeattachments" | "resourceslices" | "podcertificaterequests") => {
                 let found = self.lookup.get(&info.api_group, plural, namespace, name).await?;
@@ -237,7 +253,7 @@ impl NodeAuthorizer {
     async fn used_by_csi_volume(&self, node: &str, namespace: &str, name: &str) -> Result<bool, ApiError> {
         for pod in self.lookup.pods_on(node, "", "").await?.flatten() {
             let pod_namespace = pod.str_at("/metadata/namespace");
-            for claim in references::claims(&pod) {
+            for claim in references::pvcs(&pod) {
                 let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &claim).await?;
                 let volume = pvc.as_deref().map_or("", |pvc| pvc.str_at("/spec/volumeName"));
                 if volume.is_empty() {
@@ -262,15 +278,15 @@ impl NodeAuthorizer {
         Ok(false)
     }
 
-    async fn uses_claim(&self, node: &str, namespace: &str, claim: &str) -> Result<bool, ApiError> {
-        let uses = |pod: &Value| references::claims(pod).iter().any(|name| name == claim);
+    async fn uses_pvc(&self, node: &str, namespace: &str, claim: &str) -> Result<bool, ApiError> {
+        let uses = |pod: &Value| references::pvcs(pod).iter().any(|name| name == claim);
         // The PVC of an ephemeral volume is not named in its pod.
-        Ok(self.used(node, namespace, claim, uses).await?
-            || self.used(node, namespace, "\"ephemeral\":", uses).await?)
+        Ok(self.any_pod_matches(node, namespace, claim, uses).await?
+            || self.any_pod_matches(node, namespace, "\"ephemeral\":", uses).await?)
     }
 
     /// Whether a pod of the node in this namespace does `predicate`. Only pods whose JSON contains `text` are decoded.
-    async fn used(
+    async fn any_pod_matches(
         &self,
         node: &str,
         namespace: &str,
@@ -287,43 +303,45 @@ fn selects_only_node(node: &str, info: &RequestInfo) -> bool {
         .is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node))
 }
 
-fn own_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+fn authorize_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
     match (info.subresource.as_str(), info.verb.as_str()) {
         // Admission checks that it is the node's own.
-        ("", "create" | "update" | "patch") | ("status", "update" | "patch") => yes(),
+        ("", "create" | "update" | "patch") | ("status", "update" | "patch") => allow(),
         ("", "get" | "list" | "watch") => match info.name.as_str() {
-            own if own == node => yes(),
-            "" => no(&format!("node '{node}' cannot read all nodes, only its own Node object")),
-            other => no(&format!("node '{node}' cannot read '{other}', only its own Node object")),
+            own if own == node => allow(),
+            "" => no_opinion(&format!("node '{node}' cannot read all nodes, only its own Node object")),
+            other => no_opinion(&format!("node '{node}' cannot read '{other}', only its own Node object")),
         },
-        _ => no(""),
+        _ => no_opinion(""),
     }
 }
 
-fn lease(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+fn authorize_lease(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
     if !matches!(info.verb.as_str(), "get" | "create" | "update" | "patch" | "delete") {
-        return no("can only get, create, update, patch, or delete a node lease");
+        return no_opinion("can only get, create, update, patch, or delete a node lease");
     }
-    if info.namespace != LEASES {
-        return no(&format!("can only access leases in the {LEASES:?} system namespace"));
+    if info.namespace != NODE_LEASE_NAMESPACE {
+        return no_opinion(&format!(
+            "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
+        ));
     }
     if info.verb != "create" && info.name != node {
-        return no("can only access node lease with the same name as the requesting node");
+        return no_opinion("can only access node lease with the same name as the requesting node");
     }
-    yes()
+    allow()
 }
 
-fn csi_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
+fn authorize_csi_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
     if !matches!(info.verb.as_str(), "get" | "create" | "update" | "patch" | "delete") {
-        return no("can only get, create, update, patch, or delete a CSINode");
+        return no_opinion("can only get, create, update, patch, or delete a CSINode");
     }
     if !info.subresource.is_empty() {
-        return no("cannot authorize CSINode subresources");
+        return no_opinion("cannot authorize CSINode subresources");
     }
     if info.verb != "create" && info.name != node {
-        return no("can only access CSINode with the same name as the requesting node");
+        return no_opinion("can only access CSINode with the same name as the requesting node");
     }
-    yes()
+    allow()
 }
 
 #[cfg(test)]
@@ -411,8 +429,8 @@ mod tests {
             ("list apps - deployments -", false),
             ("create - x pods/binding p", false),
         ];
-        let node = UserInfo::new("system:node:a", &[NODES]);
-        let stranger = UserInfo::new("system:node:b", &[NODES]);
+        let node = UserInfo::new("system:node:a", &[NODES_GROUP]);
+        let stranger = UserInfo::new("system:node:b", &[NODES_GROUP]);
         let no_node = UserInfo::new("system:node:a", &["system:authenticated"]);
         for (text, want) in table {
             let verdict = authorizer.decide(&node, &info(text)).await.expect("decided");
@@ -454,7 +472,7 @@ mod tests {
             ("system:node:b", "get - driver secrets bound-stage", false),
         ] {
             let verdict =
-                authorizer.decide(&UserInfo::new(node, &[NODES]), &info(text)).await.expect("decided");
+                authorizer.decide(&UserInfo::new(node, &[NODES_GROUP]), &info(text)).await.expect("decided");
             assert_eq!(matches!(verdict, Verdict::Allow(_)), want, "{node} {text}");
         }
     }
@@ -464,7 +482,7 @@ mod tests {
         let requested = json!({"metadata": {"name": "pcr", "namespace": "x"}, "spec": {"nodeName": "a"}});
         let objects = [("certificates.k8s.io", "podcertificaterequests", requested)];
         let authorizer = NodeAuthorizer::new(Objects::of(&objects));
-        let node = UserInfo::new("system:node:a", &[NODES]);
+        let node = UserInfo::new("system:node:a", &[NODES_GROUP]);
         for (text, want) in [
             ("create certificates.k8s.io x podcertificaterequests -", true),
             ("get certificates.k8s.io x podcertificaterequests pcr", true),

@@ -52,8 +52,11 @@ async fn policy_refusal(
     user: &UserInfo,
     param_kind: &Value,
 ) -> Result<Option<String>, ApiError> {
-    let info =
-        RequestInfo { namespace: "*".to_owned(), name: "*".to_owned(), ..reading(lookup, "get", param_kind) };
+    let info = RequestInfo {
+        namespace: "*".to_owned(),
+        name: "*".to_owned(),
+        ..read_request(lookup, "get", param_kind)
+    };
     if authorizer.allows(user, &info).await? {
         return Ok(None);
     }
@@ -81,7 +84,7 @@ async fn binding_refusal(
     let info = RequestInfo {
         namespace: reference.str_field("namespace").to_owned(),
         name: reference.str_field("name").to_owned(),
-        ..reading(lookup, verb, &param_kind)
+        ..read_request(lookup, verb, &param_kind)
     };
     if authorizer.allows(user, &info).await? {
         return Ok(None);
@@ -104,7 +107,7 @@ async fn binding_refusal(
 }
 
 /// A read of a parameter kind. What is not known about the kind is `*`, which only a wildcard rule allows.
-fn reading(lookup: &dyn Lookup, verb: &str, param_kind: &Value) -> RequestInfo {
+fn read_request(lookup: &dyn Lookup, verb: &str, param_kind: &Value) -> RequestInfo {
     let api_version = param_kind.str_field("apiVersion");
     let (group, version) = match api_version {
         "" => ("*", "*"),

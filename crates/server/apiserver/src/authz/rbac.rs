@@ -160,7 +160,7 @@ impl Table {
     }
 
     /// Every grant to the user, those for the whole cluster first.
-    fn of<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
+    fn grants_to<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
         let namespaces = std::iter::once("").chain((!namespace.is_empty()).then_some(namespace));
         namespaces.filter_map(|namespace| name_index::get(&self.grants, namespace)).flat_map(
             |[users, groups]| {
@@ -180,7 +180,7 @@ impl Table {
 
     fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Verdict {
         let mut errors = Vec::new();
-        for grant in self.of(user, &info.namespace) {
+        for grant in self.grants_to(user, &info.namespace) {
             match self.rules(&grant.role) {
                 Ok(rules) if rules.iter().any(|rule| rule.allows(info)) => {
                     return Verdict::Allow(grant.reason.clone());
@@ -296,7 +296,7 @@ impl Rbac {
     }
 
     /// The rules of a role; `None` if there is no such role.
-    pub async fn role(
+    pub async fn role_rules(
         &self,
         kind: &str,
         name: &str,
@@ -319,7 +319,7 @@ impl Rbac {
         let table = self.table();
         let mut rules = Vec::new();
         let mut errors = Vec::new();
-        for grant in table.of(user, namespace) {
+        for grant in table.grants_to(user, namespace) {
             match table.rules(&grant.role) {
                 Ok(found) => rules.extend(found.iter().cloned()),
                 Err(error) => errors.push(error.to_string()),
@@ -370,7 +370,7 @@ mod tests {
         let mut table = table();
         table.set("rolebindings", "b", "to-reader", None);
         assert_eq!(
-            table.of(&UserInfo::new("ann", &[]), "b").map(|grant| &*grant.binding).collect::<Vec<_>>(),
+            table.grants_to(&UserInfo::new("ann", &[]), "b").map(|grant| &*grant.binding).collect::<Vec<_>>(),
             ["to-writer"]
         );
         table.set("roles", "a", "writer", None);

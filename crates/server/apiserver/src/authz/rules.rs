@@ -76,10 +76,11 @@ impl Rule {
 
     pub fn allows(&self, info: &RequestInfo) -> bool {
         if !info.is_resource {
-            return has(&self.verbs, &info.verb) && self.urls.iter().any(|url| url_covers(url, &info.path));
+            return contains_or_wildcard(&self.verbs, &info.verb)
+                && self.urls.iter().any(|url| url_covers(url, &info.path));
         }
-        has(&self.verbs, &info.verb)
-            && has(&self.groups, &info.api_group)
+        contains_or_wildcard(&self.verbs, &info.verb)
+            && contains_or_wildcard(&self.groups, &info.api_group)
             && self.allows_resource(&info.resource, &info.subresource)
             && (self.names.is_empty() || self.names.contains(&info.name))
     }
@@ -135,8 +136,9 @@ impl Rule {
 
     /// Whether everything that `part` allows is allowed by this rule.
     fn covers(&self, part: &Rule) -> bool {
-        let lists =
-            |granted: &Vec<String>, requested: &Vec<String>| requested.iter().all(|item| has(granted, item));
+        let lists = |granted: &Vec<String>, requested: &Vec<String>| {
+            requested.iter().all(|item| contains_or_wildcard(granted, item))
+        };
         lists(&self.verbs, &part.verbs)
             && lists(&self.groups, &part.groups)
             && part.resources.iter().all(|resource| self.covers_resource(resource))
@@ -149,7 +151,7 @@ impl Rule {
     }
 
     fn covers_resource(&self, resource: &str) -> bool {
-        if has(&self.resources, resource) {
+        if contains_or_wildcard(&self.resources, resource) {
             return true;
         }
         let Some((_, subresource)) = resource.split_once('/') else { return false };
@@ -157,7 +159,7 @@ impl Rule {
     }
 }
 
-fn has(list: &[String], item: &str) -> bool {
+fn contains_or_wildcard(list: &[String], item: &str) -> bool {
     list.iter().any(|granted| granted == ALL || granted == item)
 }
 
@@ -174,7 +176,7 @@ pub fn go_list<T: AsRef<str>>(list: &[T]) -> String {
 }
 
 /// Describes, in order, the permissions in `wanted` that `held` lacks; empty if all are covered.
-pub fn missing<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]) -> Vec<String> {
+pub fn missing_permissions<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]) -> Vec<String> {
     let mut verbs: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
     for part in wanted.iter().flat_map(Rule::split) {
         if !held.clone().any(|rule| rule.covers(&part)) {
@@ -279,7 +281,7 @@ mod tests {
         ];
         for (held, wanted, want) in table {
             let held: Vec<Rule> = held.iter().map(|text| rule(text)).collect();
-            assert_eq!(missing(held.iter(), &[rule(wanted)]), want, "{wanted}");
+            assert_eq!(missing_permissions(held.iter(), &[rule(wanted)]), want, "{wanted}");
         }
     }
 

@@ -50,7 +50,7 @@ impl Lens {
     }
 
     /// Converts an applied view into a partial object. For a scale that is the number of replicas.
-    pub fn applied(&self, view: &Value, resource: &Resource) -> Value {
+    pub fn to_applied_object(&self, view: &Value, resource: &Resource) -> Value {
         let Lens::Scale(paths) = self else { return view.clone() };
         let mut object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {}});
         for field in ["name", "namespace", "uid", "resourceVersion", "managedFields"] {
@@ -78,7 +78,7 @@ impl Lens {
     }
 
     /// The object after the client changed its view of it.
-    pub fn put(&self, view: Value, old: &Value) -> Result<Value, ApiError> {
+    pub fn write_back(&self, view: Value, old: &Value) -> Result<Value, ApiError> {
         match self {
             Lens::Main | Lens::Status | Lens::Part(_) => Ok(view),
             Lens::Scale(paths) => with_scale(&view, old, paths),
@@ -210,13 +210,13 @@ mod tests {
         scale["spec"]["replicas"] = json!(5);
         let mut expected = object.clone();
         expected["spec"]["replicas"] = json!(5);
-        assert_eq!(lens.put(scale.clone(), &object).expect("a good scale"), expected);
+        assert_eq!(lens.write_back(scale.clone(), &object).expect("a good scale"), expected);
         scale["spec"]["replicas"] = json!(-1);
-        assert_eq!(lens.put(scale.clone(), &object).expect_err("negative").code(), 422);
-        assert_eq!(lens.put(scale.clone(), &custom).expect("validated later")["spec"]["replicas"], -1);
+        assert_eq!(lens.write_back(scale.clone(), &object).expect_err("negative").code(), 422);
+        assert_eq!(lens.write_back(scale.clone(), &custom).expect("validated later")["spec"]["replicas"], -1);
         scale["spec"]["replicas"] = json!(i32::MIN);
-        assert_eq!(lens.put(scale.clone(), &custom).expect_err("taken for missing").code(), 400);
+        assert_eq!(lens.write_back(scale.clone(), &custom).expect_err("taken for missing").code(), 400);
         scale["spec"]["replicas"] = json!("5");
-        assert_eq!(lens.put(scale, &object).expect_err("text").code(), 422);
+        assert_eq!(lens.write_back(scale, &object).expect_err("text").code(), 422);
     }
 }

@@ -30,10 +30,10 @@ impl Accept {
     };
 
     /// Chooses among the representations that an endpoint offers.
-    pub fn of(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
-        let header = joined(headers, &ACCEPT);
+    pub fn negotiate(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
+        let header = join_header_values(headers, &ACCEPT);
         if matches!(&*header, "" | "*/*" | "application/json" | "application/json, */*") {
-            return Ok(Accept { gzip: gzip(headers), ..Accept::PLAIN });
+            return Ok(Accept { gzip: accepts_gzip(headers), ..Accept::PLAIN });
         }
         let chosen = negotiate::accept(Some(&header), offer)?;
         // Only v1 has protobuf field numbers.
@@ -44,27 +44,27 @@ impl Accept {
             format: chosen.format,
             transform: chosen.transform,
             meta_version,
-            gzip: gzip(headers),
+            gzip: accepts_gzip(headers),
             offers_protobuf,
         })
     }
 }
 
 /// The format for an error response; JSON if the `Accept` header is missing or unsupported.
-pub fn of_status(header: Option<&HeaderValue>) -> Media {
+pub fn error_format(header: Option<&HeaderValue>) -> Media {
     let header = header.and_then(|value| value.to_str().ok());
     let offer = Offer { transforms: true, protobuf: true };
     negotiate::accept(header, offer).map_or(Media::Json, |accepted| accepted.format)
 }
 
-fn joined<'a>(headers: &'a HeaderMap, name: &http::HeaderName) -> Cow<'a, str> {
+fn join_header_values<'a>(headers: &'a HeaderMap, name: &http::HeaderName) -> Cow<'a, str> {
     let mut values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     let first = Cow::Borrowed(values.next().unwrap_or_default());
     values.fold(first, |joined, value| Cow::Owned(joined.into_owned() + "," + value))
 }
 
-fn gzip(headers: &HeaderMap) -> bool {
-    let header = joined(headers, &ACCEPT_ENCODING);
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let header = join_header_values(headers, &ACCEPT_ENCODING);
     header.split(',').any(|coding| {
         let mut parts = coding.split(';').map(str::trim);
         parts.next() == Some("gzip") && parts.all(|part| part.trim_end_matches(['0', '.']) != "q=")
@@ -72,8 +72,8 @@ fn gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Whether the client lists aggregated discovery before any plain media type.
-pub fn aggregated(headers: &HeaderMap) -> bool {
-    let header = joined(headers, &ACCEPT);
+pub fn prefers_aggregated_discovery(headers: &HeaderMap) -> bool {
+    let header = join_header_values(headers, &ACCEPT);
     for clause in header.split(',') {
         let parts: Vec<&str> = clause.split(';').map(str::trim).collect();
         let has = |wanted: &str| parts.contains(&wanted);
@@ -105,17 +105,17 @@ mod tests {
     #[test]
     fn discovery_clauses() {
         let v2 = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-        assert!(aggregated(&headers(ACCEPT, &format!("{v2},application/json"))));
-        assert!(!aggregated(&headers(ACCEPT, "application/json")));
-        assert!(!aggregated(&headers(ACCEPT, &format!("application/json,{v2}"))));
-        assert!(!aggregated(&HeaderMap::new()));
+        assert!(prefers_aggregated_discovery(&headers(ACCEPT, &format!("{v2},application/json"))));
+        assert!(!prefers_aggregated_discovery(&headers(ACCEPT, "application/json")));
+        assert!(!prefers_aggregated_discovery(&headers(ACCEPT, &format!("application/json,{v2}"))));
+        assert!(!prefers_aggregated_discovery(&HeaderMap::new()));
     }
 
     #[test]
     fn encodings() {
         let cases = [("gzip", true), ("deflate, gzip;q=0.5", true), ("gzip;q=0", false), ("identity", false)];
         for (value, expected) in cases {
-            assert_eq!(gzip(&headers(ACCEPT_ENCODING, value)), expected, "{value}");
+            assert_eq!(accepts_gzip(&headers(ACCEPT_ENCODING, value)), expected, "{value}");
         }
     }
 }

@@ -64,16 +64,16 @@ impl Query {
     pub fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
         match self.get(key) {
             None | Some("") => Ok(None),
-            Some(text) => number(key, text).map(Some),
+            Some(text) => parse_integer(key, text).map(Some),
         }
     }
 
     pub fn integers(&self, key: &str) -> Result<Vec<i64>, ApiError> {
-        self.all(key).map(|text| number(key, text)).collect()
+        self.all(key).map(|text| parse_integer(key, text)).collect()
     }
 }
 
-fn number(key: &str, text: &str) -> Result<i64, ApiError> {
+fn parse_integer(key: &str, text: &str) -> Result<i64, ApiError> {
     text.parse().map_err(|error: ParseIntError| {
         let why = match error.kind() {
             IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
@@ -96,7 +96,7 @@ fn decode(raw: &str) -> Result<String, ApiError> {
 
 /// `resourceVersionMatch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Match {
+pub enum ResourceVersionMatch {
     /// Unset: the default for the verb.
     Default,
     Exact,
@@ -108,7 +108,7 @@ pub enum Match {
 pub struct ListOptions {
     /// `None` when unset; `Some(0)` means any.
     pub resource_version: Option<u64>,
-    pub version_match: Match,
+    pub version_match: ResourceVersionMatch,
     /// Page size; `None` for everything.
     pub limit: Option<usize>,
     /// The opaque token, not looked into here.
@@ -132,8 +132,8 @@ impl ListOptions {
         let version = query.get("resourceVersion").unwrap_or_default();
         let token = query.get("continue").unwrap_or_default();
         let options = ListOptions {
-            resource_version: resource_version(version)?,
-            version_match: version_match(query, version, token, is_watch)?,
+            resource_version: parse_resource_version(version)?,
+            version_match: parse_version_match(query, version, token, is_watch)?,
             limit: page_size(query)?,
             continue_token: (!token.is_empty()).then(|| token.to_owned()),
             timeout_seconds: query.integer("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok()),
@@ -154,7 +154,7 @@ fn page_size(query: &Query) -> Result<Option<usize>, ApiError> {
 }
 
 /// A resource version out of a query: a number without sign, or nothing.
-pub fn resource_version(text: &str) -> Result<Option<u64>, ApiError> {
+pub fn parse_resource_version(text: &str) -> Result<Option<u64>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -166,7 +166,12 @@ pub fn resource_version(text: &str) -> Result<Option<u64>, ApiError> {
     })
 }
 
-fn version_match(query: &Query, version: &str, token: &str, is_watch: bool) -> Result<Match, ApiError> {
+fn parse_version_match(
+    query: &Query,
+    version: &str,
+    token: &str,
+    is_watch: bool,
+) -> Result<ResourceVersionMatch, ApiError> {
     let mut errors = Errors::new();
     let field = Path::new("resourceVersionMatch");
     let text = query.get("resourceVersionMatch").unwrap_or_default();
@@ -254,8 +259,8 @@ impl WriteOptions {
         mut errors: Errors,
     ) -> Result<WriteOptions, ApiError> {
         let manager = query.get("fieldManager").unwrap_or_default();
-        manager_is_fine(manager, &mut errors);
-        let dry_run = dry_run(query.all("dryRun"), &mut errors);
+        validate_field_manager(manager, &mut errors);
+        let dry_run = parse_dry_run(query.all("dryRun"), &mut errors);
         let requested = query.get("fieldValidation").unwrap_or_default();
         let field_validation = FieldValidation::parse(requested).unwrap_or_else(|| {
             let path = Path::new("fieldValidation");
@@ -295,7 +300,7 @@ impl WriteOptions {
     }
 }
 
-fn manager_is_fine(manager: &str, errors: &mut Errors) {
+fn validate_field_manager(manager: &str, errors: &mut Errors) {
     let path = Path::new("fieldManager");
     if manager.len() > MAX_MANAGER_BYTES {
         errors.too_long(&path, MAX_MANAGER_BYTES);
@@ -307,7 +312,7 @@ fn manager_is_fine(manager: &str, errors: &mut Errors) {
 }
 
 /// Parses `dryRun`, whose only valid value is `All`.
-pub fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Errors) -> bool {
+pub fn parse_dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Errors) -> bool {
     let mut dry = false;
     for value in values.filter(|value| !value.is_empty()) {
         if value == "All" {

@@ -60,7 +60,7 @@ impl std::ops::Deref for ResourceCall {
 
 impl ResourceCall {
     /// The group and plural name for error messages.
-    pub fn names(&self) -> (&str, &str) {
+    pub fn group_and_plural(&self) -> (&str, &str) {
         (&self.resource.group, &self.resource.plural)
     }
 
@@ -82,7 +82,7 @@ impl ResourceCall {
         [self.prefix(), self.key()].concat()
     }
 
-    pub fn about(&self, namespace: &str, name: &str) -> ResourceCall {
+    pub fn for_object(&self, namespace: &str, name: &str) -> ResourceCall {
         let mut other = self.clone();
         other.namespace = namespace.to_owned();
         other.call.info.name = name.to_owned();
@@ -111,12 +111,12 @@ impl ResourceCall {
     }
 
     /// The resource of the watch cache, which has all selectable fields.
-    pub fn cached(&self) -> &Arc<Resource> {
+    pub fn cache_resource(&self) -> &Arc<Resource> {
         self.custom.as_ref().map_or(&self.stored, |custom| &custom.cached)
     }
 
     pub fn not_found(&self) -> ApiError {
-        let (group, plural) = self.names();
+        let (group, plural) = self.group_and_plural();
         ApiError::not_found(group, plural, &self.info.name)
     }
 

@@ -30,15 +30,18 @@ pub(crate) struct ComponentStatuses {
 
 pub(super) async fn statuses(components: &ComponentStatuses) -> Result<Vec<Value>, ApiError> {
     let store = components.backend.store.check().await.map_err(anyhow::Error::from);
-    let mut all = vec![status("etcd-0", store)];
+    let mut all = vec![component_status("etcd-0", store)];
     for (name, leader) in ELECTED_COMPONENTS {
         let lease = components.cache.get("coordination.k8s.io", "leases", "kube-system", leader).await?;
-        all.push(status(name, health(lease.as_deref(), components.runs_components, components.clock.now())));
+        all.push(component_status(
+            name,
+            check_leader_lease(lease.as_deref(), components.runs_components, components.clock.now()),
+        ));
     }
     Ok(all)
 }
 
-fn status(name: &str, health: anyhow::Result<()>) -> Value {
+fn component_status(name: &str, health: anyhow::Result<()>) -> Value {
     let condition = match health {
         Ok(()) => json!({"type": "Healthy", "status": "True", "message": "ok"}),
         Err(error) => json!({"type": "Healthy", "status": "False", "error": error.to_string()}),
@@ -49,7 +52,7 @@ fn status(name: &str, health: anyhow::Result<()>) -> Value {
     })
 }
 
-fn health(lease: Option<&Value>, runs_here: bool, now: Timestamp) -> anyhow::Result<()> {
+fn check_leader_lease(lease: Option<&Value>, runs_here: bool, now: Timestamp) -> anyhow::Result<()> {
     if runs_here {
         return Ok(());
     }
@@ -88,7 +91,11 @@ mod tests {
             (Some(lease("a", "11:59:40")), true, true),
         ];
         for (lease, runs_here, expected) in table {
-            assert_eq!(health(lease.as_ref(), runs_here, now).is_ok(), expected, "{lease:?} {runs_here}");
+            assert_eq!(
+                check_leader_lease(lease.as_ref(), runs_here, now).is_ok(),
+                expected,
+                "{lease:?} {runs_here}"
+            );
         }
     }
 }

@@ -59,7 +59,7 @@ impl Explanations {
         let _turn = turn.map_err(|_| limits::too_many_requests())?;
         let exceeded = CancellationToken::new();
         let explaining =
-            self.hook.explain(metered(client, self.max_bytes, exceeded.clone()), namespace, name);
+            self.hook.explain(metered_client(client, self.max_bytes, exceeded.clone()), namespace, name);
         let explained = exceeded.run_until_cancelled(explaining).await.filter(|_| !exceeded.is_cancelled());
         explained.unwrap_or_else(|| {
             Err(ApiError::too_large(format_args!(
@@ -71,7 +71,7 @@ impl Explanations {
 }
 
 /// A client that cancels `exceeded`, and passes on nothing more, once its responses would decode to `max_bytes`.
-fn metered(client: kube::Client, max_bytes: usize, exceeded: CancellationToken) -> kube::Client {
+fn metered_client(client: kube::Client, max_bytes: usize, exceeded: CancellationToken) -> kube::Client {
     let total = Arc::new(AtomicUsize::new(0));
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
         let client = client.clone();

@@ -26,7 +26,7 @@ use crate::memory::{MemoryBudgets, Tenant};
 use crate::registry::{Page, Reply};
 use crate::storage::encode;
 use crate::storage_keys;
-use crate::watch::{Cached, Selection};
+use crate::watch::{CachedObject, Selection};
 
 /// The sources of all computed resources.
 pub(crate) struct ComputedResources {
@@ -50,9 +50,11 @@ struct ComputeRequest<'a> {
 const COMPUTATIONS: [(&str, &str, Computation); 4] = [
     ("", "componentstatuses", |request| components::statuses(&request.sources.components).boxed()),
     ("metrics.k8s.io", "nodes", |request| {
-        usage::of_nodes(&request.sources.metrics, request.selection).boxed()
+        usage::list_node_metrics(&request.sources.metrics, request.selection).boxed()
     }),
-    ("metrics.k8s.io", "pods", |request| usage::of_pods(&request.sources.metrics, request.selection).boxed()),
+    ("metrics.k8s.io", "pods", |request| {
+        usage::list_pod_metrics(&request.sources.metrics, request.selection).boxed()
+    }),
     ("why.skiff.dev", "explanations", |request| explanations(request).boxed()),
 ];
 
@@ -61,7 +63,7 @@ async fn explanations(request: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiErr
     explain.explain((request.client)(), &request.call.namespace, &request.call.info.name).await
 }
 
-fn computation(group: &str, plural: &str) -> Option<Computation> {
+fn find_computation(group: &str, plural: &str) -> Option<Computation> {
     let found = COMPUTATIONS.iter().find(|(of, name, _)| (*of, *name) == (group, plural));
     found.map(|(_, _, computation)| *computation)
 }
@@ -72,8 +74,8 @@ pub(crate) async fn read(
     call: &ResourceCall,
     client: &(dyn Fn() -> kube::Client + Sync),
 ) -> Result<Reply, ApiError> {
-    let (group, plural) = call.names();
-    let computation = computation(group, plural).ok_or_else(ApiError::no_such_path)?;
+    let (group, plural) = call.group_and_plural();
+    let computation = find_computation(group, plural).ok_or_else(ApiError::no_such_path)?;
     let selection = call.selection()?;
     let is_list = call.info.verb == "list";
     if is_list {
@@ -89,14 +91,14 @@ pub(crate) async fn read(
     };
     for value in computation(&ComputeRequest { sources, client, call, selection: &selection }).await? {
         let key = storage_keys::key(meta::namespace(&value), meta::name(&value));
-        let object = Cached::new(&key, encode(&value)?, 0);
+        let object = CachedObject::new(&key, encode(&value)?, 0);
         if selection.matches(&call.stored, &object) {
             objects.push(Arc::new(object));
         }
     }
     objects.stable_sort_by(|a, b| a.key.cmp(&b.key));
     if is_list {
-        let bytes = objects.iter().map(|object| object.size() + size_of::<Cached>()).sum();
+        let bytes = objects.iter().map(|object| object.size() + size_of::<CachedObject>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);
         return Ok(Reply::list(Page { claim, ..Page::whole(objects, 0) }));
     }
@@ -115,7 +117,7 @@ mod tests {
         let catalog = catalog::Catalog::built_in();
         let mut known = 0;
         for resource in catalog.all().filter(|resource| resource.storage == Storage::Computed) {
-            assert!(computation(&resource.group, &resource.plural).is_some(), "{}", resource.plural);
+            assert!(find_computation(&resource.group, &resource.plural).is_some(), "{}", resource.plural);
             known += 1;
         }
         assert_eq!(known, COMPUTATIONS.len());

@@ -94,7 +94,7 @@ impl SummaryCache {
     }
 
     /// The summaries of these nodes, omitting those that do not respond.
-    pub(super) async fn of(
+    pub(super) async fn get_all(
         &self,
         kubelets: &KubeletClient,
         nodes: BTreeSet<String>,
@@ -136,7 +136,7 @@ async fn fetch(kubelets: &KubeletClient, node: &str) -> anyhow::Result<Summary> 
     if !parts.status.is_success() {
         bail!("it responded with {}", parts.status);
     }
-    let body = webhook::whole(body, MAX_RESPONSE_BYTES).await?;
+    let body = webhook::read_unbudgeted(body, MAX_RESPONSE_BYTES).await?;
     Ok(serde_json::from_slice(&body)?)
 }
 

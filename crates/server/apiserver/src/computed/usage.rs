@@ -49,7 +49,11 @@ impl ResourceMetrics {
 }
 
 /// The selected objects of a core resource, which these metrics are of.
-async fn selected(cache: &Cache, plural: &str, selection: &Selection) -> Result<Vec<Arc<Value>>, ApiError> {
+async fn select_objects(
+    cache: &Cache,
+    plural: &str,
+    selection: &Selection,
+) -> Result<Vec<Arc<Value>>, ApiError> {
     cache.catch_up().await?;
     let resource = cache.by_name("", plural).ok_or_else(ApiError::no_such_path)?;
     Ok(resource
@@ -59,38 +63,38 @@ async fn selected(cache: &Cache, plural: &str, selection: &Selection) -> Result<
         .collect())
 }
 
-pub(super) async fn of_nodes(
+pub(super) async fn list_node_metrics(
     metrics: &ResourceMetrics,
     selection: &Selection,
 ) -> Result<Vec<Value>, ApiError> {
-    let nodes = selected(&metrics.cache, "nodes", selection).await?;
+    let nodes = select_objects(&metrics.cache, "nodes", selection).await?;
     let names = nodes.iter().map(|node| meta::name(node).to_owned()).collect_btree();
-    let summaries = metrics.summaries.of(&metrics.kubelets, names).await;
+    let summaries = metrics.summaries.get_all(&metrics.kubelets, names).await;
     let now = metrics.clock.now();
-    let measured = nodes.iter().filter_map(|node| of_node(node, summaries.get(meta::name(node))?, now));
+    let measured = nodes.iter().filter_map(|node| node_metrics(node, summaries.get(meta::name(node))?, now));
     Ok(measured.collect())
 }
 
-pub(super) async fn of_pods(
+pub(super) async fn list_pod_metrics(
     metrics: &ResourceMetrics,
     selection: &Selection,
 ) -> Result<Vec<Value>, ApiError> {
-    let pods = selected(&metrics.cache, "pods", selection).await?;
+    let pods = select_objects(&metrics.cache, "pods", selection).await?;
     let running = |pod: &&Arc<Value>| pod.pointer("/status/phase").is_some_and(|phase| phase == "Running");
     let nodes: BTreeSet<String> =
         pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect_btree();
-    let summaries = metrics.summaries.of(&metrics.kubelets, nodes).await;
+    let summaries = metrics.summaries.get_all(&metrics.kubelets, nodes).await;
     let pod_stats = summaries.values().flat_map(|summary| &summary.pods);
     let pod_stats: BTreeMap<&str, &PodStats> =
         pod_stats.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect_btree();
     let now = metrics.clock.now();
     let measured =
-        pods.iter().filter(running).filter_map(|pod| of_pod(pod, pod_stats.get(meta::uid(pod))?, now));
+        pods.iter().filter(running).filter_map(|pod| pod_metrics(pod, pod_stats.get(meta::uid(pod))?, now));
     Ok(measured.collect())
 }
 
 /// Amounts as metrics have them, and when they were measured; `None` if something is missing.
-fn usage(stats: &ResourceStats) -> Option<(Value, Timestamp)> {
+fn measured_usage(stats: &ResourceStats) -> Option<(Value, Timestamp)> {
     let cpu = stats.cpu.as_ref()?;
     let memory = stats.memory.as_ref()?.working_set_bytes?;
     let used = Quantity::parse(&format!("{}n", cpu.usage_nano_cores?)).ok()?;
@@ -109,8 +113,8 @@ fn metadata(object: &Value, now: Timestamp) -> Value {
     metadata
 }
 
-fn of_node(node: &Value, summary: &Summary, now: Timestamp) -> Option<Value> {
-    let (usage, measured_at) = usage(&summary.node)?;
+fn node_metrics(node: &Value, summary: &Summary, now: Timestamp) -> Option<Value> {
+    let (usage, measured_at) = measured_usage(&summary.node)?;
     Some(json!({
         "apiVersion": API_VERSION, "kind": "NodeMetrics", "metadata": metadata(node, now),
         "timestamp": rfc3339(measured_at), "window": WINDOW, "usage": usage,
@@ -118,11 +122,11 @@ fn of_node(node: &Value, summary: &Summary, now: Timestamp) -> Option<Value> {
 }
 
 /// A pod with an unmeasured container is omitted, since its sum would be wrong.
-fn of_pod(pod: &Value, measured: &PodStats, now: Timestamp) -> Option<Value> {
+fn pod_metrics(pod: &Value, measured: &PodStats, now: Timestamp) -> Option<Value> {
     let mut containers = Vec::new();
     let mut since = None::<Timestamp>;
     for container in &measured.containers {
-        let (usage, measured_at) = usage(&container.usage)?;
+        let (usage, measured_at) = measured_usage(&container.usage)?;
         since = Some(since.map_or(measured_at, |earliest| earliest.min(measured_at)));
         containers.push(json!({"name": container.name, "usage": usage}));
     }
@@ -151,7 +155,7 @@ mod tests {
         };
         let now = "2026-03-01T12:00:09Z".parse().expect("a literal");
         let both = json!([container("c", 5, 250_000_000), container("d", 4, 1_234_567)]);
-        let metrics = of_pod(&pod, &measured(both), now).expect("all is known");
+        let metrics = pod_metrics(&pod, &measured(both), now).expect("all is known");
         assert_eq!(metrics["timestamp"], "2026-03-01T12:00:04Z");
         assert_eq!(metrics["metadata"]["labels"], json!({"a": "b"}));
         let expected = json!([
@@ -160,7 +164,7 @@ mod tests {
         ]);
         assert_eq!(metrics["containers"], expected);
         let half = json!([container("c", 5, 1), {"name": "d"}]);
-        assert_eq!(of_pod(&pod, &measured(half), now), None, "one has just been started");
-        assert_eq!(of_pod(&pod, &measured(json!([])), now), None);
+        assert_eq!(pod_metrics(&pod, &measured(half), now), None, "one has just been started");
+        assert_eq!(pod_metrics(&pod, &measured(json!([])), now), None);
     }
 }

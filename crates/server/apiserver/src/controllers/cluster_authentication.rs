@@ -49,8 +49,9 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
         let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
         let found = found.first().and_then(|found| found.value());
         let published = found.as_deref().and_then(|found| found["data"].as_object());
-        let pruned = published.and_then(|published| without(published, &retired));
-        let Some(data) = merged(pruned.as_ref().or(published), &own, context.clock.now()).or(pruned) else {
+        let pruned = published.and_then(|published| without_retired_cas(published, &retired));
+        let Some(data) = merge_settings(pruned.as_ref().or(published), &own, context.clock.now()).or(pruned)
+        else {
             retired.clear();
             changes.wait().await;
             continue;
@@ -59,13 +60,13 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
             Some(found) => {
                 let mut found = Arc::unwrap_or_clone(found);
                 found["data"] = data.into();
-                loopback::send("PUT", &format!("{PATH}/{NAME}"), &found)
+                loopback::json_request("PUT", &format!("{PATH}/{NAME}"), &found)
             }
             None => {
                 let metadata = json!({"name": NAME, "namespace": NAMESPACE});
                 let object =
                     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
-                loopback::send("POST", PATH, &object)
+                loopback::json_request("POST", PATH, &object)
             }
         };
         match context.client.request::<Value>(request).await {
@@ -89,7 +90,7 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
 }
 
 /// The data without some CAs; `None` if it has none of them.
-fn without(published: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
+fn without_retired_cas(published: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
     let mut data = published.clone();
     let retired = pki::rotation::certificates(retired);
     for bundle in data.values_mut() {
@@ -103,7 +104,7 @@ fn without(published: &Map<String, Value>, retired: &str) -> Option<Map<String, 
 }
 
 /// The existing data merged with this server's; `None` if that changes nothing.
-fn merged(
+fn merge_settings(
     published: Option<&Map<String, Value>>,
     own: &Authentication,
     now: Timestamp,
@@ -117,10 +118,10 @@ fn merged(
             data.insert(key.to_owned(), value.into());
         }
     };
-    put("client-ca-file", bundle(text("client-ca-file"), &own.client_ca, now));
+    put("client-ca-file", merge_ca_bundles(text("client-ca-file"), &own.client_ca, now));
     if let Some(rules) = &own.request_header {
         let key = "requestheader-client-ca-file";
-        put(key, bundle(text(key), &rules.authorities, now));
+        put(key, merge_ca_bundles(text(key), &rules.authorities, now));
         let lists = [
             ("requestheader-allowed-names", &rules.allowed_names),
             ("requestheader-username-headers", &rules.username_headers),
@@ -129,14 +130,14 @@ fn merged(
             ("requestheader-extra-headers-prefix", &rules.extra_prefixes),
         ];
         for (key, own) in lists {
-            put(key, list(text(key), own));
+            put(key, merge_json_lists(text(key), own));
         }
     }
     (Some(&data) != published && !data.is_empty()).then_some(data)
 }
 
 /// The union of two CA bundles, without expired certificates.
-fn bundle(published: &str, own: &str, now: Timestamp) -> String {
+fn merge_ca_bundles(published: &str, own: &str, now: Timestamp) -> String {
     let mut all: Vec<pem::Pem> = Vec::new();
     for block in [published, own].into_iter().flat_map(|text| pem::parse_many(text).unwrap_or_default()) {
         let certificate = CertificateDer::from(block.contents());
@@ -150,7 +151,7 @@ fn bundle(published: &str, own: &str, now: Timestamp) -> String {
 }
 
 /// The union of two lists, as JSON.
-fn list(published: &str, own: &[String]) -> String {
+fn merge_json_lists(published: &str, own: &[String]) -> String {
     let mut all: Vec<String> = serde_json::from_str(published).unwrap_or_default();
     for entry in own {
         if !all.contains(entry) {
@@ -180,23 +181,23 @@ mod tests {
         let now: Timestamp = "2026-06-01T00:00:00Z".parse().expect("a time");
         let own = |ca: &str, front: &str, names: &[&str]| Authentication {
             client_ca: ca.to_owned(),
-            request_header: Some(crate::RequestHeader::usual(front, names)),
+            request_header: Some(crate::RequestHeader::with_default_headers(front, names)),
         };
         let [ca, first, second, old] = [2030, 2031, 2032, 2025].map(authority);
-        let data = merged(None, &own(&ca, &first, &["a"]), now).expect("all of it");
+        let data = merge_settings(None, &own(&ca, &first, &["a"]), now).expect("all of it");
         assert_eq!(
             (&data["client-ca-file"], &data["requestheader-client-ca-file"]),
             (&json!(ca), &json!(first))
         );
         assert_eq!(data["requestheader-extra-headers-prefix"], r#"["X-Remote-Extra-"]"#);
-        assert_eq!(merged(Some(&data), &own(&ca, &first, &["a"]), now), None, "it is there");
-        let both = merged(Some(&data), &own(&ca, &second, &["b"]), now).expect("more");
+        assert_eq!(merge_settings(Some(&data), &own(&ca, &first, &["a"]), now), None, "it is there");
+        let both = merge_settings(Some(&data), &own(&ca, &second, &["b"]), now).expect("more");
         assert_eq!(both["requestheader-client-ca-file"], format!("{first}{second}"));
         assert_eq!(both["requestheader-allowed-names"], r#"["a","b"]"#);
         assert_eq!(both["requestheader-username-headers"], r#"["X-Remote-User"]"#);
         let mut aged = data.clone();
         aged["requestheader-client-ca-file"] = format!("{old}{first}").into();
-        assert_eq!(merged(Some(&aged), &own(&ca, &first, &["a"]), now).expect("less"), data);
-        assert_eq!(merged(None, &Authentication::default(), now), None, "nothing to say");
+        assert_eq!(merge_settings(Some(&aged), &own(&ca, &first, &["a"]), now).expect("less"), data);
+        assert_eq!(merge_settings(None, &Authentication::default(), now), None, "nothing to say");
     }
 }

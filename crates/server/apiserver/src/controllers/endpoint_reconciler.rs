@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use small_code::StableSort;
 use tokio::time::Instant;
 
-use crate::bootstrap::{Bootstrap, ensure, resolve_kind, servers_at};
+use crate::bootstrap::{Bootstrap, ensure, kubernetes_endpoints, resolve_kind};
 use crate::error::StartError;
-use crate::loopback::{merge_patch, send};
+use crate::loopback::{json_request, merge_patch};
 use crate::watch::{ResourceCache, Selection};
 
 /// A server that has not renewed its Lease for this long is considered gone.
@@ -74,13 +74,13 @@ impl Servers {
     }
 
     /// The names and revisions of expired Leases.
-    fn gone(&self, own: &str, now: Instant) -> Vec<(String, String)> {
+    fn expired_leases(&self, own: &str, now: Instant) -> Vec<(String, String)> {
         let gone = self.0.iter().filter(|(name, seen)| *name != own && now >= seen.since + LEASE_DURATION);
         gone.map(|(name, seen)| (name.clone(), seen.revision.clone())).collect()
     }
 
     /// When the next Lease of another server expires.
-    fn next(&self, own: &str) -> Option<Instant> {
+    fn next_expiry(&self, own: &str) -> Option<Instant> {
         self.0.iter().filter(|(name, _)| *name != own).map(|(_, seen)| seen.since + LEASE_DURATION).min()
     }
 
@@ -116,11 +116,15 @@ impl EndpointReconciler {
     ) -> Result<EndpointReconciler, StartError> {
         let cache =
             |object: &Value| resolve_kind(&bootstrap.context.cache, object).map(|(_, cache)| cache.clone());
-        let [endpoints, slice] = servers_at(&[address], port);
+        let [endpoints, slice] = kubernetes_endpoints(&[address], port);
         Ok(EndpointReconciler {
             leases: cache(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}))?,
             endpoint_caches: [cache(&endpoints)?, cache(&slice)?],
-            name: if port == DEFAULT_PORT { name(address) } else { format!("{}-{port}", name(address)) },
+            name: if port == DEFAULT_PORT {
+                lease_name(address)
+            } else {
+                format!("{}-{port}", lease_name(address))
+            },
             address: SocketAddr::new(address, port),
             slices: Vec::new(),
             servers: Servers::default(),
@@ -134,7 +138,7 @@ impl EndpointReconciler {
     pub(crate) async fn run(mut self) {
         let shutdown = self.bootstrap.context.lifecycle.shutdown.clone();
         if shutdown.run_until_cancelled(self.reconcile_forever()).await.is_none()
-            && tokio::time::timeout(RELEASE_TIMEOUT, self.leave()).await.is_err()
+            && tokio::time::timeout(RELEASE_TIMEOUT, self.release_lease()).await.is_err()
         {
             tracing::warn!("failed to delete this API server's Lease; it will expire");
         }
@@ -149,8 +153,8 @@ impl EndpointReconciler {
             let (leases, mut changed) = self.leases.list_and_subscribe(&all);
             let [(_, mut endpoints), (_, mut slices)] =
                 self.endpoint_caches.each_ref().map(|cache| cache.list_and_subscribe(&kubernetes_service));
-            let values = leases.iter().filter_map(|lease| lease.content());
-            let known = values.filter_map(|lease| entry(&lease, self.address.port())).collect();
+            let values = leases.iter().filter_map(|lease| lease.shared_value());
+            let known = values.filter_map(|lease| parse_lease(&lease, self.address.port())).collect();
             self.servers.observe(known, Instant::now());
             let retry_at = match self.reconcile().await {
                 Ok(()) => None,
@@ -160,7 +164,8 @@ impl EndpointReconciler {
                 }
             };
             // After a failure the other deadlines may already have passed.
-            let next = retry_at.or_else(|| self.servers.next(&self.name).map(|at| at.min(self.renew_at)));
+            let next =
+                retry_at.or_else(|| self.servers.next_expiry(&self.name).map(|at| at.min(self.renew_at)));
             let next = next.unwrap_or(self.renew_at).max(Instant::now());
             tokio::select! {
                 () = changed.wait() => {}
@@ -176,10 +181,10 @@ impl EndpointReconciler {
         if Instant::now() >= self.renew_at || !self.servers.0.contains_key(&self.name) {
             self.renew_lease().await?;
         }
-        for (name, revision) in self.servers.gone(&self.name, Instant::now()) {
+        for (name, revision) in self.servers.expired_leases(&self.name, Instant::now()) {
             tracing::info!(lease = name, "deleting the expired Lease of an API server");
             let options = json!({"preconditions": {"resourceVersion": revision}});
-            self.write(send("DELETE", &format!("{LEASES}/{name}"), &options), &[404, 409]).await?;
+            self.write(json_request("DELETE", &format!("{LEASES}/{name}"), &options), &[404, 409]).await?;
         }
         self.write_endpoints(self.servers.addresses(self.address)).await
     }
@@ -191,7 +196,7 @@ impl EndpointReconciler {
         let renewing = async {
             // A patch, because an update of a Lease needs its resourceVersion.
             if !self.write(merge_patch(&path, &lease), &[404]).await? {
-                self.write(send("POST", LEASES, &lease), &[409]).await?;
+                self.write(json_request("POST", LEASES, &lease), &[409]).await?;
             }
             Ok(())
         };
@@ -221,9 +226,9 @@ impl EndpointReconciler {
 
     /// Deletes this server's Lease; the others then update the endpoints. The last server leaves its address in place,
     /// since empty endpoints help no client.
-    async fn leave(&mut self) {
+    async fn release_lease(&mut self) {
         let path = format!("{LEASES}/{}", self.name);
-        if let Err(error) = self.write(send("DELETE", &path, &json!({})), &[404]).await {
+        if let Err(error) = self.write(json_request("DELETE", &path, &json!({})), &[404]).await {
             tracing::warn!(%error, "failed to delete this API server's Lease; it will expire");
         }
     }
@@ -238,7 +243,7 @@ impl EndpointReconciler {
             return Ok(());
         }
         let existing = self.endpoint_caches[1].list(&Selection::all("default"));
-        let existing = existing.iter().filter_map(|slice| slice.content());
+        let existing = existing.iter().filter_map(|slice| slice.shared_value());
         let existing = existing
             .filter(|slice| slice["metadata"]["labels"]["kubernetes.io/service-name"] == "kubernetes");
         let mut names: Vec<String> = existing.map(|slice| meta::name(&slice).to_owned()).collect();
@@ -247,7 +252,7 @@ impl EndpointReconciler {
             |name: &str| name.strip_prefix("kubernetes-").is_some_and(|port| port.parse::<u16>().is_ok());
         names.retain(|name| is_ours(name) && !wanted.contains(name));
         for name in names {
-            self.write(send("DELETE", &format!("{SLICES}/{name}"), &json!({})), &[404]).await?;
+            self.write(json_request("DELETE", &format!("{SLICES}/{name}"), &json!({})), &[404]).await?;
         }
         self.slices = wanted;
         Ok(())
@@ -281,7 +286,7 @@ fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
     let mut subsets = Vec::new();
     let mut slices = Vec::new();
     for (port, addresses) in by_port {
-        let [own, mut slice] = servers_at(&addresses, port);
+        let [own, mut slice] = kubernetes_endpoints(&addresses, port);
         if !slices.is_empty() {
             slice["metadata"]["name"] = format!("kubernetes-{port}").into();
         }
@@ -293,7 +298,7 @@ fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
     (endpoints, slices)
 }
 
-fn name(address: IpAddr) -> String {
+fn lease_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("apiserver-{address}"),
         IpAddr::V6(address) => {
@@ -304,7 +309,7 @@ fn name(address: IpAddr) -> String {
 }
 
 /// Name, address and revision of a server's Lease; `None` for other Leases. Older versions record no port.
-fn entry(lease: &Value, own_port: u16) -> Option<ServerLease> {
+fn parse_lease(lease: &Value, own_port: u16) -> Option<ServerLease> {
     if lease["metadata"]["labels"][IDENTITY_LABEL] != IDENTITY {
         return None;
     }
@@ -325,7 +330,7 @@ mod tests {
     fn lease(last: u8, revision: u64) -> ServerLease {
         let address = IpAddr::from([192, 0, 2, last]);
         ServerLease {
-            name: name(address),
+            name: lease_name(address),
             address: SocketAddr::new(address, DEFAULT_PORT),
             revision: revision.to_string(),
         }
@@ -360,12 +365,12 @@ mod tests {
         let mut servers = Servers::default();
         servers.observe(vec![lease(1, 1), lease(2, 2), lease(3, 3)], at(0));
         servers.observe(vec![lease(1, 1), lease(2, 4), lease(3, 3)], at(10));
-        assert_eq!(servers.next(&own), Some(at(15)));
-        assert_eq!(servers.gone(&own, at(14)), []);
-        assert_eq!(servers.gone(&own, at(20)), [(lease(3, 3).name, "3".to_owned())]);
+        assert_eq!(servers.next_expiry(&own), Some(at(15)));
+        assert_eq!(servers.expired_leases(&own, at(14)), []);
+        assert_eq!(servers.expired_leases(&own, at(20)), [(lease(3, 3).name, "3".to_owned())]);
         // No server could write in between.
         servers.restart_timeouts(at(20));
-        assert_eq!(servers.gone(&own, at(34)), []);
+        assert_eq!(servers.expired_leases(&own, at(34)), []);
         servers.observe(vec![lease(2, 4)], at(21));
         assert_eq!(servers.addresses(lease(1, 1).address), [lease(1, 1).address, lease(2, 4).address]);
     }
@@ -373,7 +378,7 @@ mod tests {
     #[test]
     fn leases_of_others_do_not_count() {
         let of = |label: &str, holder: &str| {
-            entry(
+            parse_lease(
                 &json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {IDENTITY_LABEL: label}},
                 "spec": {"holderIdentity": holder}}),
                 DEFAULT_PORT,
@@ -382,6 +387,6 @@ mod tests {
         assert_eq!(of("kube-apiserver", "192.0.2.1").map(|lease| lease.revision).as_deref(), Some("7"));
         assert_eq!(of("kube-apiserver", "somebody"), None);
         assert_eq!(of("other", "192.0.2.1"), None);
-        assert_eq!(name("2001:db8::1".parse().expect("an address")), "apiserver-2001-db8-0-0-0-0-0-1");
+        assert_eq!(lease_name("2001:db8::1".parse().expect("an address")), "apiserver-2001-db8-0-0-0-0-0-1");
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::loopback::ControllerContext;
 use crate::storage::{self, Committed, StorageBackend};
 use crate::storage_keys;
-use crate::watch::{Cached, Selection};
+use crate::watch::{CachedObject, Selection};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 /// Concurrent deletions, which the store batches into few writes.
@@ -62,7 +62,7 @@ async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Durat
         }
     }
     let removals = old.into_iter().map(|event| {
-        let txn = storage::removal(&format!("{prefix}{}", event.key), event.revision);
+        let txn = storage::delete_txn(&format!("{prefix}{}", event.key), event.revision);
         async move { backend.commit(txn).await }
     });
     let mut outcomes = futures::stream::iter(removals).buffer_unordered(MAX_CONCURRENT_DELETES);
@@ -78,7 +78,7 @@ async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Durat
     }
 }
 
-fn is_expired(event: &Cached, ttl: Duration, now: Timestamp) -> bool {
+fn is_expired(event: &CachedObject, ttl: Duration, now: Timestamp) -> bool {
     let Ok(ttl) = SignedDuration::try_from(ttl) else { return false };
     let written = partial::read(&event.bytes(), &TIMES).ok().and_then(|value| last_written(&value));
     written.is_some_and(|written| now.duration_since(written) > ttl)
@@ -95,8 +95,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn event(times: Value) -> Cached {
-        Cached::new("default/a", times.to_string().into(), 1)
+    fn event(times: Value) -> CachedObject {
+        CachedObject::new("default/a", times.to_string().into(), 1)
     }
 
     #[test]

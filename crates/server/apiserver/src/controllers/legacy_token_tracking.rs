@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::authn::legacy_token::{LAST_USED, day};
+use crate::authn::legacy_token::{LAST_USED, format_day};
 use crate::loopback::{self, ControllerContext};
 use crate::types::Gate;
 
@@ -12,7 +12,7 @@ use crate::types::Gate;
 pub async fn run(context: ControllerContext, gate: Arc<dyn Gate>) {
     loop {
         let (namespace, name) = gate.next_used_token_secret().await;
-        let labels = json!({"metadata": {"labels": {LAST_USED: day(context.clock.now())}}});
+        let labels = json!({"metadata": {"labels": {LAST_USED: format_day(context.clock.now())}}});
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         let request = loopback::merge_patch(&path, &labels);
         if let Err(error) = context.client.request::<Value>(request).await {

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::retry::Backoff;
 
-use crate::loopback::{ControllerContext, send};
+use crate::loopback::{ControllerContext, json_request};
 use crate::watch::{Selection, Subscription};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -36,27 +36,27 @@ const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 30_000);
 const MAX_CONCURRENT_WRITES: usize = 32;
 
 /// The stored configuration, and cursors for its changes.
-struct Stored {
+struct StoredConfiguration {
     schemas: Vec<Arc<Value>>,
     levels: Vec<Arc<Value>>,
     changes: [Subscription; 2],
 }
 
-impl Stored {
-    fn load(context: &ControllerContext) -> Option<Stored> {
+impl StoredConfiguration {
+    fn load(context: &ControllerContext) -> Option<StoredConfiguration> {
         let load = |resource: Resource| {
             let cache = context.cache.by_name(GROUP, resource.plural())?;
             let (objects, changes) = cache.list_and_subscribe(&Selection::all(""));
-            Some((objects.iter().filter_map(|object| object.content()).collect(), changes))
+            Some((objects.iter().filter_map(|object| object.shared_value()).collect(), changes))
         };
         let (schemas, first) = load(Resource::Schemas)?;
         let (levels, second) = load(Resource::Levels)?;
-        Some(Stored { schemas, levels, changes: [first, second] })
+        Some(StoredConfiguration { schemas, levels, changes: [first, second] })
     }
 
     /// Returns at the next change, or at `deadline`.
     async fn changed(self, deadline: Option<Instant>) {
-        let Stored { schemas, levels, changes: [mut first, mut second] } = self;
+        let StoredConfiguration { schemas, levels, changes: [mut first, mut second] } = self;
         drop((schemas, levels));
         tokio::select! {
             biased;
@@ -75,7 +75,11 @@ pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
     let signal = settled.clone();
     lifecycle.spawn_until_shutdown(async move {
         // One task, so that an older configuration cannot be applied after a newer one.
-        futures::future::join(follow(&context, &dispatcher), maintain(&context, &dispatcher, &signal)).await;
+        futures::future::join(
+            apply_changes(&context, &dispatcher),
+            maintain_defaults(&context, &dispatcher, &signal),
+        )
+        .await;
     });
     if timeout(START_TIMEOUT, settled.notified()).await.is_err() {
         tracing::warn!(
@@ -85,18 +89,18 @@ pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
 }
 
 /// Applies each change at once, even while a write of this controller is blocked.
-async fn follow(context: &ControllerContext, dispatcher: &Dispatcher) {
-    while let Some(stored) = Stored::load(context) {
+async fn apply_changes(context: &ControllerContext, dispatcher: &Dispatcher) {
+    while let Some(stored) = StoredConfiguration::load(context) {
         dispatcher.configure(&stored.schemas, &stored.levels);
         stored.changed(None).await;
     }
 }
 
-async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled: &Notify) {
+async fn maintain_defaults(context: &ControllerContext, dispatcher: &Dispatcher, settled: &Notify) {
     let mut restore_at = Some(Instant::now());
     let mut backoff = RETRY_BACKOFF;
     let mut written = BTreeSet::new();
-    while let Some(stored) = Stored::load(context) {
+    while let Some(stored) = StoredConfiguration::load(context) {
         // A client that sees the condition may rely on the configuration.
         dispatcher.configure(&stored.schemas, &stored.levels);
         let now = Instant::now();
@@ -132,7 +136,7 @@ async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled:
 }
 
 /// The requests that restore the default objects, and how long they may be delayed.
-fn restorations(stored: &Stored) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
+fn restorations(stored: &StoredConfiguration) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
     let mut requests = Vec::new();
     let mut delays = Vec::new();
     for (resource, objects) in [(Resource::Levels, &stored.levels), (Resource::Schemas, &stored.schemas)] {
@@ -141,9 +145,9 @@ fn restorations(stored: &Stored) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
             delays.push(if matches!(write, Write::Create(_)) { RECREATE_DELAY } else { REVERT_DELAY });
             requests.push(match write {
                 Write::Create(object) => {
-                    send("POST", &format!("{collection}?fieldManager={PRODUCER}"), &object)
+                    json_request("POST", &format!("{collection}?fieldManager={PRODUCER}"), &object)
                 }
-                Write::Update(object) => send(
+                Write::Update(object) => json_request(
                     "PUT",
                     &format!("{collection}/{}?fieldManager={PRODUCER}", meta::name(&object)),
                     &object,
@@ -151,7 +155,7 @@ fn restorations(stored: &Stored) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
                 Write::Delete(object) => {
                     let options =
                         json!({"preconditions": {"resourceVersion": meta::resource_version(&object)}});
-                    send("DELETE", &format!("{collection}/{}", encoded_name(&object)), &options)
+                    json_request("DELETE", &format!("{collection}/{}", encoded_name(&object)), &options)
                 }
             });
         }
@@ -168,7 +172,7 @@ fn apply_status(status: &Value) -> Request<Vec<u8>> {
         "/apis/{GROUP}/v1/flowschemas/{}/status?fieldManager={CONSUMER}&force=true",
         encoded_name(status)
     );
-    let mut request = send("PATCH", &path, status);
+    let mut request = json_request("PATCH", &path, status);
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/apply-patch+yaml"));
     request
 }

@@ -10,7 +10,7 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 const MAX_CACHE_BYTES: usize = 32 << 20;
 
@@ -28,7 +28,7 @@ struct ConversionKey {
 enum Slot {
     /// In progress, by the request with this number.
     Requested(u64),
-    Known(Arc<Cached>),
+    Known(Arc<CachedObject>),
 }
 
 #[derive(Default)]
@@ -81,15 +81,15 @@ impl ConversionCache {
 
     /// Converts objects, in order, calling `send_request` for those not cached. It waits once for conversions that another
     /// request has in progress, then performs the missing ones itself.
-    pub async fn get<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
+    pub async fn get<A: Future<Output = Result<Vec<Arc<CachedObject>>, ApiError>>>(
         &self,
         crd_revision: u64,
         version: &str,
-        objects: &[Arc<Cached>],
-        send_request: impl Fn(Vec<Arc<Cached>>) -> A,
-    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        objects: &[Arc<CachedObject>],
+        send_request: impl Fn(Vec<Arc<CachedObject>>) -> A,
+    ) -> Result<Vec<Arc<CachedObject>>, ApiError> {
         let version: Arc<str> = version.into();
-        let key = |object: &Arc<Cached>| ConversionKey {
+        let key = |object: &Arc<CachedObject>| ConversionKey {
             revision: object.revision,
             crd_revision,
             version: version.clone(),
@@ -101,18 +101,18 @@ impl ConversionCache {
             cache: self,
             objects,
         };
-        let Assignment { guard, own, others } = batch.begin();
-        batch.fill(&own, &send_request).await?;
+        let Assignment { guard, own, others } = batch.assign();
+        batch.convert(&own, &send_request).await?;
         // Released before waiting, since this is what wakes the requests that wait for these conversions.
         drop(guard);
-        self.settled(&batch.keys, &others).await;
+        self.wait_for_others(&batch.keys, &others).await;
         let left = batch.missing();
-        batch.fill(&left, &send_request).await?;
+        batch.convert(&left, &send_request).await?;
         Ok(batch.found.into_iter().flatten().collect())
     }
 
     /// Waits until the conversions that were in progress have finished or been abandoned.
-    async fn settled(&self, keys: &[ConversionKey], others: &[(usize, u64)]) {
+    async fn wait_for_others(&self, keys: &[ConversionKey], others: &[(usize, u64)]) {
         loop {
             // Created before the check, so that no notification in between is lost.
             let changed = self.changed.notified();
@@ -124,7 +124,7 @@ impl ConversionCache {
         }
     }
 
-    fn keep(&self, key: &ConversionKey, object: &Arc<Cached>) {
+    fn insert(&self, key: &ConversionKey, object: &Arc<CachedObject>) {
         let mut slots = self.lock();
         let known = slots.all.insert(key.clone(), Slot::Known(object.clone()));
         if matches!(known, Some(Slot::Known(_))) {
@@ -144,9 +144,9 @@ impl ConversionCache {
 /// The conversions that one request needs.
 struct Batch<'a> {
     cache: &'a ConversionCache,
-    objects: &'a [Arc<Cached>],
+    objects: &'a [Arc<CachedObject>],
     keys: Vec<ConversionKey>,
-    found: Vec<Option<Arc<Cached>>>,
+    found: Vec<Option<Arc<CachedObject>>>,
 }
 
 /// Who converts the objects of a batch that are not cached. Objects are named by their index in the batch.
@@ -160,7 +160,7 @@ struct Assignment<'a> {
 
 impl<'a> Batch<'a> {
     /// Takes the cached results, claims the unclaimed conversions, and returns the owners of the rest.
-    fn begin(&mut self) -> Assignment<'a> {
+    fn assign(&mut self) -> Assignment<'a> {
         let mut own = Vec::new();
         let mut others = Vec::new();
         let mut slots = self.cache.lock();
@@ -194,10 +194,10 @@ impl<'a> Batch<'a> {
         (0..self.found.len()).filter(|index| self.found[*index].is_none()).collect()
     }
 
-    async fn fill<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
+    async fn convert<A: Future<Output = Result<Vec<Arc<CachedObject>>, ApiError>>>(
         &mut self,
         indexes: &[usize],
-        send_request: impl Fn(Vec<Arc<Cached>>) -> A,
+        send_request: impl Fn(Vec<Arc<CachedObject>>) -> A,
     ) -> Result<(), ApiError> {
         if indexes.is_empty() {
             return Ok(());
@@ -205,7 +205,7 @@ impl<'a> Batch<'a> {
         let converted =
             send_request(indexes.iter().map(|index| self.objects[*index].clone()).collect()).await?;
         for (index, object) in indexes.iter().zip(converted) {
-            self.cache.keep(&self.keys[*index], &object);
+            self.cache.insert(&self.keys[*index], &object);
             self.found[*index] = Some(object);
         }
         Ok(())
@@ -216,8 +216,8 @@ impl<'a> Batch<'a> {
 mod tests {
     use super::*;
 
-    fn object(name: &str, revision: u64) -> Arc<Cached> {
-        Arc::new(Cached::new(name, Bytes::from(name.to_owned()), revision))
+    fn object(name: &str, revision: u64) -> Arc<CachedObject> {
+        Arc::new(CachedObject::new(name, Bytes::from(name.to_owned()), revision))
     }
 
     /// A webhook that takes a second and uppercases its input; it fails for `bad`.
@@ -228,7 +228,7 @@ mod tests {
         names: &[&str],
     ) -> String {
         let objects: Vec<_> = names.iter().map(|name| object(name, 7)).collect();
-        let webhook = async |objects: Vec<Arc<Cached>>| {
+        let webhook = async |objects: Vec<Arc<CachedObject>>| {
             let names: Vec<&str> = objects.iter().map(|object| &*object.key).collect();
             requested.lock().expect("no panic").push(names.join("+"));
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;

@@ -25,7 +25,7 @@ use crate::call::ResourceCall;
 use crate::crd::{Conversion, Crd, Webhook};
 use crate::egress::{Routes, webhook};
 use crate::storage;
-use crate::watch::{Cached, Selection, batch_length};
+use crate::watch::{CachedObject, Selection, batch_length};
 
 const REVIEW: &str = "ConversionReview";
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,37 +49,43 @@ impl Converter {
     }
 
     /// A stored object in the version of the call.
-    pub async fn value(&self, call: &ResourceCall, object: &Cached) -> Result<Arc<Value>, ApiError> {
-        self.of_call(call, object, decoded(object)?).await
+    pub async fn decode_as_requested(
+        &self,
+        call: &ResourceCall,
+        object: &CachedObject,
+    ) -> Result<Arc<Value>, ApiError> {
+        self.convert_decoded(call, object, decode_stored(object)?).await
     }
 
     /// Whether an object is stored as the call shows it.
-    pub fn is_current(call: &ResourceCall, object: &Cached) -> bool {
+    pub fn is_current(call: &ResourceCall, object: &CachedObject) -> bool {
         call.custom.as_ref().is_none_or(|custom| custom.is_current(object, &call.resource.api_version()))
     }
 
-    /// Like [`Converter::value`], for an object that is already decoded.
-    pub async fn of_call(
+    /// Like [`Converter::decode_as_requested`], for an object that is already decoded.
+    pub async fn convert_decoded(
         &self,
         call: &ResourceCall,
-        object: &Cached,
+        object: &CachedObject,
         value: Arc<Value>,
     ) -> Result<Arc<Value>, ApiError> {
         match &call.custom {
             Some(custom) if !custom.is_current(object, &call.resource.api_version()) => {
-                let shown = self.shown(call, vec![Arc::new(object.at(object.revision))]).await?;
-                decoded(&shown[0])
+                let shown = self
+                    .to_requested_version(call, vec![Arc::new(object.at_revision(object.revision))])
+                    .await?;
+                decode_stored(&shown[0])
             }
             _ => Ok(value),
         }
     }
 
     /// Stored objects in the version of the call, in stored encoding.
-    pub async fn shown(
+    pub async fn to_requested_version(
         &self,
         call: &ResourceCall,
-        mut objects: Vec<Arc<Cached>>,
-    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        mut objects: Vec<Arc<CachedObject>>,
+    ) -> Result<Vec<Arc<CachedObject>>, ApiError> {
         let Some(custom) = &call.custom else { return Ok(objects) };
         let desired_version = call.resource.api_version();
         let to_convert: Vec<usize> = (0..objects.len())
@@ -111,10 +117,10 @@ impl Converter {
     }
 
     /// Has the webhook convert the first `bytes` of objects that will be shown soon, and caches the results.
-    pub async fn prepare(
+    pub async fn preconvert(
         &self,
         call: &ResourceCall,
-        objects: &[Arc<Cached>],
+        objects: &[Arc<CachedObject>],
         bytes: usize,
     ) -> Result<(), ApiError> {
         if !Converter::uses_webhook(call) {
@@ -122,18 +128,18 @@ impl Converter {
         }
         let mut rest = &objects[..batch_length(objects.iter().map(|object| object.size()), bytes)];
         while let Some(batch) = next_batch(&mut rest) {
-            self.shown(call, batch.to_vec()).await?;
+            self.to_requested_version(call, batch.to_vec()).await?;
         }
         Ok(())
     }
 
     /// Filters stored objects by the field selectors that apply to the request's version.
-    pub async fn selected(
+    pub async fn filter_converted(
         &self,
         call: &ResourceCall,
         selection: &Selection,
-        objects: Vec<Arc<Cached>>,
-    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        objects: Vec<Arc<CachedObject>>,
+    ) -> Result<Vec<Arc<CachedObject>>, ApiError> {
         if !selection.has_deferred_fields() {
             return Ok(objects);
         }
@@ -141,9 +147,9 @@ impl Converter {
         let mut rest = &objects[..];
         while let Some(chunk) = next_batch(&mut rest) {
             tokio::task::yield_now().await;
-            let pairs = chunk.iter().zip(self.shown(call, chunk.to_vec()).await?);
+            let pairs = chunk.iter().zip(self.to_requested_version(call, chunk.to_vec()).await?);
             let matching =
-                pairs.filter(|(_, converted)| selection.matches_converted(call.cached(), converted));
+                pairs.filter(|(_, converted)| selection.matches_converted(call.cache_resource(), converted));
             selected.extend(matching.map(|(stored, _)| stored.clone()));
         }
         Ok(selected)
@@ -154,35 +160,37 @@ impl Converter {
         &self,
         call: &ResourceCall,
         custom: &Crd,
-        objects: Vec<Arc<Cached>>,
-    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        objects: Vec<Arc<CachedObject>>,
+    ) -> Result<Vec<Arc<CachedObject>>, ApiError> {
         let mut values = Vec::with_capacity(objects.len());
         for object in &objects {
-            let mut value = Arc::unwrap_or_clone(decoded(object)?);
+            let mut value = Arc::unwrap_or_clone(decode_stored(object)?);
             custom.apply_current_schema(object, &mut value);
             values.push(value);
         }
         let converted = self.convert(call, custom, values, &call.resource).await?;
         let converted = objects.iter().zip(converted).map(|(object, value)| {
-            Ok(Arc::new(Cached::new(&object.key, storage::encode(&value)?, object.revision)))
+            Ok(Arc::new(CachedObject::new(&object.key, storage::encode(&value)?, object.revision)))
         });
         converted.collect()
     }
 
     /// An object of the call in the version in which it is to be stored.
-    pub async fn storable<'a>(
+    pub async fn to_storage_version<'a>(
         &self,
         call: &ResourceCall,
         object: &'a Value,
     ) -> Result<Cow<'a, Value>, ApiError> {
         match &call.custom {
-            Some(custom) => self.form(call, custom.definition.storage().resource.as_ref(), object).await,
+            Some(custom) => {
+                self.to_version(call, custom.definition.storage().resource.as_ref(), object).await
+            }
             None => Ok(Cow::Borrowed(object)),
         }
     }
 
     /// An object of the call in another version of its resource.
-    pub async fn form<'a>(
+    pub async fn to_version<'a>(
         &self,
         call: &ResourceCall,
         into: &Resource,
@@ -255,39 +263,40 @@ impl Converter {
             if call.info.verb == "watch" { WEBHOOK_TIMEOUT } else { WEBHOOK_TIMEOUT.min(time_left) };
         let response = webhook::post(&self.routes, endpoint, body.to_string().into_bytes(), timeout).await;
         let response = response.map_err(|error| failed(&error))?;
-        let converted = read(&response, review, &uid).map_err(|why| failed(&why))?;
+        let converted = parse_review_response(&response, review, &uid).map_err(|why| failed(&why))?;
         if converted.len() != objects.len() {
             bail!("returned {} objects, expected {}", converted.len(), objects.len());
         }
         let pairs = objects.iter().zip(converted).enumerate();
         pairs
             .map(|(at, (before, after))| {
-                restore_metadata(before, after, desired_version).map_err(|invalid| anyhow!(invalid.at(at)))
+                restore_metadata(before, after, desired_version)
+                    .map_err(|invalid| anyhow!(invalid.message_at(at)))
             })
             .collect()
     }
 }
 
 /// Splits off the objects that are converted at a time.
-fn next_batch<'a>(rest: &mut &'a [Arc<Cached>]) -> Option<&'a [Arc<Cached>]> {
+fn next_batch<'a>(rest: &mut &'a [Arc<CachedObject>]) -> Option<&'a [Arc<CachedObject>]> {
     let sizes = rest.iter().take(BATCH_SIZE).map(|object| object.size());
     let (batch, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
     *rest = later;
     (!batch.is_empty()).then_some(batch)
 }
 
-fn decoded(object: &Cached) -> Result<Arc<Value>, ApiError> {
+fn decode_stored(object: &CachedObject) -> Result<Arc<Value>, ApiError> {
     object.value().ok_or_else(|| ApiError::internal("failed to decode a stored object"))
 }
 
 impl Crd {
     /// Whether an object is stored as it is to be shown.
-    fn is_current(&self, object: &Cached, api_version: &str) -> bool {
+    fn is_current(&self, object: &CachedObject, api_version: &str) -> bool {
         object.revision >= self.since && encode::api_version(&object.bytes()) == Some(api_version)
     }
 
     /// Prunes and defaults an object that was stored before the CRD's last schema change.
-    fn apply_current_schema(&self, object: &Cached, value: &mut Value) {
+    fn apply_current_schema(&self, object: &CachedObject, value: &mut Value) {
         if object.revision >= self.since {
             return;
         }
@@ -311,7 +320,7 @@ fn prune(value: &mut Value, resource: &Resource) {
     drop(structural::prune(value, resource.schema.view()));
 }
 
-fn read(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
+fn parse_review_response(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
     let mut reply = decode::json(bytes, None)?.value;
     if review.ends_with("/v1") {
         let version = meta::api_version(&reply);
@@ -348,7 +357,7 @@ enum InvalidConversion {
 }
 
 impl InvalidConversion {
-    fn at(self, index: usize) -> String {
+    fn message_at(self, index: usize) -> String {
         match self {
             InvalidConversion::Object(why) => {
                 format!("returned invalid converted object at index {index}: {why}")
@@ -391,7 +400,7 @@ fn restore_metadata(
         Some(Value::Object(mut new)) => {
             for field in ["labels", "annotations"] {
                 let new = new.remove(field).unwrap_or_default();
-                take_over(&mut metadata, field, new)
+                adopt_metadata_map(&mut metadata, field, new)
                     .map_err(|error| InvalidConversion::Metadata(error.to_string()))?;
             }
         }
@@ -405,7 +414,7 @@ fn restore_metadata(
 }
 
 /// Validates and adopts the labels or annotations that a webhook returned.
-fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> anyhow::Result<()> {
+fn adopt_metadata_map(metadata: &mut Map<String, Value>, field: &str, new: Value) -> anyhow::Result<()> {
     let new = match new {
         Value::Null => {
             metadata.remove(field);

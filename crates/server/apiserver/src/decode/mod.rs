@@ -93,7 +93,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-fn format(body: &Body) -> Result<Format, ApiError> {
+fn body_format(body: &Body) -> Result<Format, ApiError> {
     api_machinery::negotiate::content_type(Some(&body.media))
 }
 
@@ -114,7 +114,7 @@ pub fn object(
     let schema = Some(resource.schema.view());
     let Decoded { mut value, findings } = match body.media.as_str() {
         PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
-        _ if format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
+        _ if body_format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
     };
     body.check_size(&value)?;
@@ -124,14 +124,14 @@ pub fn object(
     check_kind(resource, &mut value)?;
     let kind = &resource.kind;
     let version = &resource.version;
-    let (value, empty) = typed(resource, value, old).map_err(|why| {
+    let (value, empty) = unmarshal_typed(resource, value, old).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
     warnings.extend(validation.evaluate(findings, kind, version)?);
     telemetry::request_object(&value, &|object| {
         // No memory is reserved for larger defaults yet.
         if size_of_defaults(resource, object, SMALL_DEFAULTS_BYTES) <= SMALL_DEFAULTS_BYTES {
-            default(resource, object);
+            apply_defaults(resource, object);
         }
     });
     Ok(to_stored(call, value, empty))
@@ -142,8 +142,8 @@ pub fn to_stored(call: &ResourceCall, value: Value, empty: EmptyFields) -> (Valu
     (call.to_stored(value), if call.is_view() { EmptyFields::default() } else { empty })
 }
 
-/// A pruned object as Go decodes it, or the error of its decoder. [`default`] completes the normal form.
-pub fn typed(
+/// A pruned object as Go decodes it, or the error of its decoder. [`apply_defaults`] completes the normal form.
+pub fn unmarshal_typed(
     resource: &Resource,
     mut value: Value,
     old: Option<&Value>,
@@ -160,28 +160,28 @@ pub fn typed(
 }
 
 /// The result of a server-side apply. Upstream does not prune the nulls of a custom resource from it before validation.
-pub fn applied(resource: &Resource, value: Value) -> Result<(Value, EmptyFields), ApiError> {
+pub fn check_applied(resource: &Resource, value: Value) -> Result<(Value, EmptyFields), ApiError> {
     let nulls = resource.defined.is_some().then(|| EmptyFields::nulls(&value, resource.schema.view()));
-    let (mut value, _) = pruned(resource, value)?;
+    let (mut value, _) = prune_unknown(resource, value)?;
     let empty = normalize::decoded(resource, &mut value);
-    types(resource, &value)?;
+    check_types(resource, &value)?;
     Ok((value, nulls.unwrap_or(empty)))
 }
 
 /// A changed object: pruned and checked as a decoded one is.
-pub fn structured(
+pub fn prune_and_check(
     resource: &Resource,
     value: Value,
     validation: FieldValidation,
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
-    let (value, findings) = pruned(resource, value)?;
+    let (value, findings) = prune_unknown(resource, value)?;
     warnings.extend(validation.evaluate(findings, &resource.kind, &resource.version)?);
-    checked(resource, value)
+    normalize_and_check(resource, value)
 }
 
 /// Prunes unknown fields, and returns them as findings.
-pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
+pub fn prune_unknown(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
     must_be_object(&value)?;
     // The managedFields of an object that an older version stored may be too deep. They are checked before the commit.
     let managed_fields =
@@ -197,9 +197,9 @@ pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<Strin
 }
 
 /// The normal form of an object without unknown fields, if its fields have the right types.
-pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError> {
+pub fn normalize_and_check(resource: &Resource, mut value: Value) -> Result<Value, ApiError> {
     normalize::object(resource, &mut value);
-    types(resource, &value)?;
+    check_types(resource, &value)?;
     Ok(value)
 }
 
@@ -207,7 +207,7 @@ pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError>
 pub fn untyped(body: &Body) -> Result<Value, ApiError> {
     let value = match body.media.as_str() {
         PROTOBUF => api_protobuf::any(&body.bytes)?,
-        _ => decode::decode(format(body)?, &body.bytes, None)?.value,
+        _ => decode::decode(body_format(body)?, &body.bytes, None)?.value,
     };
     must_be_object(&value)?;
     body.check_size(&value)?;
@@ -263,7 +263,7 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
+fn check_types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
     let schema = resource.schema.view();
     let mut errors = Errors::new();
     match resource.defined {
@@ -287,19 +287,19 @@ pub fn size_of_defaults(resource: &Resource, object: &Value, limit: usize) -> us
 }
 
 /// Applies the defaults of the schema and then of the kind, and normalizes the object.
-pub fn default(resource: &Resource, object: &mut Value) {
+pub fn apply_defaults(resource: &Resource, object: &mut Value) {
     normalize::with_defaults(resource, object);
 }
 
 /// A stored object as this release would have stored it. Updates are compared with this, so that what an earlier release
 /// kept or left out is not taken for a change.
-pub fn stored(resource: &Resource, object: Arc<Value>) -> Arc<Value> {
+pub fn normalize_stored(resource: &Resource, object: Arc<Value>) -> Arc<Value> {
     let mut object = Arc::unwrap_or_clone(object);
     if resource.defined.is_some() {
         // It got the defaults of its CRD when it was read.
         normalize::object(resource, &mut object);
     } else {
-        default(resource, &mut object);
+        apply_defaults(resource, &mut object);
     }
     Arc::new(object)
 }

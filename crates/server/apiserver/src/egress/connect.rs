@@ -19,10 +19,10 @@ use super::tunnel::Tunnel;
 use super::{Mode, Routes};
 use crate::authn::PeerCertificate;
 use crate::authz::forbidden;
-use crate::authz::node::identity;
+use crate::authz::node::node_name_of;
 use crate::lifecycle::Lifecycle;
 use crate::types::{Body, Lookup, RequestInfo, UserInfo};
-use crate::watch::{Cache, Next, Selection, Subscription};
+use crate::watch::{Cache, NextEvents, Selection, Subscription};
 
 /// The time from the upgrade response to the node's first HTTP/2 frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,14 +49,14 @@ pub async fn accept(
         return Err(ApiError::no_such_path());
     }
     // Even a cluster administrator is not the node.
-    if identity(user) != Some(name) {
+    if node_name_of(user) != Some(name) {
         return Err(forbidden(user, info, "only the node itself may open its tunnel"));
     }
     if parts.method != Method::GET {
         return Err(ApiError::method_not_allowed());
     }
     let certificate = parts.extensions.get::<PeerCertificate>();
-    let expiry = certificate.map(|peer| peer.0.ends());
+    let expiry = certificate.map(|peer| peer.0.not_after());
     let expiry =
         expiry.ok_or_else(|| forbidden(user, info, "a tunnel requires the node's client certificate"))?;
     let offered = parts.headers.get(UPGRADE).is_some_and(|offered| offered == PROTOCOL);
@@ -70,7 +70,7 @@ pub async fn accept(
     if found.is_empty() {
         return Err(node_not_found());
     }
-    let serving = serve(acceptor.clone(), name.to_owned(), upgrade, changes, expiry);
+    let serving = serve_tunnel(acceptor.clone(), name.to_owned(), upgrade, changes, expiry);
     drop(acceptor.lifecycle.tasks.spawn_boxed(serving));
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -80,7 +80,7 @@ pub async fn accept(
 }
 
 /// Serves a tunnel until it closes, its certificate expires or its node is deleted.
-async fn serve(
+async fn serve_tunnel(
     acceptor: TunnelAcceptor,
     node: String,
     upgrade: OnUpgrade,
@@ -90,7 +90,7 @@ async fn serve(
     let end = acceptor.lifecycle.shutdown.child_token();
     let _guard = end.clone().drop_guard();
     let handshake =
-        async { Tunnel::begin(upgrade.await?, &acceptor.lifecycle.tasks, end.clone(), expiry).await };
+        async { Tunnel::handshake(upgrade.await?, &acceptor.lifecycle.tasks, end.clone(), expiry).await };
     let (tunnel, connection) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(begun)) => begun,
         Ok(Err(error)) => return tracing::warn!(node, %error, "tunnel handshake failed"),
@@ -100,10 +100,10 @@ async fn serve(
     acceptor.routes.tunnels.add(&node, tunnel.clone());
     tracing::info!(node, "tunnel opened");
     let retired = async {
-        expired(&acceptor.clock, expiry).await;
+        wait_for_expiry(&acceptor.clock, expiry).await;
         acceptor.routes.tunnels.remove(&node, &tunnel);
         // If the node has presented a renewed certificate, exec sessions and log streams may finish.
-        if acceptor.routes.tunnels.of(&node).iter().any(|other| other.expires > expiry) {
+        if acceptor.routes.tunnels.of_node(&node).iter().any(|other| other.expires > expiry) {
             tunnel.drained().await;
         }
     };
@@ -113,7 +113,7 @@ async fn serve(
             Err(error) => error.to_string(),
         },
         () = end.cancelled() => "the server is stopping, or newer tunnels replaced it".to_owned(),
-        () = deleted(&mut changes) => "the node was deleted".to_owned(),
+        () = wait_for_deletion(&mut changes) => "the node was deleted".to_owned(),
         () = retired => "the node's certificate has expired".to_owned(),
     };
     acceptor.routes.tunnels.remove(&node, &tunnel);
@@ -121,7 +121,7 @@ async fn serve(
 }
 
 /// Waits until the node is deleted. A subscription that lost events also returns, and the node reconnects.
-async fn deleted(changes: &mut Subscription) {
+async fn wait_for_deletion(changes: &mut Subscription) {
     loop {
         match changes.take(16, usize::MAX) {
             Next::Lost(_) | Next::Ended => return,
@@ -132,7 +132,7 @@ async fn deleted(changes: &mut Subscription) {
     }
 }
 
-async fn expired(clock: &Clock, expiry: Timestamp) {
+async fn wait_for_expiry(clock: &Clock, expiry: Timestamp) {
     loop {
         let left = expiry.duration_since(clock.now());
         if left <= SignedDuration::ZERO {

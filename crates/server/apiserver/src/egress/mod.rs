@@ -141,7 +141,7 @@ impl Routes {
         port: ServicePort<'_>,
         trust: Trust,
     ) -> Result<(Stream, SocketAddr), ServiceError> {
-        let found = service::endpoints(&*self.lookup, namespace, name, port, trust).await;
+        let found = service::resolve_endpoints(&*self.lookup, namespace, name, port, trust).await;
         let all = found.map_err(ServiceError::Unresolved)?;
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let mut attempts =
@@ -167,15 +167,15 @@ impl Routes {
     }
 
     /// How many tunnels a node has open.
-    pub fn tunnels(&self, node: &str) -> usize {
-        self.tunnels.of(node).len()
+    pub fn tunnel_count(&self, node: &str) -> usize {
+        self.tunnels.of_node(node).len()
     }
 
     /// The open tunnels by which `destination` is reached, best first; none where it is reached directly.
     async fn tunnels_to(&self, destination: &Destination) -> Vec<Arc<Tunnel>> {
         match destination {
-            Destination::Kubelet { node, .. } if self.mode >= Mode::Agent => self.tunnels.of(node),
-            Destination::Pod { node, .. } if self.mode >= Mode::Pod => self.tunnels.of(node),
+            Destination::Kubelet { node, .. } if self.mode >= Mode::Agent => self.tunnels.of_node(node),
+            Destination::Pod { node, .. } if self.mode >= Mode::Pod => self.tunnels.of_node(node),
             Destination::Address(address) if self.mode >= Mode::Pod && !self.tunnels.is_empty() => {
                 let address = address.ip();
                 if self.mode >= Mode::Cluster && self.services.is_some_and(|range| range.contains(address)) {
@@ -185,8 +185,9 @@ impl Routes {
                 let nodes = self.lookup.scan("", "nodes", None, "").await.inspect_err(|error| {
                     tracing::warn!(message = error.message(), "failed to list nodes; dialing directly");
                 });
-                let node = nodes.ok().and_then(|nodes| nodes.flatten().find(|node| is_on(node, address)));
-                node.map(|node| self.tunnels.of(api_machinery::meta::name(&node))).unwrap_or_default()
+                let node =
+                    nodes.ok().and_then(|nodes| nodes.flatten().find(|node| node_has_address(node, address)));
+                node.map(|node| self.tunnels.of_node(api_machinery::meta::name(&node))).unwrap_or_default()
             }
             _ => Vec::new(),
         }
@@ -233,7 +234,7 @@ impl Egress for Routes {
 }
 
 /// Whether an address is one of a node's pods, or the node's own.
-fn is_on(node: &Value, address: IpAddr) -> bool {
+fn node_has_address(node: &Value, address: IpAddr) -> bool {
     let status = node.get("status").unwrap_or(&Value::Null);
     let mut own =
         status.array_field("addresses").iter().filter_map(|entry| entry.str_field("address").parse().ok());
@@ -279,7 +280,7 @@ impl Tunnels {
     }
 
     /// The tunnels of a node, newest first.
-    fn of(&self, node: &str) -> Vec<Arc<Tunnel>> {
+    fn of_node(&self, node: &str) -> Vec<Arc<Tunnel>> {
         self.lock().get(node).map(|of_node| of_node.iter().rev().cloned().collect()).unwrap_or_default()
     }
 

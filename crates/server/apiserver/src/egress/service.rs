@@ -36,7 +36,7 @@ pub enum Trust {
 }
 
 /// The endpoints of a Service port, in slice order. Never empty.
-pub(super) async fn endpoints(
+pub(super) async fn resolve_endpoints(
     lookup: &dyn Lookup,
     namespace: &str,
     name: &str,
@@ -54,11 +54,11 @@ pub(super) async fn endpoints(
             ApiError::service_unavailable(format!("no service port {number} found for service {name:?}"))
         })?,
     };
-    let mut found = serving(lookup, namespace, name, port_name, trust).await?;
+    let mut found = ready_endpoints(lookup, namespace, name, port_name, trust).await?;
     if found.is_empty() {
         // The cache may lag behind what the caller just wrote.
         lookup.wait_until_fresh().await?;
-        found = serving(lookup, namespace, name, port_name, trust).await?;
+        found = ready_endpoints(lookup, namespace, name, port_name, trust).await?;
     }
     if found.is_empty() {
         let message = format!("no endpoints available for service {name:?}");
@@ -68,7 +68,7 @@ pub(super) async fn endpoints(
 }
 
 /// The endpoints of the port with this name.
-async fn serving(
+async fn ready_endpoints(
     lookup: &dyn Lookup,
     namespace: &str,
     name: &str,
@@ -79,7 +79,7 @@ async fn serving(
         lookup.list_by_label("discovery.k8s.io", "endpointslices", namespace, SERVICE_NAME, name).await?;
     let mut found = Vec::new();
     for slice in &slices {
-        let Some(port) = served_at(slice, port) else { continue };
+        let Some(port) = slice_port(slice, port) else { continue };
         for endpoint in slice.array_field("endpoints").iter().filter(|endpoint| is_ready(endpoint)) {
             found.extend(destination(lookup, namespace, endpoint, port, trust).await?);
         }
@@ -99,7 +99,7 @@ fn is_tcp(port: &Value) -> bool {
 }
 
 /// The port at which a slice's endpoints serve the one of this name.
-fn served_at(slice: &Value, name: &str) -> Option<u16> {
+fn slice_port(slice: &Value, name: &str) -> Option<u16> {
     let port =
         slice.array_field("ports").iter().find(|port| is_tcp(port) && port.str_field("name") == name)?;
     port["port"].as_u64().and_then(|port| u16::try_from(port).ok())
@@ -127,7 +127,7 @@ async fn destination(
         None => None,
     };
     // The pod is authoritative about its node.
-    let pod = pod.filter(|pod| addresses(pod).any(|own| own == address));
+    let pod = pod.filter(|pod| pod_addresses(pod).any(|own| own == address));
     Ok(match (pod.as_deref().map(node_name), trust) {
         (Some(""), _) | (None, Trust::Pods) => None,
         (Some(node), _) => Some(Destination::Pod { node: node.to_owned(), address: socket }),
@@ -136,7 +136,7 @@ async fn destination(
 }
 
 /// The addresses that a pod has.
-pub fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> + '_ {
+pub fn pod_addresses(pod: &Value) -> impl Iterator<Item = IpAddr> + '_ {
     let status = pod.get("status").unwrap_or(&Value::Null);
     let pod_ips = status.array_field("podIPs").iter().map(|entry| entry.str_field("ip"));
     std::iter::once(status.str_field("podIP")).chain(pod_ips).filter_map(|address| address.parse().ok())

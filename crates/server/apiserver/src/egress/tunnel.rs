@@ -45,7 +45,7 @@ pub struct Tunnel {
 
 impl Tunnel {
     /// Starts a tunnel on a node's connection. The returned future drives it until it closes.
-    pub async fn begin(
+    pub async fn handshake(
         upgraded: Upgraded,
         tasks: &TaskTracker,
         end: CancellationToken,

@@ -74,7 +74,7 @@ pub async fn post(
             Err(ExchangeError::Timeout) => return Err(transport(DEADLINE_EXCEEDED.to_owned())),
             Err(error) => return Err(transport(error.to_string())),
         };
-        read(&routes.responses, response).await.map_err(|error| match error {
+        read_response(&routes.responses, response).await.map_err(|error| match error {
             ReadError::TooLarge => CallError::TooLarge,
             ReadError::Broken(why) => transport(why),
             ReadError::Error(error) => error,
@@ -147,7 +147,7 @@ pub enum ReadError {
 }
 
 /// Reads a body of at most `limit` bytes, outside of the budget.
-pub async fn whole(mut body: Body, limit: usize) -> Result<Bytes, ReadError> {
+pub async fn read_unbudgeted(mut body: Body, limit: usize) -> Result<Bytes, ReadError> {
     let mut bytes = BytesMut::new();
     if read_into(&mut bytes, &mut body, limit).await? { Ok(bytes.freeze()) } else { Err(ReadError::TooLarge) }
 }
@@ -198,7 +198,7 @@ impl ResponseBudget {
     }
 }
 
-async fn read(budget: &ResponseBudget, response: Response<Body>) -> Result<Bytes, ReadError> {
+async fn read_response(budget: &ResponseBudget, response: Response<Body>) -> Result<Bytes, ReadError> {
     let (parts, mut body) = response.into_parts();
     let media = parts.headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     if !(200..=206).contains(&parts.status.as_u16()) {

@@ -24,8 +24,8 @@ const COPY_BYTES: usize = 64 << 20;
 
 /// The estimate for a whole JSON document.
 pub fn json(bytes: &[u8]) -> usize {
-    let rough = punctuation(bytes);
-    bytes.len() + if rough > MAX_ROUGH_OVERHEAD { structure(bytes) } else { rough }
+    let rough = rough_overhead(bytes);
+    bytes.len() + if rough > MAX_ROUGH_OVERHEAD { exact_overhead(bytes) } else { rough }
 }
 
 /// Whether the estimate for a JSON document is above `limit`. Short ones are not read.
@@ -40,7 +40,7 @@ pub fn may_exceed(length: usize, limit: usize) -> bool {
 
 /// An upper bound for a part of a JSON document, which may begin inside a string.
 pub fn json_fragment(bytes: &[u8]) -> usize {
-    bytes.len() + punctuation(bytes)
+    bytes.len() + rough_overhead(bytes)
 }
 
 /// The estimate for a request body of a media type.
@@ -52,7 +52,7 @@ pub fn body(media: &str, bytes: &[u8]) -> usize {
         // Quotes need not be balanced, and a key or a dash may open a collection.
         let blocks = count(bytes, b':') * OBJECT_BYTES / 2 + count(bytes, b'-') * MEMBER_BYTES;
         let aliases = if bytes.contains(&b'&') && bytes.contains(&b'*') { ALIAS_BYTES } else { 0 };
-        return bytes.len() + punctuation(bytes) + blocks + aliases;
+        return bytes.len() + rough_overhead(bytes) + blocks + aliases;
     }
     let may_copy = || {
         bytes
@@ -86,11 +86,11 @@ fn count(bytes: &[u8], wanted: u8) -> usize {
 }
 
 /// Counts punctuation inside strings too.
-fn punctuation(bytes: &[u8]) -> usize {
+fn rough_overhead(bytes: &[u8]) -> usize {
     count(bytes, b'{') * OBJECT_BYTES + count(bytes, b'[') * LIST_BYTES + count(bytes, b',') * MEMBER_BYTES
 }
 
-fn structure(bytes: &[u8]) -> usize {
+fn exact_overhead(bytes: &[u8]) -> usize {
     let mut total = 0;
     let mut in_string = false;
     let mut escaped = false;

@@ -86,7 +86,8 @@ impl MemoryBudgets {
             return Ok(Reservation::default());
         }
         let pool = if is_small { &self.small } else { &self.large };
-        let permit = pool.acquire(tenant, bytes).await.ok_or_else(|| exhausted("decoding requests"))?;
+        let permit =
+            pool.acquire(tenant, bytes).await.ok_or_else(|| budget_exhausted("decoding requests"))?;
         Ok(Reservation(Some(permit)))
     }
 
@@ -99,11 +100,11 @@ impl MemoryBudgets {
     pub fn open_stream(&self, tenant: Tenant, bytes: usize) -> Result<Claim, ApiError> {
         self.streams
             .claim(tenant, bytes.min(self.share(40)))
-            .ok_or_else(|| exhausted("open watches and lists"))
+            .ok_or_else(|| budget_exhausted("open watches and lists"))
     }
 
     /// Lets one thread at a time decode a stored object that is very large as a value.
-    pub fn decoding(&self, json: &store::Packed) -> Option<MutexGuard<'_, ()>> {
+    pub fn lock_large_decode(&self, json: &store::Packed) -> Option<MutexGuard<'_, ()>> {
         let limit = self.share(64);
         (estimate::may_exceed(json.size(), limit) && estimate::exceeds(&json.bytes(), limit))
             .then(|| self.decoding.lock().unwrap_or_else(PoisonError::into_inner))
@@ -127,7 +128,7 @@ impl MemoryBudgets {
 }
 
 /// The 429 of a budget that is used up.
-fn exhausted(purpose: &str) -> ApiError {
+fn budget_exhausted(purpose: &str) -> ApiError {
     let message =
         format!("Too many requests, please try again later: the server's memory for {purpose} is in use.");
     ApiError::too_many_requests(message, 1)

@@ -169,7 +169,7 @@ impl ConnectionAccount {
     pub fn admit(&self, tenant: Tenant, body: &Body) -> Result<(), ApiError> {
         let is_large = || body.size_hint().exact().is_some_and(|size| size >= MIN_LARGE_BYTES as u64);
         if self.outbox.total() > 3 * self.outbox.limit && !tenant.is_system && is_large() {
-            return Err(super::exhausted("unsent responses"));
+            return Err(super::budget_exhausted("unsent responses"));
         }
         Ok(())
     }

@@ -70,7 +70,7 @@ impl Uploads {
                     && !Box::pin(self.claim(tenant, &mut buffer, capacity)).await
                 {
                     drop((buffer, data));
-                    return Err(Box::pin(refuse(body, limit - needed)).await);
+                    return Err(Box::pin(drain_and_reject(body, limit - needed)).await);
                 }
                 buffer.bytes.reserve_exact(capacity - buffer.bytes.len());
             }
@@ -90,7 +90,7 @@ impl Uploads {
                 () = self.exhausted.notified() => {}
             }
             if since.elapsed() >= SLOW_UPLOAD {
-                return Err(super::exhausted("request bodies"));
+                return Err(super::budget_exhausted("request bodies"));
             }
         }
     }
@@ -117,13 +117,13 @@ async fn next_data(body: &mut RequestBody) -> Result<Option<Bytes>, ApiError> {
 }
 
 /// Discards the rest of a body: an HTTP/1 client that is still sending would not see the 429.
-async fn refuse(mut body: RequestBody, mut left: usize) -> ApiError {
+async fn drain_and_reject(mut body: RequestBody, mut left: usize) -> ApiError {
     while let Ok(Some(data)) = next_data(&mut body).await
         && data.len() <= left
     {
         left -= data.len();
     }
-    super::exhausted("request bodies")
+    super::budget_exhausted("request bodies")
 }
 
 #[cfg(test)]

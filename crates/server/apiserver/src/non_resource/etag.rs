@@ -21,9 +21,9 @@ pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> R
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
-        let accept = Accept::of(&call.headers, Offer::default()).unwrap_or(Accept::PLAIN);
+        let accept = Accept::negotiate(&call.headers, Offer::default()).unwrap_or(Accept::PLAIN);
         let accept = Accept { format: Media::Json, ..accept };
-        encode::whole(document.bytes.clone(), accept)
+        encode::bytes_response(document.bytes.clone(), accept)
     };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
     if let Ok(value) = HeaderValue::from_str(&tag) {

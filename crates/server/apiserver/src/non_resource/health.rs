@@ -54,7 +54,7 @@ struct Check {
 }
 
 /// Why the store is unhealthy, if it is.
-async fn store(health: &HealthChecks) -> Option<String> {
+async fn store_failure(health: &HealthChecks) -> Option<String> {
     if !health.backend.is_writable() {
         return Some("the store does not accept writes".to_owned());
     }
@@ -64,14 +64,14 @@ async fn store(health: &HealthChecks) -> Option<String> {
 /// Why lists and watches are stale, if the watch cache does not catch up with the store.
 async fn cache_lag(health: &HealthChecks) -> Option<String> {
     let newest = health.backend.store.current_revision();
-    health.cache.reach(newest).await.err()?;
+    health.cache.wait_for_revision(newest).await.err()?;
     Some(format!("the watch cache is at revision {}, the store at {newest}", health.cache.revision()))
 }
 
-async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
+async fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
     let check = |name, passes: bool, why: &str| Check { name, failure: (!passes).then(|| why.to_owned()) };
     // Restarting this server does not help while the store is down.
-    let store = if endpoint == "livez" { None } else { store(health).await };
+    let store = if endpoint == "livez" { None } else { store_failure(health).await };
     let mut checks = vec![
         check("ping", true, ""),
         check("log", true, ""),
@@ -109,24 +109,25 @@ async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
 /// Runs the checks of all endpoints, for their metrics.
 pub async fn run_all(health: &HealthChecks) {
     for endpoint in ["healthz", "livez", "readyz"] {
-        checks(health, endpoint).await;
+        run_checks(health, endpoint).await;
     }
 }
 
 /// Serves a health check. `segments` are those of the path.
 pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Response<Body> {
     let endpoint = segments[0];
-    let checks = checks(health, endpoint).await;
+    let checks = run_checks(health, endpoint).await;
     if let [_, name @ ..] = segments
         && !name.is_empty()
     {
         let name = name.join("/");
         return match checks.iter().find(|check| check.name == name) {
-            Some(Check { failure: None, .. }) => encode::text(StatusCode::OK, "ok"),
-            Some(Check { failure: Some(why), .. }) => {
-                encode::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {why}"))
-            }
-            None => encode::text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            Some(Check { failure: None, .. }) => encode::text_response(StatusCode::OK, "ok"),
+            Some(Check { failure: Some(why), .. }) => encode::text_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("internal server error: {why}"),
+            ),
+            None => encode::text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         };
     }
     let excluded: Vec<&str> = call.query.all("exclude").collect();
@@ -145,10 +146,10 @@ pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Res
     }
     if failed {
         text.push_str(&format!("{endpoint} check failed\n"));
-        return encode::text(StatusCode::INTERNAL_SERVER_ERROR, text);
+        return encode::text_response(StatusCode::INTERNAL_SERVER_ERROR, text);
     }
     if call.query.get("verbose").is_none() {
-        return encode::text(StatusCode::OK, "ok");
+        return encode::text_response(StatusCode::OK, "ok");
     }
     // Not a failure: all servers share the object, and one must stay in service to delete it.
     let unreadable = health.cache.unreadable_count();
@@ -161,5 +162,5 @@ pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Res
         Space::Exhausted(why) => text.push_str(&format!("warn: the store is full: {why}\n")),
     }
     text.push_str(&format!("{endpoint} check passed\n"));
-    encode::text(StatusCode::OK, text)
+    encode::text_response(StatusCode::OK, text)
 }

@@ -64,7 +64,7 @@ fn write_api_services(cache: &Cache, page: &mut Page) {
     );
     for service in services.list(&Selection::all("")) {
         let is_available =
-            service.content().is_some_and(|content| crate::aggregation::is_available(&content));
+            service.shared_value().is_some_and(|content| crate::aggregation::is_available(&content));
         page.add(&[("name", service.name())], f64::from(u8::from(!is_available)), None);
     }
 }

@@ -48,23 +48,25 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     let path = call.info.path.trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let catalog = handler.cache.catalog();
-    let discovery = handler.aggregation.whole(&catalog);
+    let discovery = handler.aggregation.root_discovery(&catalog);
     match segments.as_slice() {
-        [""] => plain(call, &discovery.root),
-        ["version"] => plain(call, &version(&handler.openapi.git_version)),
-        ["api"] => either(call, || discovery.core(handler.advertised), &discovery.core_aggregated),
-        ["apis"] => either(call, || discovery.groups.clone(), &discovery.groups_aggregated),
-        ["apis", group] => found_or_not(call, discovery.group(group).as_ref()),
-        ["api", version] => found_or_not(call, resources(&catalog, "", version)),
-        ["apis", group, version] => found_or_not(call, resources(&catalog, group, version)),
+        [""] => respond_with(call, &discovery.root),
+        ["version"] => respond_with(call, &version_info(&handler.openapi.git_version)),
+        ["api"] => {
+            respond_with_discovery(call, || discovery.core(handler.advertised), &discovery.core_aggregated)
+        }
+        ["apis"] => respond_with_discovery(call, || discovery.groups.clone(), &discovery.groups_aggregated),
+        ["apis", group] => respond_or_not_found(call, discovery.group(group).as_ref()),
+        ["api", version] => respond_or_not_found(call, resources(&catalog, "", version)),
+        ["apis", group, version] => respond_or_not_found(call, resources(&catalog, group, version)),
         ["openapi", rest @ ..] => openapi::serve(&handler.openapi, call, rest).await,
         ["healthz" | "livez" | "readyz", ..] => Ok(health::serve(&handler.health, call, &segments).await),
         ["metrics"] => Ok(metrics::serve(&handler.cache, &handler.openapi.git_version)),
         ["metrics", "slis"] => Ok(metrics::serve_slis(&handler.health).await),
         ["v1-skiff", "store"] => dump::serve(handler.dump.as_deref(), &call.user),
-        [".well-known", "openid-configuration"] => plain(call, &handler.gate.openid_configuration()),
+        [".well-known", "openid-configuration"] => respond_with(call, &handler.gate.openid_configuration()),
         ["openid", "v1", "jwks"] => {
-            let mut response = plain(call, &handler.gate.jwks())?;
+            let mut response = respond_with(call, &handler.gate.jwks())?;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/jwk-set+json"));
             Ok(response)
         }
@@ -72,34 +74,34 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     }
 }
 
-fn plain(call: &Call, value: &Value) -> Result<Response<Body>, ApiError> {
-    encode::value_response(value, Accept::of(&call.headers, Offer::default())?)
+fn respond_with(call: &Call, value: &Value) -> Result<Response<Body>, ApiError> {
+    encode::value_response(value, Accept::negotiate(&call.headers, Offer::default())?)
 }
 
 fn resources<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Option<&'a Value> {
-    catalog.group(group)?.described().resources(version)
+    catalog.group(group)?.discovery().resources(version)
 }
 
-fn found_or_not(call: &Call, value: Option<&Value>) -> Result<Response<Body>, ApiError> {
-    plain(call, value.ok_or_else(ApiError::no_such_path)?)
+fn respond_or_not_found(call: &Call, value: Option<&Value>) -> Result<Response<Body>, ApiError> {
+    respond_with(call, value.ok_or_else(ApiError::no_such_path)?)
 }
 
 /// Aggregated discovery for clients that request it, and legacy discovery otherwise.
-fn either(
+fn respond_with_discovery(
     call: &Call,
     legacy: impl FnOnce() -> Value,
     aggregated: &TaggedDocument,
 ) -> Result<Response<Body>, ApiError> {
-    let mut response = if negotiate::aggregated(&call.headers) {
+    let mut response = if negotiate::prefers_aggregated_discovery(&call.headers) {
         etag::respond(aggregated, call, AGGREGATED)
     } else {
-        plain(call, &legacy())?
+        respond_with(call, &legacy())?
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-fn version(text: &str) -> Value {
+fn version_info(text: &str) -> Value {
     let mut numbers = text.trim_start_matches('v').split('.');
     let major = numbers.next().unwrap_or_default();
     let minor = numbers.next().unwrap_or_default();

@@ -75,24 +75,30 @@ pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Resp
             } else {
                 (Spec::V2, JSON)
             };
-            let aggregated = aggregation::foreign(&openapi.backends, &openapi.aggregation.all()).await;
+            let aggregated =
+                aggregation::fetch_openapi_v2(&openapi.backends, &openapi.aggregation.all()).await;
             let _one_at_a_time = openapi.last.0.lock().await;
-            Ok(etag::respond(&document(openapi, aggregated, spec).await?, call, media))
+            Ok(etag::respond(&generate_one(openapi, aggregated, spec).await?, call, media))
         }
-        ["v3"] => index(openapi, call).await,
-        ["v3", "api", version] => v3(openapi, call, "", version).await,
-        ["v3", "apis", group, version] => v3(openapi, call, group, version).await,
+        ["v3"] => serve_v3_index(openapi, call).await,
+        ["v3", "api", version] => serve_v3(openapi, call, "", version).await,
+        ["v3", "apis", group, version] => serve_v3(openapi, call, group, version).await,
         _ => Err(ApiError::no_such_path()),
     }
 }
 
-async fn v3(openapi: &OpenApi, call: &Call, group: &str, version: &str) -> Result<Response<Body>, ApiError> {
+async fn serve_v3(
+    openapi: &OpenApi,
+    call: &Call,
+    group: &str,
+    version: &str,
+) -> Result<Response<Body>, ApiError> {
     if let Some(remote) = openapi.aggregation.find(group, version) {
-        return passed(openapi, call, &remote).await;
+        return proxy_v3(openapi, call, &remote).await;
     }
     let catalog = openapi.cache.catalog();
     let found = catalog.group(group).filter(|_| catalog.has_version(group, version));
-    let document = of_version(openapi, found.ok_or_else(ApiError::no_such_path)?, version).await?;
+    let document = cached_v3_document(openapi, found.ok_or_else(ApiError::no_such_path)?, version).await?;
     let mut response = etag::respond(&document, call, JSON);
     if call.query.get("hash") == Some(document.tag()) {
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_FOREVER));
@@ -101,7 +107,7 @@ async fn v3(openapi: &OpenApi, call: &Call, group: &str, version: &str) -> Resul
 }
 
 /// Proxies the document of an aggregated version.
-async fn passed(
+async fn proxy_v3(
     openapi: &OpenApi,
     call: &Call,
     remote: &RemoteApiService,
@@ -116,14 +122,14 @@ async fn passed(
         request,
         permit: Permit::free(),
     };
-    aggregation::pass(&openapi.backends, remote, forwarded).await
+    aggregation::forward(&openapi.backends, remote, forwarded).await
 }
 
 /// The v3 index. Each URL contains its document's hash for caching; only new or changed groups are generated for it.
-async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiError> {
+async fn serve_v3_index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiError> {
     let one_at_a_time = openapi.last.0.lock().await;
     let catalog = openapi.cache.catalog();
-    let unknown = |group: &&&Arc<Group>| group.described().hashes.get().is_none();
+    let unknown = |group: &&&Arc<Group>| group.discovery().hashes.get().is_none();
     let groups = catalog.groups();
     let specs: Vec<Spec> = groups
         .iter()
@@ -145,12 +151,12 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
             _ => None,
         });
         let hashes: BTreeMap<String, String> = hashes.collect_btree();
-        group.described().hashes.get_or_init(|| hashes);
+        group.discovery().hashes.get_or_init(|| hashes);
     }
     drop(one_at_a_time);
     let mut paths = Map::new();
     for group in groups {
-        for (version, tag) in group.described().hashes.get().into_iter().flatten() {
+        for (version, tag) in group.discovery().hashes.get().into_iter().flatten() {
             let path = Documents::v3_path(group.name(), version);
             let url = format!("/openapi/v3/{path}?hash={tag}");
             paths.insert(path, json!({"serverRelativeURL": url}));
@@ -168,7 +174,7 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
 }
 
 /// The document of a version, generated unless it is the cached one.
-async fn of_version(
+async fn cached_v3_document(
     openapi: &OpenApi,
     group: &Arc<Group>,
     version: &str,
@@ -178,14 +184,14 @@ async fn of_version(
         return Ok(known.document.clone());
     }
     let spec = Spec::V3 { group: group.name().to_owned(), version: version.to_owned() };
-    let document = Arc::new(document(openapi, Value::Null, spec).await?);
+    let document = Arc::new(generate_one(openapi, Value::Null, spec).await?);
     let group = Arc::downgrade(group);
     let version = version.to_owned();
     *last = Some(CachedSpec { group, version, document: document.clone() });
     Ok(document)
 }
 
-async fn document(openapi: &OpenApi, aggregated: Value, spec: Spec) -> Result<TaggedDocument, ApiError> {
+async fn generate_one(openapi: &OpenApi, aggregated: Value, spec: Spec) -> Result<TaggedDocument, ApiError> {
     let generated = generate(openapi, aggregated, vec![spec], |_, bytes| TaggedDocument::new(bytes)).await?;
     generated.into_iter().next().ok_or_else(|| ApiError::internal("no OpenAPI document was generated"))
 }

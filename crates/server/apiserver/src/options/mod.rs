@@ -132,7 +132,7 @@ pub struct KubeApiserverFlags {
 }
 
 /// `30000-32767`
-fn ports(text: &str) -> Result<RangeInclusive<u16>> {
+fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>> {
     if let Some((first, last)) = text.split_once('-')
         && let Ok(first) = first.parse::<u16>()
         && let Ok(last) = last.parse::<u16>()
@@ -162,8 +162,8 @@ fn service_ranges(ranges: &[Range]) -> Result<(Range, Option<Range>)> {
 }
 
 /// All certificates in a file, of which there must be one.
-fn certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let pem = read(flag, path)?;
+fn read_certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let pem = read_file(flag, path)?;
     let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     let found = found.with_context(|| format!("{flag}: {}", path.display()))?;
     if found.is_empty() {
@@ -172,8 +172,9 @@ fn certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>>
     Ok(found)
 }
 
-fn key(flag: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(&read(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
+fn read_private_key(flag: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(&read_file(flag, path)?)
+        .with_context(|| format!("{flag}: {}", path.display()))
 }
 
 impl KubeApiserverFlags {
@@ -200,9 +201,9 @@ impl KubeApiserverFlags {
 
     /// Loads the serving certificate and the client CAs.
     pub fn tls(&self) -> Result<Tls> {
-        let chain = certificates("--tls-cert-file", &self.tls_cert_file)?;
-        let key = key("--tls-private-key-file", &self.tls_private_key_file)?;
-        let clients = certificates("--client-ca-file", &self.client_ca_file)?;
+        let chain = read_certificates("--tls-cert-file", &self.tls_cert_file)?;
+        let key = read_private_key("--tls-private-key-file", &self.tls_private_key_file)?;
+        let clients = read_certificates("--client-ca-file", &self.client_ca_file)?;
         let flags = "--tls-cert-file, --tls-private-key-file, --client-ca-file";
         let tls = Tls::new(chain, key, &clients).context(flags)?;
         match self.request_header()? {
@@ -215,7 +216,7 @@ impl KubeApiserverFlags {
 
     fn request_header(&self) -> Result<Option<RequestHeader>> {
         let Some(authorities) = &self.requestheader_client_ca_file else { return Ok(None) };
-        certificates("--requestheader-client-ca-file", authorities)?;
+        read_certificates("--requestheader-client-ca-file", authorities)?;
         Ok(Some(RequestHeader {
             authorities: read_text("--requestheader-client-ca-file", authorities)?,
             allowed_names: self.requestheader_allowed_names.clone(),
@@ -230,9 +231,9 @@ impl KubeApiserverFlags {
     pub fn kubelets(&self, pods: rustls::ClientConfig) -> Result<TlsKubelets> {
         let authorities = self.kubelet_certificate_authority.as_deref();
         let authorities =
-            authorities.map(|path| certificates("--kubelet-certificate-authority", path)).transpose()?;
-        let chain = certificates("--kubelet-client-certificate", &self.kubelet_client_certificate)?;
-        let key = key("--kubelet-client-key", &self.kubelet_client_key)?;
+            authorities.map(|path| read_certificates("--kubelet-certificate-authority", path)).transpose()?;
+        let chain = read_certificates("--kubelet-client-certificate", &self.kubelet_client_certificate)?;
+        let key = read_private_key("--kubelet-client-key", &self.kubelet_client_key)?;
         TlsKubelets::new(authorities.as_deref(), chain, key, pods)
             .context("invalid TLS configuration for kubelets")
     }
@@ -252,12 +253,13 @@ impl KubeApiserverFlags {
     }
 }
 
-fn read(flag: &str, path: &Path) -> Result<Vec<u8>> {
+fn read_file(flag: &str, path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
 fn read_text(flag: &str, path: &Path) -> Result<String> {
-    String::from_utf8(read(flag, path)?).with_context(|| format!("{flag}: cannot read {}", path.display()))
+    String::from_utf8(read_file(flag, path)?)
+        .with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
 #[cfg(test)]
@@ -339,9 +341,9 @@ mod tests {
 
     #[test]
     fn ranges_of_ports() {
-        assert_eq!(ports("30000-32767").ok(), Some(30000..=32767));
+        assert_eq!(parse_port_range("30000-32767").ok(), Some(30000..=32767));
         for bad in ["", "30000", "2-1", "0-5", "1-70000", "a-b"] {
-            assert!(ports(bad).is_err(), "{bad}");
+            assert!(parse_port_range(bad).is_err(), "{bad}");
         }
     }
 }

@@ -122,7 +122,7 @@ pub struct ApiserverSettings {
     pub encryption: encryption::EncryptionFlags,
 }
 
-fn up_to_a_day(text: &str) -> Result<Duration> {
+fn parse_request_timeout(text: &str) -> Result<Duration> {
     let timeout = parse_setting(text).map_err(anyhow::Error::msg)?;
     ensure!(
         !timeout.is_zero() && timeout <= Duration::from_hours(24),
@@ -131,7 +131,7 @@ fn up_to_a_day(text: &str) -> Result<Duration> {
     Ok(timeout)
 }
 
-fn plugin(name: &str) -> Result<String> {
+fn parse_plugin_name(name: &str) -> Result<String> {
     let implemented = [&ADMISSION_PLUGINS[..], &OPTIONAL_PLUGINS].concat();
     ensure!(
         implemented.contains(&name),
@@ -141,7 +141,7 @@ fn plugin(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-fn privileged(text: &str) -> Result<String> {
+fn parse_allow_privileged(text: &str) -> Result<String> {
     ensure!(
         text == "true",
         "use Pod Security admission to forbid privileged containers [possible values: true]"

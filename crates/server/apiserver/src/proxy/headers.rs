@@ -55,7 +55,7 @@ fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
     }
 }
 
-pub fn of_request(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
+pub fn forward_request_headers(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
     let protocol = upgrade::requested(&headers).cloned();
     drop_hop_by_hop(&mut headers);
     let identity = |name: &HeaderName| IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix));
@@ -68,9 +68,9 @@ pub fn of_request(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) ->
     if let Some(client) = client {
         let before = headers.get_all(FORWARDED_FOR).into_iter().filter_map(|line| line.to_str().ok());
         let all: Vec<String> = before.map(str::to_owned).chain([client.to_string()]).collect();
-        put(&mut headers, FORWARDED_FOR, &all.join(", "));
+        set_or_remove(&mut headers, FORWARDED_FOR, &all.join(", "));
     }
-    put(&mut headers, FORWARDED_URI, path);
+    set_or_remove(&mut headers, FORWARDED_URI, path);
     put_upgrade(&mut headers, protocol);
     headers
 }
@@ -86,7 +86,7 @@ fn join_cookies(headers: &mut HeaderMap) {
 }
 
 /// Sets a header, or takes it out if it cannot have that value.
-fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+fn set_or_remove(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     match HeaderValue::from_str(value) {
         Ok(value) => {
             headers.insert(name, value);
@@ -106,13 +106,13 @@ fn drop_token(headers: &mut HeaderMap) {
         let others = others.join(", ");
         headers.remove(SEC_WEBSOCKET_PROTOCOL);
         if !others.is_empty() {
-            put(headers, SEC_WEBSOCKET_PROTOCOL, &others);
+            set_or_remove(headers, SEC_WEBSOCKET_PROTOCOL, &others);
         }
     }
 }
 
 /// The headers of a response, as they are forwarded.
-pub fn of_response(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
+pub fn forward_response_headers(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
     let protocol = headers.get(UPGRADE).cloned().filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
     drop_hop_by_hop(&mut headers);
     for name in CORS {
@@ -139,7 +139,7 @@ impl Redirects<'_> {
             return;
         };
         if let Some(location) = self.location(location) {
-            put(headers, LOCATION, &location);
+            set_or_remove(headers, LOCATION, &location);
         }
     }
 
@@ -210,7 +210,7 @@ mod tests {
             ("content-length", "7"),
             ("transfer-encoding", "chunked"),
         ]);
-        let passed = of_request(sent, "192.0.2.7".parse().ok(), "/api/v1/x/proxy/y");
+        let passed = forward_request_headers(sent, "192.0.2.7".parse().ok(), "/api/v1/x/proxy/y");
         let wanted = [
             "accept: text/html",
             "cookie: a=b; c=d",
@@ -220,7 +220,7 @@ mod tests {
         ];
         assert_eq!(text(&passed), wanted, "no upgrade either, since the connection does not say so");
         let sent = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
-        let passed = text(&of_request(sent, None, "/"));
+        let passed = text(&forward_request_headers(sent, None, "/"));
         assert_eq!(passed, ["connection: Upgrade", "upgrade: websocket", "x-forwarded-uri: /"]);
     }
 
@@ -237,9 +237,9 @@ mod tests {
                 ("transfer-encoding", "chunked"),
             ])
         };
-        let passed = text(&of_response(reply(), StatusCode::OK));
+        let passed = text(&forward_response_headers(reply(), StatusCode::OK));
         assert_eq!(passed, ["set-cookie: a=b", "set-cookie: c=d"]);
-        let passed = text(&of_response(reply(), StatusCode::SWITCHING_PROTOCOLS));
+        let passed = text(&forward_response_headers(reply(), StatusCode::SWITCHING_PROTOCOLS));
         assert_eq!(
             passed,
             ["connection: Upgrade", "set-cookie: a=b", "set-cookie: c=d", "upgrade: websocket"]

@@ -63,7 +63,7 @@ pub async fn rewrite_links(
     let (mut parts, mut body) = response.into_parts();
     let mut received = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| super::unreachable(false, &error))?;
+        let frame = frame.map_err(|error| super::unreachable_error(false, &error))?;
         received.extend_from_slice(&frame.into_data().unwrap_or_default());
         if received.len() > MAX_PAGE_BYTES {
             let start = futures::stream::iter([Ok(Frame::data(received.freeze()))]);
@@ -73,7 +73,7 @@ pub async fn rewrite_links(
     }
     let received = received.freeze();
     let encoding = parts.headers.get(CONTENT_ENCODING).map_or(&b""[..], |value| value.as_bytes());
-    let Some(page) = decode(&received, encoding).and_then(|page| rewrite(&page, links)) else {
+    let Some(page) = decompress(&received, encoding).and_then(|page| rewrite(&page, links)) else {
         return Ok(Response::from_parts(parts, full(received)));
     };
     parts.headers.remove(CONTENT_ENCODING);
@@ -81,7 +81,7 @@ pub async fn rewrite_links(
     Ok(Response::from_parts(parts, full(page)))
 }
 
-fn decode(received: &Bytes, encoding: &[u8]) -> Option<Bytes> {
+fn decompress(received: &Bytes, encoding: &[u8]) -> Option<Bytes> {
     let decoder: Box<dyn Read> = match encoding {
         b"" => return Some(received.clone()),
         b"gzip" => Box::new(MultiGzDecoder::new(&received[..])),

@@ -18,7 +18,7 @@ use crate::call::ResourceCall;
 use crate::registry::Reply;
 use crate::storage::StorageBackend;
 use crate::types::Body;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// The limits on reading a kubelet's error response.
 const MAX_ERROR_BYTES: usize = 10 << 10;
@@ -31,17 +31,19 @@ pub(crate) async fn log(
 ) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
     let pod = match backend.store.get(&call.store_key()).await {
-        Ok(found) => found.map(|item| Arc::new(Cached::new(&call.key(), item.value, item.mod_revision))),
+        Ok(found) => {
+            found.map(|item| Arc::new(CachedObject::new(&call.key(), item.value, item.mod_revision)))
+        }
         // The log itself is current: it comes from the kubelet.
         Err(error) => {
-            kubelets.cache.despite(error, &call.user)?;
+            kubelets.cache.fall_back_to_stale(error, &call.user)?;
             kubelets.cache.resource(&call.stored).and_then(|pods| pods.get(&call.key()))
         }
     };
     let pod = pod.ok_or_else(|| call.not_found())?;
     pod.require_readable(&call.stored)?;
     let pod = pod.value().ok_or_else(|| call.not_found())?;
-    let container = container(call, &pod)?;
+    let container = select_container(call, &pod)?;
     if crate::references::node_name(&pod).is_empty() {
         let empty = http::Response::new(full(Bytes::new()));
         return Ok(Reply::whole(empty).with_code(StatusCode::NO_CONTENT));
@@ -49,9 +51,9 @@ pub(crate) async fn log(
     let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
         "/containerLogs/{}/{}/{}{options}",
-        encode(meta::namespace(&pod)),
-        encode(meta::name(&pod)),
-        encode(&container)
+        percent_encode(meta::namespace(&pod)),
+        percent_encode(meta::name(&pod)),
+        percent_encode(&container)
     );
     let request = Request::get(&path).header(HOST, &kubelet.node).header(ACCEPT, "*/*");
     let request = request.body(full(Bytes::new())).map_err(ApiError::internal)?;
@@ -59,11 +61,11 @@ pub(crate) async fn log(
         let text = format!("Get \"https://{}{path}\": {error}", kubelet.socket());
         ApiError::new(Reason::Unknown, text).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
     })?;
-    pass_on(&kubelet, &call.info.name, response.response).await.map(Reply::whole)
+    forward_response(&kubelet, &call.info.name, response.response).await.map(Reply::whole)
 }
 
 /// Forwards a kubelet's response. Redirects are refused, and errors become a `Status`.
-async fn pass_on(
+async fn forward_response(
     kubelet: &KubeletAddress,
     pod: &str,
     reply: Response<Body>,
@@ -73,7 +75,7 @@ async fn pass_on(
         return Err(kubelet.redirected(parts.status));
     }
     if !parts.status.is_success() {
-        return Err(refusal(pod, parts.status, &explanation(body).await));
+        return Err(kubelet_error(pod, parts.status, &read_error_body(body).await));
     }
     let mut response = Response::new(body);
     let plain = HeaderValue::from_static("text/plain");
@@ -82,7 +84,7 @@ async fn pass_on(
     Ok(response)
 }
 
-fn refusal(pod: &str, code: StatusCode, text: &str) -> ApiError {
+fn kubelet_error(pod: &str, code: StatusCode, text: &str) -> ApiError {
     match code {
         StatusCode::BAD_REQUEST => ApiError::bad_request(text),
         StatusCode::NOT_FOUND => {
@@ -103,7 +105,7 @@ fn refusal(pod: &str, code: StatusCode, text: &str) -> ApiError {
 }
 
 /// The start of an error response, bounded in size and time.
-async fn explanation(mut body: Body) -> String {
+async fn read_error_body(mut body: Body) -> String {
     let mut text = Vec::new();
     let reading = tokio::time::timeout(ERROR_READ_TIMEOUT, async {
         while let Some(Ok(frame)) = body.frame().await {
@@ -161,27 +163,27 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
 }
 
 /// Percent-encodes a path segment or a query value.
-pub fn encode(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 /// A query with its question mark, or nothing.
 pub fn query_of(pairs: &[(&str, String)]) -> String {
     let pairs: Vec<String> =
-        pairs.iter().map(|(field, value)| format!("{field}={}", encode(value))).collect();
+        pairs.iter().map(|(field, value)| format!("{field}={}", percent_encode(value))).collect();
     if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
 }
 
-fn names<'a>(pod: &'a Value, field: &str) -> Vec<&'a str> {
+fn container_names<'a>(pod: &'a Value, field: &str) -> Vec<&'a str> {
     let list = pod.get("spec").and_then(|spec| spec.get(field)).and_then(Value::as_array);
     list.into_iter().flatten().filter_map(|container| container.get("name")?.as_str()).collect()
 }
 
 /// The requested container, or the only one.
-pub fn container(call: &ResourceCall, pod: &Value) -> Result<String, ApiError> {
-    let containers = names(pod, "containers");
-    let init = names(pod, "initContainers");
-    let ephemeral = names(pod, "ephemeralContainers");
+pub fn select_container(call: &ResourceCall, pod: &Value) -> Result<String, ApiError> {
+    let containers = container_names(pod, "containers");
+    let init = container_names(pod, "initContainers");
+    let ephemeral = container_names(pod, "ephemeralContainers");
     let pod_name = meta::name(pod);
     match call.query.get("container").filter(|name| !name.is_empty()) {
         Some(name) => {

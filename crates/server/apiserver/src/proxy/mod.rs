@@ -33,13 +33,13 @@ pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
 pub(crate) use self::log::log;
 use self::target::Target;
 use crate::admission_chain::AdmissionChain;
-use crate::body::{full, held};
+use crate::body::{full, with_guard};
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::egress::service::{ServicePort, Trust};
 use crate::egress::{Egress, ServiceError};
 use crate::exchange::{ExchangeError, Exchanged, exchange, secure};
 use crate::lifecycle::Lifecycle;
-use crate::response::encode::warn;
+use crate::response::encode::add_warnings;
 use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
 use crate::watch::Cache;
 
@@ -64,7 +64,7 @@ pub(crate) struct ProxyRequest {
     pub permit: Permit,
 }
 
-pub(crate) async fn pass(proxy: &Proxy, proxied: ProxyRequest) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn forward(proxy: &Proxy, proxied: ProxyRequest) -> Result<Response<Body>, ApiError> {
     let ProxyRequest { call, tail, mut parts, body, permit } = proxied;
     let upgrading = upgrade::requested(&parts.headers).is_some();
     let stream = streams::is_stream(&call.info.subresource);
@@ -72,22 +72,23 @@ pub(crate) async fn pass(proxy: &Proxy, proxied: ProxyRequest) -> Result<Respons
         streams::authorize(&*proxy.gate, &call).await?;
     }
     let warnings = admit(&proxy.admission, &call, &tail).await?;
-    let target::Request { target, path_and_query } = if stream {
-        streams::of(&proxy.cache, &proxy.kubelets, &call).await?
+    let target::BackendRequest { target, path_and_query } = if stream {
+        streams::resolve(&proxy.cache, &proxy.kubelets, &call).await?
     } else {
-        target::of(&proxy.cache, &proxy.kubelets, &call, &tail, parts.uri.query().unwrap_or_default()).await?
+        target::resolve(&proxy.cache, &proxy.kubelets, &call, &tail, parts.uri.query().unwrap_or_default())
+            .await?
     };
     if !upgrading && stream {
         return Err(ApiError::bad_request("Upgrade request required"));
     }
     if !upgrading && tail.is_empty() && matches!(parts.method, Method::GET | Method::HEAD) {
-        return Ok(to_root(&parts));
+        return Ok(redirect_to_slash(&parts));
     }
     let client = upgrading.then(|| take_upgrade(&mut parts, &body)).transpose()?;
-    let host = host(&parts);
+    let host = requested_host(&parts);
     let requested = Streams::of(|name| call.query.flag(name));
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
-    let mut outgoing = request(&parts, host.as_ref(), &target, &path_and_query, body)?;
+    let mut outgoing = backend_request(&parts, host.as_ref(), &target, &path_and_query, body)?;
     if let Some(translation) = &translation {
         translation.request(&mut outgoing);
     }
@@ -98,11 +99,11 @@ pub(crate) async fn pass(proxy: &Proxy, proxied: ProxyRequest) -> Result<Respons
         if let Some(translation) = &translation {
             translation.reply(response.headers_mut())?;
         }
-        let relaying = carry(client, backend, permit, translation);
+        let relaying = relay_upgraded(client, backend, permit, translation);
         proxy.lifecycle.spawn_until_shutdown(relaying);
-        return Ok(reply(response, &warnings, None));
+        return Ok(client_response(response, &warnings, None));
     }
-    refuse(&target, status, upgrading)?;
+    check_backend_status(&target, status, upgrading)?;
     let path = call.info.path.as_str();
     let redirects = headers::Redirects {
         backend: &backend.to_string(),
@@ -112,7 +113,7 @@ pub(crate) async fn pass(proxy: &Proxy, proxied: ProxyRequest) -> Result<Respons
     if !stream && parts.method != Method::HEAD {
         response = html::rewrite_links(response, &redirects).await?;
     }
-    Ok(reply(response, &warnings, Some(redirects)).map(|body| held(body, permit)))
+    Ok(client_response(response, &warnings, Some(redirects)).map(|body| with_guard(body, permit)))
 }
 
 /// Runs admission for the CONNECT operation and returns its warnings.
@@ -135,12 +136,12 @@ async fn admit(chain: &AdmissionChain, call: &ResourceCall, tail: &str) -> Resul
     };
     let mut warnings = Vec::new();
     chain.mutate(&admission, Some(&mut options), &mut warnings).await?;
-    chain.check(&admission, Some(&mut options), &mut warnings).await?;
+    chain.validate(&admission, Some(&mut options), &mut warnings).await?;
     Ok(warnings)
 }
 
 /// Redirects to the path with a trailing slash, so that relative links work.
-fn to_root(parts: &Parts) -> Response<Body> {
+fn redirect_to_slash(parts: &Parts) -> Response<Body> {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let mut response = Response::new(full(Bytes::new()));
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
@@ -151,12 +152,12 @@ fn to_root(parts: &Parts) -> Response<Body> {
 }
 
 /// The host that the client requested.
-fn host(parts: &Parts) -> Option<HeaderValue> {
+fn requested_host(parts: &Parts) -> Option<HeaderValue> {
     let authority = || HeaderValue::from_str(parts.uri.authority()?.as_str()).ok();
     parts.headers.get(HOST).cloned().or_else(authority)
 }
 
-fn request(
+fn backend_request(
     parts: &Parts,
     host: Option<&HeaderValue>,
     target: &Target,
@@ -168,7 +169,8 @@ fn request(
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() =
         path_and_query.parse().map_err(|error| ApiError::bad_request(format!("the path: {error}")))?;
-    *request.headers_mut() = headers::of_request(parts.headers.clone(), client, parts.uri.path());
+    *request.headers_mut() =
+        headers::forward_request_headers(parts.headers.clone(), client, parts.uri.path());
     let backend_host = match target {
         Target::Kubelet(kubelet) => kubelet.node.clone(),
         Target::Pod { to, .. } => to.address().to_string(),
@@ -190,10 +192,10 @@ async fn send(
     let (stream, address, tls) = match target {
         Target::Kubelet(kubelet) => {
             let sent = kubelets.send(kubelet, request).await;
-            return Ok((sent.map_err(|error| unreachable(upgrading, &error))?, kubelet.socket()));
+            return Ok((sent.map_err(|error| unreachable_error(upgrading, &error))?, kubelet.socket()));
         }
         Target::Pod { to, tls } => {
-            let stream = routes.dial(to).await.map_err(|error| unreachable(upgrading, &error))?;
+            let stream = routes.dial(to).await.map_err(|error| unreachable_error(upgrading, &error))?;
             (stream, to.address(), *tls)
         }
         Target::Service { namespace, name, port, tls } => {
@@ -203,15 +205,15 @@ async fn send(
                 .await
                 .map_err(|error| match error {
                     ServiceError::Unresolved(error) => error,
-                    ServiceError::Unreachable(error) => unreachable(upgrading, &error),
+                    ServiceError::Unreachable(error) => unreachable_error(upgrading, &error),
                 })?;
             (stream, address, *tls)
         }
     };
-    let failed = |error: ExchangeError| unreachable(upgrading, &error);
+    let failed = |error: ExchangeError| unreachable_error(upgrading, &error);
     let stream = if tls {
         let config = kubelets.transport.tls_with_pods();
-        let config = config.ok_or_else(|| unreachable(upgrading, &"TLS to pods is not configured"))?;
+        let config = config.ok_or_else(|| unreachable_error(upgrading, &"TLS to pods is not configured"))?;
         secure(stream, config, ServerName::IpAddress(address.ip().into())).await.map_err(failed)?
     } else {
         stream
@@ -219,31 +221,31 @@ async fn send(
     Ok((exchange(stream, request, RESPONSE_TIMEOUT).await.map_err(failed)?, address))
 }
 
-pub(crate) fn unreachable(upgrading: bool, why: &dyn Display) -> ApiError {
+pub(crate) fn unreachable_error(upgrading: bool, why: &dyn Display) -> ApiError {
     if upgrading {
-        return unknown(format!("error dialing backend: {why}"));
+        return unknown_error(format!("error dialing backend: {why}"));
     }
     ApiError::service_unavailable(format!("error trying to reach service: {why}"))
 }
 
-fn unknown(message: String) -> ApiError {
+fn unknown_error(message: String) -> ApiError {
     ApiError::new(Reason::Unknown, message).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
 }
 
 /// Rejects a kubelet's redirect, and a success status in reply to an upgrade.
-fn refuse(target: &Target, status: StatusCode, upgrading: bool) -> Result<(), ApiError> {
+fn check_backend_status(target: &Target, status: StatusCode, upgrading: bool) -> Result<(), ApiError> {
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
     match target {
         Target::Kubelet(kubelet) if redirects => Err(kubelet.redirected(status)),
         _ if upgrading && status.as_u16() < 400 => {
-            Err(unknown(format!("invalid upgrade response: status code {}", status.as_u16())))
+            Err(unknown_error(format!("invalid upgrade response: status code {}", status.as_u16())))
         }
         _ => Ok(()),
     }
 }
 
 /// Prepares a backend's response for the client.
-pub(crate) fn reply(
+pub(crate) fn client_response(
     response: Response<Body>,
     warnings: &[String],
     redirects: Option<headers::Redirects<'_>>,
@@ -251,17 +253,17 @@ pub(crate) fn reply(
     let (mut parts, body) = response.into_parts();
     // The HTTP version of the backend does not concern the client.
     parts.version = Version::default();
-    parts.headers = headers::of_response(parts.headers, parts.status);
+    parts.headers = headers::forward_response_headers(parts.headers, parts.status);
     if let Some(redirects) = redirects {
         redirects.rewrite(&mut parts.headers);
     }
     let mut response = Response::from_parts(parts, body);
-    warn(&mut response, warnings);
+    add_warnings(&mut response, warnings);
     response
 }
 
 /// Relays an upgraded connection until one side closes and the buffered data is sent.
-pub(crate) async fn carry(
+pub(crate) async fn relay_upgraded(
     client: OnUpgrade,
     backend: Stream,
     permit: Permit,

@@ -5,8 +5,8 @@ use api_machinery::status::ApiError;
 use serde_json::{Value, json};
 
 use super::kubelet::KubeletClient;
-use super::log::{container, encode, query_of};
-use super::target::{Request, Target};
+use super::log::{percent_encode, query_of, select_container};
+use super::target::{BackendRequest, Target};
 use crate::authz;
 use crate::call::ResourceCall;
 use crate::types::{Gate, Lookup, RequestInfo};
@@ -51,23 +51,23 @@ pub fn options(call: &ResourceCall, kind: &str) -> Result<Value, ApiError> {
 }
 
 /// The kubelet and URL of a stream.
-pub(super) async fn of(
+pub(super) async fn resolve(
     cache: &Cache,
     kubelets: &KubeletClient,
     call: &ResourceCall,
-) -> Result<Request, ApiError> {
+) -> Result<BackendRequest, ApiError> {
     let name = &call.info.name;
     let pod = cache.get("", "pods", &call.namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
-    let namespace = encode(meta::namespace(&pod));
-    let name = encode(meta::name(&pod));
+    let namespace = percent_encode(meta::namespace(&pod));
+    let name = percent_encode(meta::name(&pod));
     let query = &call.query;
     let mut pairs: Vec<(&str, String)> = Vec::new();
     let path = if call.info.subresource == "portforward" {
         pairs.extend(query.integers("ports")?.iter().map(|port| ("port", port.to_string())));
         format!("/portForward/{namespace}/{name}")
     } else {
-        let container = encode(&container(call, &pod)?);
+        let container = percent_encode(&select_container(call, &pod)?);
         for (field, parameter) in
             [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
         {
@@ -81,5 +81,8 @@ pub(super) async fn of(
         format!("/{}/{namespace}/{name}/{container}", call.info.subresource)
     };
     let kubelet = kubelets.of_pod(&pod).await?;
-    Ok(Request { target: Target::Kubelet(kubelet), path_and_query: format!("{path}{}", query_of(&pairs)) })
+    Ok(BackendRequest {
+        target: Target::Kubelet(kubelet),
+        path_and_query: format!("{path}{}", query_of(&pairs)),
+    })
 }

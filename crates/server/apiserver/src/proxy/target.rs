@@ -12,7 +12,7 @@ use api_machinery::value_ext::ValueExt;
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::call::ResourceCall;
 use crate::egress::Destination;
-use crate::egress::service::addresses;
+use crate::egress::service::pod_addresses;
 use crate::references::node_name;
 use crate::types::Lookup;
 use crate::watch::Cache;
@@ -36,21 +36,21 @@ pub enum Target {
 }
 
 /// A backend and the URL to request from it.
-pub struct Request {
+pub struct BackendRequest {
     pub target: Target,
     pub path_and_query: String,
 }
 
 /// `name`, `name:port` or `scheme:name:port`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Id<'a> {
+struct TargetName<'a> {
     tls: bool,
     name: &'a str,
     port: &'a str,
 }
 
-impl<'a> Id<'a> {
-    fn parse(text: &'a str) -> Option<Id<'a>> {
+impl<'a> TargetName<'a> {
+    fn parse(text: &'a str) -> Option<TargetName<'a>> {
         let parts: Vec<&str> = text.split(':').collect();
         let (scheme, name, port) = match parts.as_slice() {
             [name] => ("", *name, ""),
@@ -59,7 +59,7 @@ impl<'a> Id<'a> {
             _ => return None,
         };
         let known = matches!(scheme, "" | "http" | "https") && !name.is_empty();
-        known.then_some(Id { tls: scheme == "https", name, port })
+        known.then_some(TargetName { tls: scheme == "https", name, port })
     }
 
     /// The port number, defaulting to `default` and then to that of the scheme.
@@ -72,34 +72,39 @@ impl<'a> Id<'a> {
 }
 
 /// Resolves the backend of a request. `tail` is the path after the subresource.
-pub async fn of(
+pub async fn resolve(
     cache: &Cache,
     kubelets: &KubeletClient,
     call: &ResourceCall,
     tail: &str,
     query: &str,
-) -> Result<Request, ApiError> {
+) -> Result<BackendRequest, ApiError> {
     let invalid = |kind: &str| ApiError::bad_request(format!("invalid {kind} request {:?}", call.info.name));
-    let id = |kind: &str| Id::parse(&call.info.name).ok_or_else(|| invalid(kind));
+    let id = |kind: &str| TargetName::parse(&call.info.name).ok_or_else(|| invalid(kind));
     let target = match call.resource.plural.as_ref() {
-        "pods" => pod(cache, call, id("pod")?).await?.ok_or_else(|| invalid("pod"))?,
+        "pods" => resolve_pod(cache, call, id("pod")?).await?.ok_or_else(|| invalid("pod"))?,
         "services" => {
-            let Id { tls, name, port } = id("service")?;
+            let TargetName { tls, name, port } = id("service")?;
             let [namespace, name, port] = [&call.namespace, name, port].map(str::to_owned);
             Target::Service { namespace, name, port, tls }
         }
-        _ => node(kubelets, id("node")?).await?.ok_or_else(|| invalid("node"))?,
+        _ => resolve_node(kubelets, id("node")?).await?.ok_or_else(|| invalid("node"))?,
     };
     let question = if query.is_empty() { "" } else { "?" };
     let slash = if tail.is_empty() { "/" } else { "" };
-    Ok(Request { target, path_and_query: format!("{slash}{tail}{question}{query}") })
+    Ok(BackendRequest { target, path_and_query: format!("{slash}{tail}{question}{query}") })
 }
 
 /// A pod at its own address; the default port is the first that it declares.
-async fn pod(cache: &Cache, call: &ResourceCall, id: Id<'_>) -> Result<Option<Target>, ApiError> {
+async fn resolve_pod(
+    cache: &Cache,
+    call: &ResourceCall,
+    id: TargetName<'_>,
+) -> Result<Option<Target>, ApiError> {
     let pod = cache.get("", "pods", &call.namespace, id.name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", id.name))?;
-    let address = addresses(&pod).next().filter(|address| is_ordinary(*address)).ok_or_else(not_allowed)?;
+    let address =
+        pod_addresses(&pod).next().filter(|address| is_ordinary(*address)).ok_or_else(not_allowed)?;
     let spec = crate::references::spec(&pod);
     let declared =
         spec.array_field("containers").iter().find_map(|container| container.array_field("ports").first());
@@ -113,7 +118,7 @@ async fn pod(cache: &Cache, call: &ResourceCall, id: Id<'_>) -> Result<Option<Ta
 }
 
 /// The kubelet of a node, or another port of the node.
-async fn node(kubelets: &KubeletClient, id: Id<'_>) -> Result<Option<Target>, ApiError> {
+async fn resolve_node(kubelets: &KubeletClient, id: TargetName<'_>) -> Result<Option<Target>, ApiError> {
     let kubelet = kubelets.of_node(id.name).await?;
     let Some(port) = id.number(Some(kubelet.port)) else { return Ok(None) };
     if port == kubelet.port {
@@ -151,10 +156,10 @@ mod tests {
             ("", None),
         ];
         for (text, wanted) in table {
-            let wanted = wanted.map(|(tls, name, port)| Id { tls, name, port });
-            assert_eq!(Id::parse(text), wanted, "{text}");
+            let wanted = wanted.map(|(tls, name, port)| TargetName { tls, name, port });
+            assert_eq!(TargetName::parse(text), wanted, "{text}");
         }
-        let port = |text: &str, otherwise| Id::parse(text).and_then(|id| id.number(otherwise));
+        let port = |text: &str, otherwise| TargetName::parse(text).and_then(|id| id.number(otherwise));
         assert_eq!(port("web", None), Some(80));
         assert_eq!(port("web", Some(8080)), Some(8080));
         assert_eq!(port("https:web:", None), Some(443));

@@ -11,11 +11,11 @@ use api_machinery::structural::FieldValidation;
 use api_machinery::{decode as format, meta};
 use serde_json::Value;
 
-use super::context::{MAX_ATTEMPTS, Registry, current};
+use super::context::{MAX_ATTEMPTS, Registry, read_from_store};
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
-use super::update::{self, Change};
+use super::update::{self, Update};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body, redact};
@@ -31,30 +31,31 @@ pub async fn apply(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse_apply(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let applied = read(call, &lens, body, options.field_validation, warnings)?;
-    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
+    let applied = decode_applied(call, &lens, body, options.field_validation, warnings)?;
+    let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
-        let changed = to_existing(registry, call, &lens, &field_manager, &applied, &options, warnings).await;
+        let changed =
+            apply_to_existing(registry, call, &lens, &field_manager, &applied, &options, warnings).await;
         match changed {
             Err(error)
                 if error.code() == 404
                     && lens == Lens::Main
-                    && current(&registry.backend, call).await?.is_none() => {}
+                    && read_from_store(&registry.backend, call).await?.is_none() => {}
             changed => return changed,
         }
-        match to_new(registry, call, &field_manager, &applied, &options, warnings).await {
+        match apply_to_new(registry, call, &field_manager, &applied, &options, warnings).await {
             // Created concurrently.
             Err(error) if error.reason() == Reason::AlreadyExists => {}
             created => return created,
         }
     }
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     Err(ApiError::stale(group, plural, &call.info.name))
 }
 
-async fn to_existing(
+async fn apply_to_existing(
     registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
@@ -63,7 +64,7 @@ async fn to_existing(
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let change = Change {
+    let change = Update {
         call,
         lens,
         dry_run: options.dry_run,
@@ -71,12 +72,12 @@ async fn to_existing(
         admit: true,
         field_manager,
     };
-    let desired = |old: &Value| wanted(call, field_manager, Some(old), applied, options.forced());
-    let changed = change.run(registry, warnings, &desired).await?;
+    let desired = |old: &Value| merge_applied(call, field_manager, Some(old), applied, options.forced());
+    let changed = change.edit_whole(registry, warnings, &desired).await?;
     update::reply(registry, call, lens, changed.into_object()).await
 }
 
-async fn to_new(
+async fn apply_to_new(
     registry: &Registry,
     call: &ResourceCall,
     field_manager: &FieldManager<'_>,
@@ -84,12 +85,12 @@ async fn to_new(
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let desired = wanted(call, field_manager, None, applied, options.forced())?;
+    let desired = merge_applied(call, field_manager, None, applied, options.forced())?;
     update::create_instead(registry, call, desired, options, warnings).await
 }
 
 /// The object with what is applied to it, and its owners.
-fn wanted(
+fn merge_applied(
     call: &ResourceCall,
     field_manager: &FieldManager<'_>,
     live: Option<&Value>,
@@ -99,12 +100,12 @@ fn wanted(
     let merged = field_manager
         .apply(live, applied, force)
         .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
-    let (object, empty) = decode::applied(&call.stored, merged.object)?;
+    let (object, empty) = decode::check_applied(&call.stored, merged.object)?;
     Ok(DesiredObject { object, empty, managed_fields: Some(merged.tracked) })
 }
 
 /// Reads the applied object. It stays in the version of the request.
-fn read(
+fn decode_applied(
     call: &ResourceCall,
     lens: &Lens,
     body: &Body,
@@ -139,14 +140,14 @@ fn read(
     }
     meta::set_name(&mut applied, &call.info.name);
     if let Lens::Scale(_) = lens {
-        return Ok(lens.applied(&applied, &call.stored));
+        return Ok(lens.to_applied_object(&applied, &call.stored));
     }
     Ok(applied)
 }
 
 /// Checks the applied object's version, kind and name against the path.
 fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), ApiError> {
-    let (version, kind) = expected(lens, &call.resource);
+    let (version, kind) = expected_type(lens, &call.resource);
     let sent = meta::api_version(applied);
     let sent_kind = meta::kind(applied);
     if sent != version || sent_kind != kind {
@@ -156,12 +157,12 @@ fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), 
     let name = meta::name(applied);
     let requested = &call.info.name;
     if !name.is_empty() && name != requested {
-        return Err(update::other_name(name, requested));
+        return Err(update::name_mismatch_error(name, requested));
     }
     Ok(())
 }
 
-fn expected<'a>(lens: &Lens, resource: &'a Resource) -> (String, Cow<'a, str>) {
+fn expected_type<'a>(lens: &Lens, resource: &'a Resource) -> (String, Cow<'a, str>) {
     match lens {
         Lens::Scale(_) => ("autoscaling/v1".to_owned(), "Scale".into()),
         _ => (resource.api_version(), Cow::Borrowed(&*resource.kind)),

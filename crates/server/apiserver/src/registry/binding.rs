@@ -17,15 +17,15 @@ use super::context::{MAX_ATTEMPTS, Registry};
 use super::create::complete_subresource_body;
 use super::owner_references::{self, Stage};
 use super::reply::Reply;
-use super::states::States;
+use super::states::StateReader;
 use crate::admission::topology_labels;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::decode::{self, Body};
 use crate::storage::{self, Committed};
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
-/// The pod fields that [`assign`] reads.
+/// The pod fields that [`assign_node`] reads.
 const BINDING_FIELDS: [&str; 8] = [
     "/metadata/annotations",
     "/metadata/deletionTimestamp",
@@ -69,27 +69,27 @@ pub async fn bind(
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut binding), warnings).await?;
     validate(&binding, &name)?;
-    registry.admission.check(&admission, Some(&mut binding), warnings).await?;
-    let mut pod_call = call.about(&call.namespace, &name);
+    registry.admission.validate(&admission, Some(&mut binding), warnings).await?;
+    let mut pod_call = call.for_object(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.
     pod_call.stored =
         registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
     pod_call.resource = pod_call.stored.clone();
-    store(registry, &pod_call, &binding, options.dry_run).await?;
+    commit_binding(registry, &pod_call, &binding, options.dry_run).await?;
     Ok(Reply::created())
 }
 
 /// Writes a binding into its pod, retrying on conflicts.
-async fn store(
+async fn commit_binding(
     registry: &Registry,
     pod_call: &ResourceCall,
     binding: &Value,
     dry_run: bool,
 ) -> Result<(), ApiError> {
-    let mut states = States::new(registry, pod_call, !dry_run);
+    let mut states = StateReader::new(registry, pod_call, !dry_run);
     for _ in 0..MAX_ATTEMPTS {
         let stored = states.read().await?;
-        let bytes = match bound(&stored, binding, registry.clock.now()) {
+        let bytes = match encode_bound_pod(&stored, binding, registry.clock.now()) {
             Ok(_) if dry_run => return Ok(()),
             Ok(bytes) => bytes,
             Err(error) => {
@@ -101,7 +101,7 @@ async fn store(
             }
         };
         registry.sections.carry_over(&pod_call.stored, &stored.bytes(), &bytes);
-        let txn = storage::replacement(&pod_call.store_key(), stored.revision, bytes.clone());
+        let txn = storage::replace_txn(&pod_call.store_key(), stored.revision, bytes.clone());
         if let Committed::Done(revision) = registry.backend.commit(txn).await? {
             changes::record(registry, pod_call, &pod_call.store_key(), revision, Some(&stored), Some(&bytes));
             return Ok(());
@@ -111,10 +111,10 @@ async fn store(
 }
 
 /// The stored bytes of the pod after the binding.
-fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiError> {
+fn encode_bound_pod(stored: &CachedObject, binding: &Value, now: Timestamp) -> Result<Bytes, ApiError> {
     let mut old = partial::read(&stored.bytes(), &BINDING_FIELDS).map_err(ApiError::internal)?;
     meta::set_resource_version(&mut old, stored.revision);
-    let mut new = assign(old.clone(), binding, now)?;
+    let mut new = assign_node(old.clone(), binding, now)?;
     let mut errors = Errors::new();
     meta::validate_meta_update(&new, &old, &mut errors);
     if !errors.is_empty() {
@@ -124,7 +124,7 @@ fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiE
     partial::write(&stored.bytes(), &new).map_err(ApiError::internal)
 }
 
-fn target(binding: &Value) -> &str {
+fn target_node(binding: &Value) -> &str {
     binding.str_at("/target/name")
 }
 
@@ -135,13 +135,13 @@ fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
     if !matches!(kind, "" | "Node") {
         errors.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
     }
-    if target(binding).is_empty() {
+    if target_node(binding).is_empty() {
         errors.required(&path.child("name"), "");
     }
     if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid("", "Binding", name, errors)) }
 }
 
-fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiError> {
+fn assign_node(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&pod).to_owned();
     let conflict = |why: String| Err(ApiError::conflict("", "pods/binding", &name, why));
     for (field, expected, found) in [
@@ -167,11 +167,11 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
     {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
-    pod["spec"]["nodeName"] = target(binding).into();
+    pod["spec"]["nodeName"] = target_node(binding).into();
     for (key, create_options) in meta::annotations(binding).into_iter().flatten() {
         meta::set_annotation(&mut pod, key, create_options.str_or_empty());
     }
-    topology_labels::hand_on(binding, &mut pod);
+    topology_labels::copy_to_pod(binding, &mut pod);
     set_scheduled(&mut pod, now);
     Ok(pod)
 }
@@ -208,17 +208,17 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {}});
         let binding = json!({"metadata": {"name": "p", "annotations": {"a": "b"}}, "target": {"kind": "Node", "name": "n"}});
         let now = Timestamp::UNIX_EPOCH;
-        let bound = assign(pod.clone(), &binding, now).expect("free");
+        let bound = assign_node(pod.clone(), &binding, now).expect("free");
         assert_eq!(bound["spec"]["nodeName"], "n");
         assert_eq!(bound["metadata"]["annotations"]["a"], "b");
         assert_eq!(bound["status"]["conditions"][0]["status"], "True");
-        let error = assign(bound, &binding, now).expect_err("bound");
+        let error = assign_node(bound, &binding, now).expect_err("bound");
         assert_eq!(
             error.message(),
             "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"n\""
         );
         let other = json!({"metadata": {"name": "p", "uid": "v"}, "target": {"name": "n"}});
-        assert_eq!(assign(pod, &other, now).expect_err("another pod").code(), 409);
+        assert_eq!(assign_node(pod, &other, now).expect_err("another pod").code(), 409);
     }
 
     #[test]
@@ -228,15 +228,15 @@ mod tests {
             "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Pending", "conditions": [{"type": "Other"}]},
         });
         let bind = |pod: &Value, binding: &Value| {
-            bound(
-                &Cached::new("n/p", storage::encode(pod).expect("a pod"), 7),
+            encode_bound_pod(
+                &CachedObject::new("n/p", storage::encode(pod).expect("a pod"), 7),
                 binding,
                 Timestamp::UNIX_EPOCH,
             )
         };
         let binding = json!({"metadata": {"labels": {"c": "d"}}, "target": {"name": "n"}});
         let stored: Value = serde_json::from_slice(&bind(&pod, &binding).expect("bound")).expect("JSON");
-        assert_eq!(stored, assign(pod.clone(), &binding, Timestamp::UNIX_EPOCH).expect("bound"));
+        assert_eq!(stored, assign_node(pod.clone(), &binding, Timestamp::UNIX_EPOCH).expect("bound"));
         for (metadata, code) in
             [(json!({"labels": {"no key": ""}}), 422), (json!({"resourceVersion": "6"}), 409)]
         {

@@ -12,12 +12,12 @@ use serde_json::Value;
 
 use super::context::Registry;
 use super::reply::Reply;
-use crate::authz::node::NODES;
+use crate::authz::node::NODES_GROUP;
 use crate::call::ResourceCall;
 use crate::history::{HistoryQuery, HistoryScope, ObjectChange};
 use crate::limits;
 use crate::types::{Decision, Lookup, RequestInfo};
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// Resources that change all the time by design.
 const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
@@ -60,7 +60,7 @@ pub fn record(
     call: &ResourceCall,
     key: &str,
     revision: u64,
-    before: Option<&Cached>,
+    before: Option<&CachedObject>,
     after: Option<&Bytes>,
 ) {
     let Some(history) = registry.history.as_ref().filter(|_| is_recorded(registry, call)) else { return };
@@ -79,14 +79,14 @@ pub fn record(
 
 /// Serves the history of an object, or the deletions in a collection.
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     let history =
         registry.history.as_ref().ok_or_else(|| ApiError::bad_request("this server keeps no history"))?;
     if is_one_of(&NEVER_RECORDED, call) {
         return Err(ApiError::bad_request(format!("no history is kept of {plural}")));
     }
     // A node may read a Secret for the sake of its present pods only.
-    if call.user.in_group(NODES) {
+    if call.user.in_group(NODES_GROUP) {
         return Err(ApiError::forbidden(group, plural, &call.info.name, "nodes may not read the history"));
     }
     let below_revision = match call.query.get("continue").filter(|token| !token.is_empty()) {

@@ -19,7 +19,7 @@ use crate::history::History;
 use crate::memory::MemoryBudgets;
 use crate::storage::{StorageBackend, store_error};
 use crate::types::Gate;
-use crate::watch::{Cache, Cached};
+use crate::watch::{Cache, CachedObject};
 
 /// Attempts for a write that keeps conflicting with others.
 pub const MAX_ATTEMPTS: usize = 16;
@@ -57,7 +57,7 @@ impl Default for QuotaLocks {
 }
 
 impl QuotaLocks {
-    pub(super) async fn take(&self, namespace: &str) -> MutexGuard<'_, ()> {
+    pub(super) async fn lock(&self, namespace: &str) -> MutexGuard<'_, ()> {
         let hash =
             namespace.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         self.0[hash % QUOTA_LOCK_STRIPES].lock().await
@@ -65,12 +65,15 @@ impl QuotaLocks {
 }
 
 /// The newest state in the store. Fails if it is unreadable.
-pub async fn current(backend: &StorageBackend, call: &ResourceCall) -> Result<Option<Cached>, ApiError> {
+pub async fn read_from_store(
+    backend: &StorageBackend,
+    call: &ResourceCall,
+) -> Result<Option<CachedObject>, ApiError> {
     let key = call.key();
     let _span = crate::telemetry::span("Store get");
     let found = backend.store.get(&call.store_key()).await.map_err(store_error)?;
     let Some(item) = found else { return Ok(None) };
-    let object = Cached::new(&key, item.value, item.mod_revision);
+    let object = CachedObject::new(&key, item.value, item.mod_revision);
     object.require_readable(&call.stored)?;
     Ok(Some(object))
 }
@@ -80,7 +83,7 @@ pub const SERVER_FIELD_MANAGER: &str = "kube-apiserver";
 
 /// A request for the server's own status update of another object in the same namespace. Like a patch, it has no
 /// precondition.
-pub fn status_of(
+pub fn status_call(
     cache: &Cache,
     call: &ResourceCall,
     group: &str,
@@ -88,7 +91,7 @@ pub fn status_of(
     plural: &str,
     name: &str,
 ) -> Result<ResourceCall, ApiError> {
-    let mut target = call.about(&call.namespace, name);
+    let mut target = call.for_object(&call.namespace, name);
     target.stored = cache.catalog().find(group, version, plural).ok_or_else(ApiError::no_such_path)?.clone();
     target.resource = target.stored.clone();
     target.info_mut().verb = "patch".to_owned();
@@ -97,6 +100,6 @@ pub fn status_of(
 }
 
 /// Whether an object specifies a `resourceVersion`; 0 counts as none.
-pub fn names_revision(object: &Value) -> bool {
+pub fn has_resource_version(object: &Value) -> bool {
     !matches!(meta::resource_version(object), "" | "0")
 }

@@ -11,7 +11,7 @@ use api_machinery::{meta, normalize};
 use http::StatusCode;
 use serde_json::Value;
 
-use super::context::{MAX_ATTEMPTS, Registry, names_revision};
+use super::context::{MAX_ATTEMPTS, Registry, has_resource_version};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::replicas::{CreateRequest, PreparedObject};
@@ -22,7 +22,7 @@ use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
 use crate::memory::Reservation;
 use crate::storage::{self, Committed};
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 use crate::webhooks::type_check;
 use crate::{allocation, storage_keys, telemetry};
 
@@ -61,7 +61,7 @@ pub async fn create(
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let field_manager = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let field_manager = FieldManager::new(registry, call, &Lens::Main, &options.manager);
     let (manager, second) = field_manager.name_and_second();
     let request = CreateRequest {
         resource: &call.resource,
@@ -73,7 +73,7 @@ pub async fn create(
         body: &body.bytes,
     };
     // The audit record is filled in while the body is decoded.
-    let is_shareable = !telemetry::wants(audit::Level::Metadata);
+    let is_shareable = !telemetry::audits_at(audit::Level::Metadata);
     let recent = if is_shareable { registry.creates.get(request) } else { None };
     let (prepared, _defaults) = match recent {
         Some(prepared) => (prepared, Reservation::default()),
@@ -101,9 +101,9 @@ pub async fn create_object(
     desired: DesiredObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Cached, ApiError> {
+) -> Result<CachedObject, ApiError> {
     let _defaults = intake::reserve_defaults(registry, call, &desired.object).await?;
-    let field_manager = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let field_manager = FieldManager::new(registry, call, &Lens::Main, &options.manager);
     let prepared = Arc::new(prepare_object(call, &field_manager, desired, warnings)?);
     create_prepared(registry, call, prepared, options, warnings).await
 }
@@ -116,14 +116,14 @@ fn prepare_object(
     warnings: &mut Vec<String>,
 ) -> Result<PreparedObject, ApiError> {
     let DesiredObject { mut object, empty, managed_fields } = desired;
-    let has_revision = names_revision(&object);
+    let has_revision = has_resource_version(&object);
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     let had_labels = meta::labels(&object).is_some();
     wipe_and_default(call, &mut object)?;
     let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
     // No field manager owns what the kind's strategy or admission sets.
     let managed_fields = managed_fields.unwrap_or_else(|| field_manager.track(None, &object));
-    prepare(call, &mut object);
+    prepare_for_create(call, &mut object);
     Ok(PreparedObject { object, empty, managed_fields, default_labels, has_revision })
 }
 
@@ -134,9 +134,9 @@ async fn create_prepared(
     mut prepared: Arc<PreparedObject>,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Cached, ApiError> {
-    let (group, plural) = call.names();
-    if registry.cache.catalog().custom(group, plural).is_some_and(|custom| custom.terminating) {
+) -> Result<CachedObject, ApiError> {
+    let (group, plural) = call.group_and_plural();
+    if registry.cache.catalog().crd(group, plural).is_some_and(|custom| custom.terminating) {
         let message = "create not allowed while custom resource definition is terminating";
         return Err(ApiError::new(Reason::MethodNotAllowed, message));
     }
@@ -154,21 +154,21 @@ async fn create_prepared(
         if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
             // A patch is applied to JSON, which omits them.
             empty = EmptyFields::default();
-            has_revision |= names_revision(&object);
+            has_revision |= has_resource_version(&object);
             warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
             wipe_and_default(call, &mut object)?;
-            prepare(call, &mut object);
+            prepare_for_create(call, &mut object);
         }
         // Upstream defaults labels to the very map of the pod template, so they get what the strategy adds to it.
         if default_labels.is_some() && meta::labels(&object) == default_labels.as_ref() {
             meta::metadata_mut(&mut object).remove("labels");
         }
         let is_generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
-        identify(registry, &mut object);
+        assign_identity(registry, &mut object);
         // The initial state depends on what admission set (a pod's QoS class on its limits) and on the UID (a Job's
         // selector).
         (call.stored.rules.prepare_create)(&mut object);
-        decode::default(&call.stored, &mut object);
+        decode::apply_defaults(&call.stored, &mut object);
         warnings.extend((call.stored.rules.derive.on_create)(&mut object));
         empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
         let name = meta::name(&object).to_owned();
@@ -205,17 +205,17 @@ pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), A
 }
 
 /// Resets what clients may not set, before admission and again after webhooks have changed the object.
-fn prepare(call: &ResourceCall, object: &mut Value) {
+fn prepare_for_create(call: &ResourceCall, object: &mut Value) {
     meta::metadata_mut(object).remove("managedFields");
     if call.stored.has_generation {
         meta::set_generation(object, 1);
     }
     (call.stored.rules.prepare_create)(object);
-    decode::default(&call.stored, object);
+    decode::apply_defaults(&call.stored, object);
 }
 
 /// Sets the generated name, the UID and the creation timestamp.
-fn identify(registry: &Registry, object: &mut Value) {
+fn assign_identity(registry: &Registry, object: &mut Value) {
     let prefix = meta::generate_name(object);
     if meta::name(object).is_empty() && !prefix.is_empty() {
         let prefix = &prefix[..prefix.floor_char_boundary(MAX_GENERATED_PREFIX)];
@@ -271,11 +271,11 @@ async fn is_taken(
     let Some(item) = registry.backend.store.get(store_key).await.map_err(storage::store_error)? else {
         return Ok(false);
     };
-    let existing = Cached::new(name, item.value, item.mod_revision);
+    let existing = CachedObject::new(name, item.value, item.mod_revision);
     if !existing.value().is_some_and(|value| meta::is_deleting(&value)) {
         return Ok(true);
     }
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     let taken = ApiError::already_exists(group, plural, name);
     let error = ApiError::new(taken.reason(), format!("object is being deleted: {taken}"));
     Err(error.with_details(taken.details().cloned().unwrap_or_default()))
@@ -300,30 +300,32 @@ async fn create_named(
     managed_fields: &Tracked,
     has_revision: bool,
     warnings: &mut Vec<String>,
-) -> Result<Option<Cached>, ApiError> {
+) -> Result<Option<CachedObject>, ApiError> {
     let call = admission.call;
-    allocation::settle(&registry.allocator, call, None, &mut object)?;
-    validate::created(registry, admission, &object, empty).await?;
+    allocation::set_ip_families(&registry.allocator, call, None, &mut object)?;
+    validate::validate_create(registry, admission, &object, empty).await?;
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut object, None);
-    storable::complete(call, &mut object, None)?;
+    storable::complete_and_check(call, &mut object, None)?;
     let has_warnings = add_kind_warnings(&call.stored, &object, warnings);
     let name = meta::name(&object).to_owned();
     // Kept so that allocations can be redone after a conflict.
-    let before_allocation = allocation::holds(&call.stored).then(|| object.clone());
+    let before_allocation = allocation::applies_to(&call.stored).then(|| object.clone());
     let key = storage_keys::key(&call.namespace, &name);
     let store_key = call.prefix() + &key;
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
         let allocations = allocation::plan(&registry.allocator, admission, &mut object).await?;
-        registry.admission.check(admission, Some(&mut object), warnings).await?;
+        registry.admission.validate(admission, Some(&mut object), warnings).await?;
         // Quota comes last, as upstream, so that it counts only what all other admission has accepted.
         let charge = quota::charge(registry, call, admission, &object).await?;
         if has_revision && !admission.dry_run {
             return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
         }
-        let bytes =
-            storage::encode_with(&*registry.converter.storable(call, &object).await?, managed_fields)?;
+        let bytes = storage::encode_with(
+            &*registry.converter.to_storage_version(call, &object).await?,
+            managed_fields,
+        )?;
         storable::check_limits(&bytes, &[])?;
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
@@ -335,14 +337,14 @@ async fn create_named(
             return Ok(None);
         }
         if admission.dry_run {
-            return Ok(Some(Cached::new(&key, bytes, 0)));
+            return Ok(Some(CachedObject::new(&key, bytes, 0)));
         }
         registry.sections.add(&call.stored, &bytes, || has_warnings);
-        let txn = storage::creation(&store_key, bytes.clone());
+        let txn = storage::create_txn(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
         if let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? {
             changes::record(registry, call, &store_key, revision, None, Some(&bytes));
-            return Ok(Some(Cached::new(&key, bytes, revision)));
+            return Ok(Some(CachedObject::new(&key, bytes, revision)));
         }
         if is_taken(registry, call, &store_key, &name).await? {
             return Ok(None);
@@ -350,9 +352,11 @@ async fn create_named(
         // An allocation was taken, or the object with this name is gone again.
         object = match &before_allocation {
             Some(before_allocation) => before_allocation.clone(),
-            None => Arc::unwrap_or_clone(registry.converter.value(call, &Cached::new(&key, bytes, 0)).await?),
+            None => Arc::unwrap_or_clone(
+                registry.converter.decode_as_requested(call, &CachedObject::new(&key, bytes, 0)).await?,
+            ),
         };
     }
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     Err(ApiError::server_timeout(group, plural, "create", 1))
 }

@@ -14,16 +14,16 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::context::{MAX_ATTEMPTS, Registry};
-use super::delete_options::{DeleteOptions, Policy};
+use super::delete_options::{DeleteOptions, PropagationPolicy};
 use super::reply::Reply;
-use super::states::States;
+use super::states::StateReader;
 use super::{changes, sections, unreadable};
 use crate::allocation;
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::decode::Body;
 use crate::storage::{self, Committed};
 use crate::types::Operation;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -45,7 +45,7 @@ pub async fn delete(
     if is_removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
             .map_err(ApiError::internal)?;
-        return Ok(Reply::value(success(call, &value)));
+        return Ok(Reply::value(success_status(call, &value)));
     }
     let accepted = !is_removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
@@ -57,8 +57,8 @@ pub fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Opti
     warning.map(str::to_owned)
 }
 
-fn success(call: &ResourceCall, object: &Value) -> Value {
-    let (group, plural) = call.names();
+fn success_status(call: &ResourceCall, object: &Value) -> Value {
+    let (group, plural) = call.group_and_plural();
     let mut details = json!({"name": meta::name(object), "kind": plural, "uid": meta::uid(object)});
     if !group.is_empty() {
         details["group"] = group.into();
@@ -71,7 +71,7 @@ pub struct Deletion {
     /// False if the object is terminating: it waits for finalizers or for its grace period.
     pub is_removed: bool,
     /// Its last state.
-    pub object: Cached,
+    pub object: CachedObject,
 }
 
 /// Deletes an object or starts its deletion.
@@ -82,28 +82,28 @@ pub async fn delete_object(
     warnings: &mut Vec<String>,
 ) -> Result<Deletion, ApiError> {
     let built_in_only = options.admitted || !registry.admission.dynamic.may_match(call, Operation::Delete);
-    let mut states = States::new(registry, call, built_in_only && !options.dry_run);
+    let mut states = StateReader::new(registry, call, built_in_only && !options.dry_run);
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
         let stored = states.read().await?;
-        let attempted = attempt(registry, call, options, &stored, built_in_only, warnings).await;
+        let attempted = try_delete(registry, call, options, &stored, built_in_only, warnings).await;
         let Some(outcome) = attempted.transpose() else { continue };
         let revision = outcome.as_ref().map(|deletion| deletion.object.revision);
         if states.is_final(&stored, revision).await? {
             return outcome;
         }
     }
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     Err(ApiError::stale(group, plural, &call.info.name))
 }
 
 /// Deletes one state of an object; `None` if it has changed meanwhile. Only webhooks and policies need all of it decoded.
-async fn attempt(
+async fn try_delete(
     registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
-    stored: &Cached,
+    stored: &CachedObject,
     built_in_only: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Deletion>, ApiError> {
@@ -115,12 +115,12 @@ async fn attempt(
         Some(reduced) => (Arc::new(reduced), outline),
         None => (stored.value().ok_or_else(|| stored.read_error(&call.stored))?, None),
     };
-    options.check(call, &old)?;
+    options.check_preconditions(call, &old)?;
     // Deletion works on the stored version; admission sees the requested one.
     let converted = if built_in_only {
-        registry.converter.of_call(call, stored, old.clone()).await?
+        registry.converter.convert_decoded(call, stored, old.clone()).await?
     } else {
-        registry.converter.value(call, stored).await?
+        registry.converter.decode_as_requested(call, stored).await?
     };
     let admission = AdmissionAttributes {
         call,
@@ -132,10 +132,12 @@ async fn attempt(
     };
     if !options.admitted {
         registry.admission.mutate(&admission, None, warnings).await?;
-        registry.admission.check(&admission, None, warnings).await?;
+        registry.admission.validate(&admission, None, warnings).await?;
     }
-    let (new, is_removed) = match plan(call, &old, options, registry.clock.now()) {
-        Step::Nothing => return Ok(Some(Deletion { is_removed: false, object: stored.at(stored.revision) })),
+    let (new, is_removed) = match plan_deletion(call, &old, options, registry.clock.now()) {
+        Step::Nothing => {
+            return Ok(Some(Deletion { is_removed: false, object: stored.at_revision(stored.revision) }));
+        }
         Step::Mark(new) => (new, false),
         Step::Remove(last) => (last, true),
     };
@@ -147,13 +149,13 @@ async fn attempt(
         None => storage::encode(&new)?,
     };
     if options.dry_run {
-        return Ok(Some(Deletion { is_removed, object: Cached::new(&key, bytes, stored.revision) }));
+        return Ok(Some(Deletion { is_removed, object: CachedObject::new(&key, bytes, stored.revision) }));
     }
     let (allocations, txn) = if is_removed {
         let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
-        (released, storage::removal(&store_key, stored.revision))
+        (released, storage::delete_txn(&store_key, stored.revision))
     } else {
-        (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
+        (Default::default(), storage::replace_txn(&store_key, stored.revision, bytes.clone()))
     };
     // Free the decoded values before waiting for the disk.
     drop((converted, old, new));
@@ -162,12 +164,12 @@ async fn attempt(
         return Ok(None);
     };
     changes::record(registry, call, &store_key, revision, Some(stored), (!is_removed).then_some(&bytes));
-    Ok(Some(Deletion { is_removed, object: Cached::new(&key, bytes, revision) }))
+    Ok(Some(Deletion { is_removed, object: CachedObject::new(&key, bytes, revision) }))
 }
 
 /// What a deletion does to an object.
 #[derive(Clone, Debug, PartialEq)]
-enum Step {
+enum DeletionStep {
     /// It is already terminating.
     Nothing,
     Mark(Value),
@@ -175,7 +177,7 @@ enum Step {
     Remove(Value),
 }
 
-fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestamp) -> Step {
+fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestamp) -> DeletionStep {
     let rules = &call.stored.rules;
     let mut new = old.clone();
     set_propagation(&mut new, options.policy, rules.propagation);
@@ -193,7 +195,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
                 let shortened_by = SignedDuration::from_secs(old_grace - grace);
                 // The deadline of a huge grace period was capped, so subtracting can overshoot.
                 let deadline = deadline.checked_sub(shortened_by).ok().filter(timestamp::is_in_range);
-                mark(&mut new, deadline.unwrap_or(now), grace);
+                mark_terminating(&mut new, deadline.unwrap_or(now), grace);
             }
             let remaining_grace = if is_shortened { grace } else { old_grace };
             if remaining_grace == 0 && !has_finalizers {
@@ -208,7 +210,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
         None if rules.cleanup.is_some() || has_spec_finalizers(old) => {
             if rules.cleanup.is_some() {
                 new.clone_from(old);
-                clean_up_first(&mut new, rules.cleanup);
+                add_cleanup_finalizer(&mut new, rules.cleanup);
             } else {
                 new["status"]["phase"] = "Terminating".into();
                 // For a namespace, `orphanDependents: false` means foreground deletion.
@@ -222,7 +224,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
         None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => Step::Remove(old.clone()),
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
-            mark(&mut new, deadline, grace);
+            mark_terminating(&mut new, deadline, grace);
             if meta::generation(old) > 0 {
                 meta::set_generation(&mut new, meta::generation(old) + 1);
             }
@@ -232,14 +234,14 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
     }
 }
 
-fn mark(object: &mut Value, deadline: Timestamp, grace: i64) {
+fn mark_terminating(object: &mut Value, deadline: Timestamp, grace: i64) {
     let metadata = meta::metadata_mut(object);
     metadata.insert("deletionTimestamp".to_owned(), rfc3339(deadline).into());
     metadata.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
 }
 
 /// Adds the finalizer under which the object's contents are deleted first.
-fn clean_up_first(object: &mut Value, cleanup: Option<&str>) {
+fn add_cleanup_finalizer(object: &mut Value, cleanup: Option<&str>) {
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
     if let Some(cleanup) = cleanup.filter(|cleanup| !finalizers.iter().any(|known| known == cleanup)) {
         finalizers.push(cleanup.to_owned());
@@ -248,7 +250,7 @@ fn clean_up_first(object: &mut Value, cleanup: Option<&str>) {
 }
 
 /// Sets the garbage collector's finalizer for the propagation policy.
-fn set_propagation(object: &mut Value, requested: Option<Policy>, default: Propagation) {
+fn set_propagation(object: &mut Value, requested: Option<PropagationPolicy>, default: Propagation) {
     if default == Propagation::Unsupported {
         return;
     }
@@ -287,7 +289,7 @@ fn has_spec_finalizers(object: &Value) -> bool {
 }
 
 /// Whether a terminating object can now be removed.
-pub fn is_done(object: &Value) -> bool {
+pub fn is_ready_for_removal(object: &Value) -> bool {
     meta::is_deleting(object)
         && meta::deletion_grace_period_seconds(object).unwrap_or(0) == 0
         && meta::finalizers(object).is_empty()

@@ -14,7 +14,7 @@ use crate::call::ResourceCall;
 use crate::decode::Body;
 use crate::memory::{Reservation, Tenant, estimate};
 use crate::storage;
-use crate::watch::{Cached, Found};
+use crate::watch::{CachedObject, Listing};
 
 /// The memory for an object's key and its abridged form in the response.
 const ITEM_BYTES: usize = 400;
@@ -39,10 +39,10 @@ pub async fn delete_collection(
     let memory = &registry.memory;
     let tenant = Tenant::of(&call.user);
     registry.cache.catch_up().await?;
-    let Found { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
+    let Listing { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
     let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
     warnings.extend(propagation_warning(call, &options));
-    let selected = registry.converter.selected(call, &selection, objects).await?;
+    let selected = registry.converter.filter_converted(call, &selection, objects).await?;
     let keys: Vec<Box<str>> = selected.into_iter().map(|object| object.key.clone()).collect();
     let mut deleted = Vec::new();
     let mut whole_bytes = 0;
@@ -56,7 +56,7 @@ pub async fn delete_collection(
             Reservation::default()
         };
         let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
-        match delete_object(registry, &call.about(namespace, name), &options, warnings).await {
+        match delete_object(registry, &call.for_object(namespace, name), &options, warnings).await {
             Ok(Deletion { object, .. }) => {
                 whole_bytes += object.size();
                 let fits = whole_bytes <= memory.share(32) && claim.grow(object.size());
@@ -83,11 +83,11 @@ pub async fn delete_collection(
 }
 
 /// An object with only what identifies it.
-fn abridge(call: &ResourceCall, object: &Cached) -> Result<Cached, ApiError> {
+fn abridge(call: &ResourceCall, object: &CachedObject) -> Result<CachedObject, ApiError> {
     let mut identity = partial::read(&object.bytes(), &IDENTITY).map_err(ApiError::internal)?;
     if call.custom.is_some() {
         // A conversion webhook could not handle it.
         identity["apiVersion"] = call.resource.api_version().into();
     }
-    Ok(Cached::new(&object.key, storage::encode(&identity)?, object.revision))
+    Ok(CachedObject::new(&object.key, storage::encode(&identity)?, object.revision))
 }

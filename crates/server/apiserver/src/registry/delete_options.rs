@@ -13,7 +13,7 @@ use crate::decode::{self, Body};
 pub struct DeleteOptions {
     pub grace: Option<i64>,
     /// `propagationPolicy`, or what `orphanDependents` means.
-    pub policy: Option<Policy>,
+    pub policy: Option<PropagationPolicy>,
     pub uid: Option<String>,
     pub resource_version: Option<String>,
     pub dry_run: bool,
@@ -26,7 +26,7 @@ pub struct DeleteOptions {
 
 /// `propagationPolicy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
+pub enum PropagationPolicy {
     /// They lose their owner.
     Orphan,
     /// They go after the object.
@@ -39,7 +39,7 @@ impl DeleteOptions {
     /// Reads the options of a request. Those in a body win over the query.
     pub fn parse(call: &ResourceCall, body: &Body) -> Result<DeleteOptions, ApiError> {
         if body.bytes.is_empty() {
-            return DeleteOptions::of(&from_query(call)?);
+            return DeleteOptions::from_value(&from_query(call)?);
         }
         let value = decode::untyped(body)?;
         if !matches!(meta::kind(&value), "" | "DeleteOptions") {
@@ -48,10 +48,10 @@ impl DeleteOptions {
                 meta::kind(&value)
             )));
         }
-        DeleteOptions::of(&value)
+        DeleteOptions::from_value(&value)
     }
 
-    pub fn of(value: &Value) -> Result<DeleteOptions, ApiError> {
+    pub fn from_value(value: &Value) -> Result<DeleteOptions, ApiError> {
         let mut errors = Errors::new();
         let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let grace = value.get("gracePeriodSeconds").filter(|grace| !grace.is_null());
@@ -59,10 +59,10 @@ impl DeleteOptions {
             return Err(ApiError::bad_request("gracePeriodSeconds must be an integer"));
         }
         let orphan = value.get("orphanDependents").and_then(Value::as_bool);
-        let policy = policy(text("/propagationPolicy"), orphan, &mut errors);
+        let policy = parse_propagation_policy(text("/propagationPolicy"), orphan, &mut errors);
         let dry_run_values =
             value.get("dryRun").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        let dry_run = query::dry_run(dry_run_values, &mut errors);
+        let dry_run = query::parse_dry_run(dry_run_values, &mut errors);
         if !errors.is_empty() {
             return Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors));
         }
@@ -78,8 +78,8 @@ impl DeleteOptions {
         })
     }
 
-    pub(super) fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
-        let (group, plural) = call.names();
+    pub(super) fn check_preconditions(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+        let (group, plural) = call.group_and_plural();
         let conflict = |field: &str, expected: &str, found: &str, hint: &str| {
             // Upstream deletes namespaces and CRDs with code of their own.
             let (resource, why) = if call.stored.rules.cleanup.is_some()
@@ -112,7 +112,11 @@ impl DeleteOptions {
     }
 }
 
-fn policy(text: Option<String>, orphan: Option<bool>, errors: &mut Errors) -> Option<Policy> {
+fn parse_propagation_policy(
+    text: Option<String>,
+    orphan: Option<bool>,
+    errors: &mut Errors,
+) -> Option<PropagationPolicy> {
     let path = Path::new("propagationPolicy");
     if text.is_some() && orphan.is_some() {
         errors.invalid(&path, text.clone(), "orphanDependents and deletionPropagation cannot be both set");

@@ -12,13 +12,13 @@ use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::context::{MAX_ATTEMPTS, Registry, SERVER_FIELD_MANAGER, current, status_of};
+use super::context::{MAX_ATTEMPTS, Registry, SERVER_FIELD_MANAGER, read_from_store, status_call};
 use super::create::{DesiredObject, complete_subresource_body};
 use super::delete::delete_object;
 use super::delete_options::DeleteOptions;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
-use super::update::Change;
+use super::update::Update;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -45,12 +45,12 @@ pub async fn evict(
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut eviction), warnings).await?;
-    registry.admission.check(&admission, Some(&mut eviction), warnings).await?;
-    let mut delete_options = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
+    registry.admission.validate(&admission, Some(&mut eviction), warnings).await?;
+    let mut delete_options = DeleteOptions::from_value(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
     delete_options.dry_run |= options.dry_run;
     delete_options.admitted = true;
     for _ in 0..MAX_ATTEMPTS {
-        match attempt(registry, call, &delete_options, warnings).await? {
+        match try_evict(registry, call, &delete_options, warnings).await? {
             EvictionAttempt::Evicted => return Ok(Reply::created()),
             EvictionAttempt::PodChanged => {}
         }
@@ -65,14 +65,14 @@ enum EvictionAttempt {
 }
 
 /// Checks the pod's budget and deletes the pod.
-async fn attempt(
+async fn try_evict(
     registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<EvictionAttempt, ApiError> {
     let mut delete_options = options.clone();
-    let pod = current(&registry.backend, call)
+    let pod = read_from_store(&registry.backend, call)
         .await?
         .and_then(|pod| pod.value())
         .ok_or_else(|| call.not_found())?;
@@ -97,7 +97,7 @@ async fn attempt(
     }
     // Delete the pod that was checked, not a new one of the same name.
     delete_options.uid = delete_options.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
-    let mut target = call.about(&call.namespace, &call.info.name);
+    let mut target = call.for_object(&call.namespace, &call.info.name);
     target.info_mut().subresource.clear();
     let deleted = async {
         if !delete_options.dry_run {
@@ -122,9 +122,9 @@ async fn mark_disrupted(
     call: &ResourceCall,
     options: &DeleteOptions,
 ) -> Result<u64, ApiError> {
-    let target = status_of(&registry.cache, call, "", "v1", "pods", &call.info.name)?;
-    let field_manager = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
-    let change = Change {
+    let target = status_call(&registry.cache, call, "", "v1", "pods", &call.info.name)?;
+    let field_manager = FieldManager::new(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
+    let change = Update {
         call: &target,
         lens: &Lens::Status,
         dry_run: false,
@@ -134,7 +134,7 @@ async fn mark_disrupted(
     };
     let now = registry.clock.now();
     let marked = |pod: &Value| {
-        options.check(&target, pod)?;
+        options.check_preconditions(&target, pod)?;
         // No field manager owns the condition.
         Ok(DesiredObject {
             object: with_disruption_target(pod.clone(), now),
@@ -142,7 +142,7 @@ async fn mark_disrupted(
             managed_fields: Some(field_manager.track(Some(pod), pod)),
         })
     };
-    Ok(change.run(registry, &mut Vec::new(), &marked).await?.into_object().revision)
+    Ok(change.edit_whole(registry, &mut Vec::new(), &marked).await?.into_object().revision)
 }
 
 fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
@@ -184,7 +184,7 @@ async fn budgets_of(
     Ok(budgets)
 }
 
-fn number(budget: &Value, pointer: &str) -> i64 {
+fn integer_at(budget: &Value, pointer: &str) -> i64 {
     budget.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
 }
 
@@ -205,9 +205,9 @@ fn consumes_budget(pod: &Value, budget: &Value) -> bool {
         .into_iter()
         .flatten()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-    let desired_healthy = number(budget, "/status/desiredHealthy");
+    let desired_healthy = integer_at(budget, "/status/desiredHealthy");
     let has_enough_healthy =
-        desired_healthy > 0 && number(budget, "/status/currentHealthy") >= desired_healthy;
+        desired_healthy > 0 && integer_at(budget, "/status/currentHealthy") >= desired_healthy;
     let always_allows =
         budget.pointer("/spec/unhealthyPodEvictionPolicy").is_some_and(|policy| policy == "AlwaysAllow");
     healthy || !(always_allows || has_enough_healthy)
@@ -221,9 +221,9 @@ async fn consume_disruption(
     options: &DeleteOptions,
 ) -> Result<(), ApiError> {
     let target =
-        status_of(&registry.cache, call, "policy", "v1", "poddisruptionbudgets", meta::name(budget))?;
-    let field_manager = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
-    let change = Change {
+        status_call(&registry.cache, call, "policy", "v1", "poddisruptionbudgets", meta::name(budget))?;
+    let field_manager = FieldManager::new(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
+    let change = Update {
         call: &target,
         lens: &Lens::Status,
         dry_run: options.dry_run,
@@ -233,8 +233,8 @@ async fn consume_disruption(
     };
     let pod = call.info.name.as_str();
     let now = registry.clock.now();
-    let decrement = |budget: &Value| taken(budget.clone(), pod, now).map(DesiredObject::from);
-    match change.run(registry, &mut Vec::new(), &decrement).await {
+    let decrement = |budget: &Value| check_and_decrement(budget.clone(), pod, now).map(DesiredObject::from);
+    match change.edit_whole(registry, &mut Vec::new(), &decrement).await {
         Ok(_) => Ok(()),
         // The budget was deleted meanwhile.
         Err(error) if error.code() == 404 => Ok(()),
@@ -243,15 +243,15 @@ async fn consume_disruption(
 }
 
 /// A budget with one disruption less, for this pod; or why it cannot be.
-fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError> {
+fn check_and_decrement(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&budget).to_owned();
-    if number(&budget, "/status/observedGeneration") < meta::generation(&budget) {
-        return Err(refusal(
+    if integer_at(&budget, "/status/observedGeneration") < meta::generation(&budget) {
+        return Err(budget_violation(
             format!("The disruption budget {name} is still being processed by the server."),
             10,
         ));
     }
-    let allowed = number(&budget, "/status/disruptionsAllowed");
+    let allowed = integer_at(&budget, "/status/disruptionsAllowed");
     let forbidden = |why| Err(ApiError::forbidden("policy", "poddisruptionbudget", &name, why));
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
@@ -261,7 +261,7 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {
-        return Err(refusal(exhaustion_cause(&budget), 0));
+        return Err(budget_violation(exhaustion_cause(&budget), 0));
     }
     budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
     if !budget["status"]["disruptedPods"].is_object() {
@@ -269,7 +269,7 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
     }
     budget["status"]["disruptedPods"][pod] = rfc3339(now).into();
     if allowed == 1 {
-        exhausted(&mut budget, now);
+        set_disruption_disallowed(&mut budget, now);
     }
     Ok(budget)
 }
@@ -283,8 +283,8 @@ fn exhaustion_cause(budget: &Value) -> String {
     let denial = denials.next().unwrap_or(&Value::Null);
     let reason = denial.str_field("reason");
     let message = denial.str_field("message");
-    let desired = number(budget, "/status/desiredHealthy");
-    let healthy = number(budget, "/status/currentHealthy");
+    let desired = integer_at(budget, "/status/desiredHealthy");
+    let healthy = integer_at(budget, "/status/currentHealthy");
     let refuses = format!("The disruption budget {name} does not allow evicting pods currently");
     if reason == "SyncFailed" && !message.is_empty() {
         format!("{refuses} because it failed sync: {message}")
@@ -297,7 +297,7 @@ fn exhaustion_cause(budget: &Value) -> String {
     }
 }
 
-fn exhausted(budget: &mut Value, now: Timestamp) {
+fn set_disruption_disallowed(budget: &mut Value, now: Timestamp) {
     let generation = budget["status"]["observedGeneration"].clone();
     let conditions = &mut budget["status"]["conditions"];
     if !conditions.is_array() {
@@ -311,7 +311,7 @@ fn exhausted(budget: &mut Value, now: Timestamp) {
     }));
 }
 
-fn refusal(why: String, retry_after: u32) -> ApiError {
+fn budget_violation(why: String, retry_after: u32) -> ApiError {
     let text = "Cannot evict pod as it would violate the pod's disruption budget.";
     ApiError::too_many_requests(text, retry_after).with_cause(Cause {
         reason: "DisruptionBudget".to_owned(),
@@ -333,17 +333,17 @@ mod tests {
     #[test]
     fn a_disruption_is_spent_once() {
         let now = Timestamp::UNIX_EPOCH;
-        let spent = taken(budget(1), "p", now).expect("one is left");
+        let spent = check_and_decrement(budget(1), "p", now).expect("one is left");
         assert_eq!(spent["status"]["disruptionsAllowed"], 0);
         assert_eq!(spent["status"]["disruptedPods"], json!({"p": "1970-01-01T00:00:00Z"}));
         assert_eq!(spent["status"]["conditions"][0]["reason"], "InsufficientPods");
-        let error = taken(spent, "q", now).expect_err("none is left");
+        let error = check_and_decrement(spent, "q", now).expect_err("none is left");
         assert_eq!(error.code(), 429);
         assert_eq!(error.message(), "Cannot evict pod as it would violate the pod's disruption budget.");
         let mut stale = budget(5);
         stale["metadata"]["generation"] = 3.into();
-        assert_eq!(taken(stale, "p", now).expect_err("not yet looked at").code(), 429);
-        assert_eq!(taken(budget(-1), "p", now).expect_err("nonsense").code(), 403);
+        assert_eq!(check_and_decrement(stale, "p", now).expect_err("not yet looked at").code(), 429);
+        assert_eq!(check_and_decrement(budget(-1), "p", now).expect_err("nonsense").code(), 403);
     }
 
     #[test]

@@ -34,8 +34,8 @@ pub struct FieldManager<'a> {
 
 impl<'a> FieldManager<'a> {
     /// The field manager of a request. `manager` is its `fieldManager` option, or empty.
-    pub fn of(registry: &Registry, call: &'a ResourceCall, lens: &Lens, manager: &str) -> FieldManager<'a> {
-        let manager = if manager.is_empty() { program(call) } else { manager.to_owned() };
+    pub fn new(registry: &Registry, call: &'a ResourceCall, lens: &Lens, manager: &str) -> FieldManager<'a> {
+        let manager = if manager.is_empty() { default_manager(call) } else { manager.to_owned() };
         let stored = &call.stored;
         let part = match lens {
             Lens::Status if stored.rules.status_resets.is_empty() => Part::Status,
@@ -61,7 +61,7 @@ impl<'a> FieldManager<'a> {
         }
     }
 
-    fn write(&self) -> Write<'_> {
+    fn write_context(&self) -> Write<'_> {
         let requested = if self.call.is_view() { &self.call.resource } else { &self.call.stored };
         Write {
             schema: requested.schema.view(),
@@ -85,7 +85,7 @@ impl<'a> FieldManager<'a> {
     }
 
     /// A stored object in the version of the request.
-    fn requested<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
+    fn to_requested_version<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
         if self.call.is_view() {
             Cow::Owned(self.call.to_view(object.clone()))
         } else {
@@ -95,13 +95,13 @@ impl<'a> FieldManager<'a> {
 
     /// The `managedFields` after an update. Both objects are in the stored form.
     pub fn track(&self, live: Option<&Value>, new: &Value) -> Tracked {
-        let live = live.map(|live| self.requested(live));
-        apply::track(live.as_deref(), &self.requested(new), &self.write())
+        let live = live.map(|live| self.to_requested_version(live));
+        apply::track(live.as_deref(), &self.to_requested_version(new), &self.write_context())
     }
 
     /// Like [`FieldManager::track`], on the text of the stored list; `None` if that must be decoded. Not for a view.
     pub fn track_stored(&self, list: &[u8], live: &Value, new: &Value) -> Option<Tracked> {
-        apply::track_stored(list, live, new, &self.write())
+        apply::track_stored(list, live, new, &self.write_context())
     }
 
     /// The manager and the time that `managedFields` get.
@@ -111,23 +111,24 @@ impl<'a> FieldManager<'a> {
 
     /// Applies a configuration in the version of the request. The live object and the result are in the stored form.
     pub fn apply(&self, live: Option<&Value>, applied: &Value, force: bool) -> Result<Applied, ApplyError> {
-        let live = live.map(|live| self.requested(live));
-        let Applied { object, tracked } = apply::apply(live.as_deref(), applied, &self.write(), force)?;
+        let live = live.map(|live| self.to_requested_version(live));
+        let Applied { object, tracked } =
+            apply::apply(live.as_deref(), applied, &self.write_context(), force)?;
         Ok(Applied { object: self.call.to_stored(object), tracked })
     }
 }
 
 /// The default manager: the first part of the user agent, or else the user name.
-fn program(call: &ResourceCall) -> String {
+fn default_manager(call: &ResourceCall) -> String {
     let agent = call.headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
     let name = agent.as_deref().map(|agent| agent.split('/').next().unwrap_or_default()).unwrap_or_default();
     let user = call.user.name.strip_prefix("system:").unwrap_or(&call.user.name);
-    let names = [name, user, UNKNOWN_MANAGER].into_iter().map(shortened);
+    let names = [name, user, UNKNOWN_MANAGER].into_iter().map(sanitize_manager);
     names.into_iter().find(|name| !name.is_empty()).unwrap_or_default()
 }
 
 /// A name without unprintable characters, truncated to the limit.
-fn shortened(name: &str) -> String {
+fn sanitize_manager(name: &str) -> String {
     let mut short = String::new();
     for character in name.chars().filter(|character| is_printable(*character)) {
         if short.len() + character.len_utf8() > MAX_MANAGER_BYTES {
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn names_are_printable_and_short() {
-        assert_eq!(shortened("kube\u{7}ctl\t"), "kubectl");
-        assert_eq!(shortened(&"é".repeat(100)).len(), MAX_MANAGER_BYTES);
+        assert_eq!(sanitize_manager("kube\u{7}ctl\t"), "kubectl");
+        assert_eq!(sanitize_manager(&"é".repeat(100)).len(), MAX_MANAGER_BYTES);
     }
 }

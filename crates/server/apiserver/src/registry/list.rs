@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 
 use super::context::Registry;
 use super::reply::{Page, Reply};
-use crate::authz::node::NODES;
+use crate::authz::node::NODES_GROUP;
 use crate::call::ResourceCall;
-use crate::call::query::{ListOptions, Match};
+use crate::call::query::{ListOptions, ResourceVersionMatch};
 use crate::limits;
 use crate::memory::Tenant;
 use crate::storage::store_error;
-use crate::watch::{Cached, Freshness, ResourceCache, Selection, Start, WatchPlan, batch_length};
+use crate::watch::{CachedObject, Freshness, ResourceCache, Selection, Start, WatchPlan, batch_length};
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;
@@ -91,14 +91,14 @@ impl ContinueToken {
     }
 }
 
-fn cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>, ApiError> {
+fn resource_cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>, ApiError> {
     registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)
 }
 
 pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let options = ListOptions::for_list(&call.query)?;
     let selection = call.selection()?;
-    let mut list = List { registry, call, selection, limit: options.limit };
+    let mut list = Lister { registry, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
     let mut page = if let Some(token) = &options.continue_token {
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
@@ -110,7 +110,7 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
                 list.read_store(revision, None).await?
             }
             (Some(revision), _) => {
-                registry.cache.reach(revision).await?;
+                registry.cache.wait_for_revision(revision).await?;
                 list.read_cache().await?
             }
             (None, _) => {
@@ -121,10 +121,10 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
             }
         }
     };
-    if options.limit.is_some() && limits::is_system(&call.user) && !call.user.in_group(NODES) {
-        page = list.shortened(page);
+    if options.limit.is_some() && limits::is_system(&call.user) && !call.user.in_group(NODES_GROUP) {
+        page = list.limit_page_bytes(page);
     }
-    page.objects = registry.converter.selected(call, &list.selection, page.objects).await?;
+    page.objects = registry.converter.filter_converted(call, &list.selection, page.objects).await?;
     if !call.accepts_placeholders() {
         for object in &page.objects {
             object.require_readable(&call.stored)?;
@@ -133,14 +133,14 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     Ok(Reply::list(page).with_warnings(freshness.warnings()))
 }
 
-struct List<'a> {
+struct Lister<'a> {
     registry: &'a Registry,
     call: &'a ResourceCall,
     selection: Selection,
     limit: Option<usize>,
 }
 
-impl List<'_> {
+impl Lister<'_> {
     fn prefix(&self) -> String {
         format!("{}{}", self.call.prefix(), self.selection.key_prefix())
     }
@@ -159,7 +159,7 @@ impl List<'_> {
                 "invalid continue token: continue key is not valid: its revision is in the future",
             )
         };
-        self.registry.cache.reach(revision).await.map_err(future_revision_error)?;
+        self.registry.cache.wait_for_revision(revision).await.map_err(future_revision_error)?;
         match self.read_store(revision, Some(&token.start)).await {
             Err(error) if error.reason() == Reason::Expired => {
                 let newest = ContinueToken { revision: None, ..token };
@@ -172,14 +172,15 @@ impl List<'_> {
     async fn read_cache(&self) -> Result<Page, ApiError> {
         let caches = &self.registry.cache;
         let limit = self.limit.unwrap_or(usize::MAX);
-        let found = caches.snapshot(&*cache(self.registry, self.call)?, &self.selection, limit).await?;
+        let found =
+            caches.snapshot(&*resource_cache(self.registry, self.call)?, &self.selection, limit).await?;
         Ok(match found.remaining {
             0 => Page::whole(found.objects, found.revision),
             remaining => self.page(found.objects, found.revision, remaining as u64),
         })
     }
 
-    fn page(&self, objects: Vec<Arc<Cached>>, revision: u64, remaining: u64) -> Page {
+    fn page(&self, objects: Vec<Arc<CachedObject>>, revision: u64, remaining: u64) -> Page {
         let token =
             objects.last().map(|last| ContinueToken::new(&self.prefix(), revision, &last.key).encode());
         // With a selector the remainder is unknown.
@@ -188,7 +189,7 @@ impl List<'_> {
     }
 
     /// Ends a page of large objects early.
-    fn shortened(&self, mut page: Page) -> Page {
+    fn limit_page_bytes(&self, mut page: Page) -> Page {
         let sizes = page.objects.iter().map(|object| object.size());
         let count = batch_length(sizes, MAX_COMPONENT_PAGE_BYTES);
         if count == page.objects.len() {
@@ -200,15 +201,21 @@ impl List<'_> {
     }
 
     /// An item of the store: the cache's object if that is the same, or else one that counts as superseded.
-    fn shared(&self, cache: &ResourceCache, key: &str, item: &store::Item) -> Result<Arc<Cached>, ApiError> {
-        let is_same = |cached: &Arc<Cached>| cached.revision == item.mod_revision && !cached.is_unreadable();
+    fn share_or_retire(
+        &self,
+        cache: &ResourceCache,
+        key: &str,
+        item: &store::Item,
+    ) -> Result<Arc<CachedObject>, ApiError> {
+        let is_same =
+            |cached: &Arc<CachedObject>| cached.revision == item.mod_revision && !cached.is_unreadable();
         if let Some(cached) = cache.get(key).filter(is_same) {
             return Ok(cached);
         }
         let caches = &self.registry.cache;
-        let object = Cached::new(key, item.value.clone(), item.mod_revision);
+        let object = CachedObject::new(key, item.value.clone(), item.mod_revision);
         caches.retention().retire(&object);
-        caches.shed();
+        caches.shed_superseded();
         if caches.retention().is_overflowing() {
             Err(limits::too_many_requests())
         } else {
@@ -217,11 +224,11 @@ impl List<'_> {
     }
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
-        self.registry.cache.reach(revision).await?;
+        self.registry.cache.wait_for_revision(revision).await?;
         let prefix = self.prefix();
         let resource_prefix = self.call.prefix();
         let mut after = after.map(|key| format!("{resource_prefix}{key}"));
-        let cache = cache(self.registry, self.call)?;
+        let cache = resource_cache(self.registry, self.call)?;
         let mean_bytes = cache.mean_bytes().max(1);
         let page_size = (PAGE_BYTES / mean_bytes).clamp(1, PAGE_SIZE);
         let _memory =
@@ -235,8 +242,8 @@ impl List<'_> {
             after = listing.items.last().map(|item| item.key.to_string());
             for item in listing.items {
                 let key = item.key.strip_prefix(&resource_prefix).unwrap_or(&item.key);
-                let object = self.shared(&cache, key, &item)?;
-                if self.selection.matches(self.call.cached(), &object) {
+                let object = self.share_or_retire(&cache, key, &item)?;
+                if self.selection.matches(self.call.cache_resource(), &object) {
                     objects.push(object);
                 }
             }
@@ -259,16 +266,16 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
     let start = match (options.resource_version, send_initial_events) {
         (Some(revision), None) if revision > 0 => Start::After(revision),
         (Some(revision), _) => {
-            caches.reach(revision).await?;
+            caches.wait_for_revision(revision).await?;
             if send_initial_events == Some(false) && revision > 0 {
                 Start::After(revision)
             } else {
-                start(send_initial_events)
+                watch_start(send_initial_events)
             }
         }
         (None, _) => {
             freshness = caches.catch_up_for(&call.user).await?;
-            start(send_initial_events)
+            watch_start(send_initial_events)
         }
     };
     let seconds = match options.timeout_seconds {
@@ -277,7 +284,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
         _ => registry.min_watch_seconds + registry.entropy.below(registry.min_watch_seconds),
     };
     let plan = WatchPlan {
-        cache: cache(registry, call)?,
+        cache: resource_cache(registry, call)?,
         selection,
         start,
         bookmarks: options.bookmarks,
@@ -288,7 +295,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
     Ok(Reply::watch(plan).with_warnings(freshness.warnings()))
 }
 
-fn start(send_initial_events: Option<bool>) -> Start {
+fn watch_start(send_initial_events: Option<bool>) -> Start {
     if send_initial_events == Some(false) { Start::Now } else { Start::Initial }
 }
 

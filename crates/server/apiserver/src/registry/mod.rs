@@ -61,20 +61,20 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
 }
 
 async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Reply, ApiError> {
-    let requested = query::resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
+    let requested = query::parse_resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
     let mut freshness = Freshness::Newest;
     let _span = crate::telemetry::span("Store get");
     let object = match (requested, registry.cache.resource(&call.stored)) {
         // Any state that is not older than the requested one will do, so the cache can serve it.
         (Some(revision), Some(cache)) => {
-            registry.cache.reach(revision).await?;
+            registry.cache.wait_for_revision(revision).await?;
             cache.get(&call.key())
         }
         (_, cache) => {
-            match (registry.cache.newest(&call.stored, &call.key(), &call.store_key()).await, cache) {
+            match (registry.cache.get_consistent(&call.stored, &call.key(), &call.store_key()).await, cache) {
                 (Ok(found), _) => found,
                 (Err(error), Some(cache)) => {
-                    freshness = registry.cache.despite(error, &call.user)?;
+                    freshness = registry.cache.fall_back_to_stale(error, &call.user)?;
                     cache.get(&call.key())
                 }
                 (Err(error), None) => return Err(store_error(error)),
@@ -86,7 +86,7 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
     if lens.is_whole() {
         return Ok(Reply::object(object).with_warnings(freshness.warnings()));
     }
-    let value = registry.converter.value(call, &object).await?;
+    let value = registry.converter.decode_as_requested(call, &object).await?;
     Ok(Reply::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
 }
 
@@ -108,7 +108,7 @@ pub async fn write(
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("binding", "create") => binding::bind(registry, call, body, warnings).await,
         ("eviction", "create") => Box::pin(eviction::evict(registry, call, body, warnings)).await,
-        ("token", "create") => Box::pin(review::token(registry, call, body, warnings)).await,
+        ("token", "create") => Box::pin(review::create_token(registry, call, body, warnings)).await,
         ("", "create") => create::create(registry, call, body, warnings).await,
         ("", "delete") => delete::delete(registry, call, body, warnings).await,
         ("", "deletecollection") => {

@@ -21,7 +21,7 @@ use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
-use super::update::{Change, Edit, reply};
+use super::update::{Edit, Update, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body, redact};
@@ -58,8 +58,8 @@ pub async fn patch(
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let (patch, findings) = Patch::read(call, body)?;
     let parsed = ParsedPatch { patch, findings, validation: options.field_validation };
-    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
-    let change = Change {
+    let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
+    let change = Update {
         call,
         lens: &lens,
         dry_run: options.dry_run,
@@ -67,14 +67,14 @@ pub async fn patch(
         admit: true,
         field_manager: &field_manager,
     };
-    let patching = Patching { call, lens: &lens, parsed, unknown_fields: Mutex::default() };
+    let patching = PatchEdit { call, lens: &lens, parsed, unknown_fields: Mutex::default() };
     let changed = change.edit(registry, warnings, &patching).await;
     warnings.extend(patching.unknown_fields.into_inner().unwrap_or_else(PoisonError::into_inner));
     reply(registry, call, &lens, changed?.into_object()).await
 }
 
 /// A patch as the edit of an update.
-struct Patching<'a> {
+struct PatchEdit<'a> {
     call: &'a ResourceCall,
     lens: &'a Lens,
     parsed: ParsedPatch,
@@ -82,7 +82,7 @@ struct Patching<'a> {
     unknown_fields: Mutex<Vec<String>>,
 }
 
-impl Edit for Patching<'_> {
+impl Edit for PatchEdit<'_> {
     fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline> {
         let mut outline =
             Outline::of(stored, section.filter(|section| !self.parsed.patch.touches(section.path)))?;
@@ -99,9 +99,10 @@ impl Edit for Patching<'_> {
         _: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
         let mut found = Vec::new();
-        let (view, empty) = self.parsed.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
+        let (view, empty) =
+            self.parsed.apply_to_view(self.call, self.lens, self.lens.view(old), &mut found)?;
         *self.unknown_fields.lock().unwrap_or_else(PoisonError::into_inner) = found;
-        Ok(DesiredObject::new(self.lens.put(view, old)?, empty))
+        Ok(DesiredObject::new(self.lens.write_back(view, old)?, empty))
     }
 }
 
@@ -150,7 +151,7 @@ impl Patch {
 
 impl ParsedPatch {
     /// The patched view of an object, in the client's version.
-    fn patched(
+    fn apply_to_view(
         &self,
         call: &ResourceCall,
         lens: &Lens,
@@ -158,7 +159,7 @@ impl ParsedPatch {
         warnings: &mut Vec<String>,
     ) -> Result<(Value, EmptyFields), ApiError> {
         if let Lens::Scale(_) = lens {
-            self.evaluate(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
+            self.apply_field_validation(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
             return Ok((self.patch.apply(&view, &SchemaRef::any())?, EmptyFields::default()));
         }
         let original = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
@@ -172,17 +173,23 @@ impl ParsedPatch {
         {
             return Err(ApiError::bad_request("a patch may not change apiVersion or kind"));
         }
-        let (pruned, unknown_fields) = decode::pruned(&call.resource, patched)?;
+        let (pruned, unknown_fields) = decode::prune_unknown(&call.resource, patched)?;
         let findings = self.findings.iter().cloned().chain(unknown_fields).collect();
-        self.evaluate(call, findings, &original, schema, warnings)?;
-        match decode::typed(&call.resource, pruned, Some(&*original)) {
+        self.apply_field_validation(call, findings, &original, schema, warnings)?;
+        match decode::unmarshal_typed(&call.resource, pruned, Some(&*original)) {
             Ok((patched, empty)) => Ok(decode::to_stored(call, patched, empty)),
-            Err(error) => Err(self.invalid(call, &original, schema, error.to_string())),
+            Err(error) => Err(self.invalid_result_error(call, &original, schema, error.to_string())),
         }
     }
 
     /// The 422 for a patch whose result does not decode. As upstream, it quotes that result.
-    fn invalid(&self, call: &ResourceCall, original: &Value, schema: &SchemaRef, detail: String) -> ApiError {
+    fn invalid_result_error(
+        &self,
+        call: &ResourceCall,
+        original: &Value,
+        schema: &SchemaRef,
+        detail: String,
+    ) -> ApiError {
         let quoted_value = match &self.patch {
             _ if redact::is_secret(&call.resource) => redact::REDACTED.to_owned(),
             Patch::Strategic(patch) => go_value(patch),
@@ -197,7 +204,7 @@ impl ParsedPatch {
     }
 
     /// Applies `fieldValidation` to the findings in the patch and its result: warnings, or upstream's 422.
-    fn evaluate(
+    fn apply_field_validation(
         &self,
         call: &ResourceCall,
         findings: Vec<String>,
@@ -208,7 +215,7 @@ impl ParsedPatch {
         match self.validation {
             FieldValidation::Strict if !findings.is_empty() => {
                 let detail = format!("strict decoding error: {}", findings.join(", "));
-                return Err(self.invalid(call, original, schema, detail));
+                return Err(self.invalid_result_error(call, original, schema, detail));
             }
             FieldValidation::Warn => warnings.extend(findings),
             FieldValidation::Strict | FieldValidation::Ignore => {}

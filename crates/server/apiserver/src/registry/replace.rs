@@ -12,7 +12,7 @@ use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
-use super::update::{Change, Edit, create_instead, other_name, reply};
+use super::update::{Edit, Update, create_instead, name_mismatch_error, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -37,11 +37,11 @@ pub async fn replace(
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     // An audit record of the level `Request` needs the whole decoded body.
-    let is_reducible = lens.is_whole() && body.is_json() && !telemetry::wants(audit::Level::Request);
+    let is_reducible = lens.is_whole() && body.is_json() && !telemetry::audits_at(audit::Level::Request);
     let sent = if is_reducible { Outline::of(&body.bytes, call.stored.rules.section) } else { None };
     let replacement = Replacement { call, lens: &lens, body, validation: options.field_validation, sent };
-    let field_manager = FieldManager::of(registry, call, &lens, &options.manager);
-    let change = Change {
+    let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
+    let change = Update {
         call,
         lens: &lens,
         dry_run: options.dry_run,
@@ -117,7 +117,7 @@ impl Edit for Replacement<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
         let (view, empty) = self.decode(Some(old), outline, warnings)?;
-        Ok(DesiredObject::new(self.lens.put(view, old)?, empty))
+        Ok(DesiredObject::new(self.lens.write_back(view, old)?, empty))
     }
 }
 
@@ -130,7 +130,7 @@ fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
         )));
     }
     if sent != requested {
-        return Err(other_name(sent, requested));
+        return Err(name_mismatch_error(sent, requested));
     }
     Ok(())
 }

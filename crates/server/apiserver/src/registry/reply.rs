@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::memory::Claim;
 use crate::types::Body;
-use crate::watch::{Cached, WatchPlan};
+use crate::watch::{CachedObject, WatchPlan};
 
 /// The result of a verb.
 pub struct Reply {
@@ -18,7 +18,7 @@ pub struct Reply {
 }
 
 pub enum Content {
-    Object(Arc<Cached>),
+    Object(Arc<CachedObject>),
     Value(Value),
     /// A document that has no other encoding.
     Json(Bytes),
@@ -32,7 +32,7 @@ impl Reply {
         Reply { code: StatusCode::OK, warnings: Vec::new(), content }
     }
 
-    pub fn object(object: Arc<Cached>) -> Reply {
+    pub fn object(object: Arc<CachedObject>) -> Reply {
         Reply::new(Content::Object(object))
     }
 
@@ -77,7 +77,7 @@ impl Reply {
 /// A list, or a part of one.
 #[derive(Debug)]
 pub struct Page {
-    pub objects: Vec<Arc<Cached>>,
+    pub objects: Vec<Arc<CachedObject>>,
     pub revision: u64,
     pub continue_token: Option<String>,
     /// How many are left, when that is known.
@@ -87,7 +87,7 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn whole(objects: Vec<Arc<Cached>>, revision: u64) -> Page {
+    pub fn whole(objects: Vec<Arc<CachedObject>>, revision: u64) -> Page {
         Page { objects, revision, continue_token: None, remaining: None, claim: None }
     }
 

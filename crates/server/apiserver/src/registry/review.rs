@@ -6,7 +6,7 @@ use api_machinery::status::ApiError;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::context::{Registry, current};
+use super::context::{Registry, read_from_store};
 use super::create;
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
@@ -29,8 +29,9 @@ pub async fn review(
     let (mut object, _) = decode::object(call, body, None, options.field_validation, warnings)?;
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     create::wipe_and_default(call, &mut object)?;
-    let managed_fields = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
-    decode::default(&call.stored, &mut object);
+    let managed_fields =
+        FieldManager::new(registry, call, &Lens::Main, &options.manager).track(None, &object);
+    decode::apply_defaults(&call.stored, &mut object);
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut object), warnings).await?;
@@ -44,7 +45,7 @@ pub async fn review(
             errors,
         ));
     }
-    registry.admission.check(&admission, Some(&mut object), warnings).await?;
+    registry.admission.validate(&admission, Some(&mut object), warnings).await?;
     registry.gate.review(&call.user, &call.resource, &call.namespace, &mut object).await?;
     // These two return a new object that has only the status.
     match &*call.resource.kind {
@@ -64,7 +65,7 @@ pub async fn review(
     Ok(Reply::value(object).with_code(StatusCode::CREATED))
 }
 
-pub async fn token(
+pub async fn create_token(
     registry: &Registry,
     call: &ResourceCall,
     body: &Body,
@@ -83,7 +84,7 @@ pub async fn token(
     request["kind"] = "TokenRequest".into();
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
-    let stored = current(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
+    let stored = read_from_store(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
     // Policies that limit tokens read these fields, so they are defaulted first, each at upstream's stage.
     default_field(&mut request, "metadata", "namespace", call.namespace.as_str().into());
@@ -92,7 +93,7 @@ pub async fn token(
     default_field(&mut request, "metadata", "name", meta::name(&account).into());
     default_field(&mut request, "metadata", "uid", meta::uid(&account).into());
     default_field(&mut request, "spec", "audiences", registry.gate.default_token_audiences().into());
-    registry.admission.check(&admission, Some(&mut request), warnings).await?;
+    registry.admission.validate(&admission, Some(&mut request), warnings).await?;
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
     registry.gate.issue_token(&call.user, &account, &mut request).await?;
     if let Some(requested) = requested_seconds

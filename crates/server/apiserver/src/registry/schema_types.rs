@@ -15,11 +15,11 @@ pub fn validate(object: &Value, kind: View<'_>, errors: &mut Errors) {
     let Some(props) = props() else { return };
     for (index, version) in object.array_at("/spec/versions").iter().enumerate() {
         let path = format!("spec.versions[{index}].schema.openAPIV3Schema");
-        walk(&version["schema"]["openAPIV3Schema"], props, &Path::new(&path), errors);
+        validate_schema(&version["schema"]["openAPIV3Schema"], props, &Path::new(&path), errors);
     }
 }
 
-fn walk(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {
+fn validate_schema(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {
     for (field, value) in schema.as_object().into_iter().flatten() {
         let path = path.child(field);
         match (field.as_str(), value) {
@@ -29,21 +29,21 @@ fn walk(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {
                 for error in found.into_vec() {
                     errors.push(FieldError { field: format!("{path}.{}", error.field), ..error });
                 }
-                walk(value, props, &path, errors);
+                validate_schema(value, props, &path, errors);
             }
             ("items" | "additionalProperties", Value::String(_) | Value::Number(_))
             | ("additionalProperties", Value::Array(_)) => {
                 errors.type_invalid(&path, value.clone(), "must be a schema")
             }
-            ("not", _) => walk(value, props, &path, errors),
+            ("not", _) => validate_schema(value, props, &path, errors),
             ("properties", Value::Object(schemas)) => {
                 for (name, nested) in schemas {
-                    walk(nested, props, &path.key(name), errors);
+                    validate_schema(nested, props, &path.key(name), errors);
                 }
             }
             ("allOf" | "anyOf" | "oneOf", Value::Array(schemas)) => {
                 for (index, nested) in schemas.iter().enumerate() {
-                    walk(nested, props, &path.index(index), errors);
+                    validate_schema(nested, props, &path.index(index), errors);
                 }
             }
             _ => {}

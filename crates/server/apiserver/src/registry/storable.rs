@@ -17,7 +17,7 @@ use crate::call::ResourceCall;
 const MAX_STORED_BYTES: usize = 8 << 20;
 
 /// Fills in required times and checks the types of a validated object of a built-in kind.
-pub fn complete(call: &ResourceCall, new: &mut Value, old: Option<&Value>) -> Result<(), ApiError> {
+pub fn complete_and_check(call: &ResourceCall, new: &mut Value, old: Option<&Value>) -> Result<(), ApiError> {
     if call.stored.defined.is_some() {
         return Ok(());
     }

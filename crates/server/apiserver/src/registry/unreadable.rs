@@ -9,7 +9,7 @@ use crate::authz;
 use crate::call::ResourceCall;
 use crate::storage::{self, Committed, store_error};
 use crate::types::RequestInfo;
-use crate::watch::{Cache, Cached};
+use crate::watch::{Cache, CachedObject};
 
 /// Upstream's verb for a deletion that skips finalizers and admission.
 const UNSAFE_DELETE: &str = "unsafe-delete-ignore-read-errors";
@@ -24,7 +24,7 @@ pub async fn delete(
     let key = call.store_key();
     let item =
         registry.backend.store.get(&key).await.map_err(store_error)?.ok_or_else(|| call.not_found())?;
-    let object = Cached::new(&call.key(), item.value, item.mod_revision);
+    let object = CachedObject::new(&call.key(), item.value, item.mod_revision);
     // A precondition refers to a state that the client has read, which this one is not.
     if object.value().is_some() || options.uid.is_some() || options.resource_version.is_some() {
         return Err(read_error);
@@ -32,8 +32,8 @@ pub async fn delete(
     let info = RequestInfo { verb: UNSAFE_DELETE.to_owned(), ..call.info.clone() };
     authz::require(&*registry.gate, &call.user, &info).await?;
     if !options.dry_run {
-        if registry.backend.commit(storage::removal(&key, object.revision)).await? == Committed::Conflict {
-            let (group, plural) = call.names();
+        if registry.backend.commit(storage::delete_txn(&key, object.revision)).await? == Committed::Conflict {
+            let (group, plural) = call.group_and_plural();
             return Err(ApiError::stale(group, plural, &call.info.name));
         }
         tracing::warn!(key, user = call.user.name, "deleted an unreadable object");

@@ -17,21 +17,21 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::context::{MAX_ATTEMPTS, Registry, names_revision};
+use super::context::{MAX_ATTEMPTS, Registry, has_resource_version};
 use super::create::{self, DesiredObject};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
 use super::reply::Reply;
 use super::sections::{self, Known};
-use super::states::States;
+use super::states::StateReader;
 use super::{changes, intake, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::conversion::Converter;
 use crate::storage::{self, Committed};
 use crate::types::{Operation, RequestInfo};
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 use crate::webhooks::type_check;
 use crate::{allocation, authz, decode};
 
@@ -68,8 +68,8 @@ impl Edit for WholeEdit<'_> {
 }
 
 /// The state that an attempt starts from.
-struct Base<'a> {
-    stored: &'a Cached,
+struct AttemptBase<'a> {
+    stored: &'a CachedObject,
     /// `None` if the whole object is decoded.
     outline: Option<Outline>,
     /// Whether no webhook or policy can match the request.
@@ -78,7 +78,7 @@ struct Base<'a> {
     warnings: usize,
 }
 
-impl Base<'_> {
+impl AttemptBase<'_> {
     fn withholds_section(&self) -> bool {
         self.outline.as_ref().is_some_and(|outline| outline.section().is_some())
     }
@@ -95,7 +95,7 @@ struct OldAndNew {
 type IsIndependent = fn(&Value, &Value) -> bool;
 
 enum Attempt {
-    Done(Changed),
+    Done(Updated),
     /// The stored object, or another key of the transaction, has changed meanwhile.
     Conflict,
     /// It needs a part that was withheld.
@@ -103,7 +103,7 @@ enum Attempt {
 }
 
 /// An update of an existing object, by a client or by the server.
-pub struct Change<'a> {
+pub struct Update<'a> {
     pub call: &'a ResourceCall,
     pub lens: &'a Lens,
     pub dry_run: bool,
@@ -114,20 +114,20 @@ pub struct Change<'a> {
 }
 
 #[derive(Debug)]
-pub enum Changed {
-    Stored(Cached),
+pub enum Updated {
+    Stored(CachedObject),
     /// The update removed the last finalizer of a terminating object; this was its last state.
-    Removed(Cached),
+    Removed(CachedObject),
 }
 
-impl Changed {
+impl Updated {
     fn revision(&self) -> u64 {
         match self {
             Changed::Stored(object) | Changed::Removed(object) => object.revision,
         }
     }
 
-    pub fn into_object(self) -> Cached {
+    pub fn into_object(self) -> CachedObject {
         match self {
             Changed::Stored(object) | Changed::Removed(object) => object,
         }
@@ -138,12 +138,12 @@ pub async fn reply(
     registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
-    object: Cached,
+    object: CachedObject,
 ) -> Result<Reply, ApiError> {
     if lens.is_whole() {
         return Ok(Reply::object(object.into()));
     }
-    Ok(Reply::value(lens.view(&*registry.converter.value(call, &object).await?).into_owned()))
+    Ok(Reply::value(lens.view(&*registry.converter.decode_as_requested(call, &object).await?).into_owned()))
 }
 
 /// Creates the missing object of a PUT or an apply, which also requires the `create` permission.
@@ -155,11 +155,11 @@ pub async fn create_instead(
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
     let DesiredObject { mut object, empty, managed_fields } = desired;
-    if names_revision(&object) {
+    if has_resource_version(&object) {
         return Err(call.not_found());
     }
     if !meta::uid(&object).is_empty() {
-        let (group, plural) = call.names();
+        let (group, plural) = call.group_and_plural();
         let why =
             format!("Precondition failed: UID in precondition: {}, UID in object meta: ", meta::uid(&object));
         return Err(ApiError::conflict(group, plural, &call.info.name, why));
@@ -172,20 +172,20 @@ pub async fn create_instead(
     Ok(Reply::object(created.into()).with_code(StatusCode::CREATED))
 }
 
-pub fn other_name(sent: &str, requested: &str) -> ApiError {
+pub fn name_mismatch_error(sent: &str, requested: &str) -> ApiError {
     ApiError::bad_request(format!(
         "the name of the object ({sent}) does not match the name on the URL ({requested})"
     ))
 }
 
-impl Change<'_> {
-    /// Like [`Change::edit`], where `change` maps the whole stored object to the desired one.
-    pub async fn run(
+impl Update<'_> {
+    /// Like [`Update::edit`], where `change` maps the whole stored object to the desired one.
+    pub async fn edit_whole(
         &self,
         registry: &Registry,
         warnings: &mut Vec<String>,
         change: &(dyn Fn(&Value) -> Result<DesiredObject, ApiError> + Send + Sync),
-    ) -> Result<Changed, ApiError> {
+    ) -> Result<Updated, ApiError> {
         self.edit(registry, warnings, &WholeEdit(change)).await
     }
 
@@ -195,16 +195,17 @@ impl Change<'_> {
         registry: &Registry,
         warnings: &mut Vec<String>,
         edit: &dyn Edit,
-    ) -> Result<Changed, ApiError> {
+    ) -> Result<Updated, ApiError> {
         let earlier_warnings = warnings.len();
         let built_in_only =
             !self.admit || !registry.admission.dynamic.may_match(self.call, Operation::Update);
-        let mut states = States::new(registry, self.call, built_in_only && !self.dry_run);
+        let mut states = StateReader::new(registry, self.call, built_in_only && !self.dry_run);
         // A conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
         for _ in 0..MAX_ATTEMPTS {
             let stored = states.read().await?;
             let outline = if built_in_only { self.outline(registry, &stored, edit).await } else { None };
-            let mut base = Base { stored: &stored, outline, built_in_only, warnings: earlier_warnings };
+            let mut base =
+                AttemptBase { stored: &stored, outline, built_in_only, warnings: earlier_warnings };
             let outcome = loop {
                 warnings.truncate(earlier_warnings);
                 match self.attempt(registry, warnings, edit, &base).await {
@@ -219,12 +220,12 @@ impl Change<'_> {
                 }
             };
             if let Some(outcome) = outcome
-                && states.is_final(&stored, outcome.as_ref().map(Changed::revision)).await?
+                && states.is_final(&stored, outcome.as_ref().map(Updated::revision)).await?
             {
                 return outcome;
             }
         }
-        let (group, plural) = self.call.names();
+        let (group, plural) = self.call.group_and_plural();
         Err(ApiError::stale(group, plural, &self.call.info.name))
     }
 
@@ -239,7 +240,7 @@ impl Change<'_> {
     }
 
     /// What an attempt need not decode.
-    async fn outline(&self, registry: &Registry, stored: &Cached, edit: &dyn Edit) -> Option<Outline> {
+    async fn outline(&self, registry: &Registry, stored: &CachedObject, edit: &dyn Edit) -> Option<Outline> {
         let call = self.call;
         if call.is_view() || !Converter::is_current(call, stored) {
             return None;
@@ -262,7 +263,7 @@ impl Change<'_> {
     }
 
     /// Whether the withheld section, if there is one, is unchanged and not needed to validate the update.
-    fn is_independent(&self, base: &Base<'_>, new: &Value, old: &Value) -> bool {
+    fn is_independent(&self, base: &AttemptBase<'_>, new: &Value, old: &Value) -> bool {
         let Some((section, is_independent)) = self.section().filter(|_| base.withholds_section()) else {
             return true;
         };
@@ -270,7 +271,13 @@ impl Change<'_> {
     }
 
     /// The `managedFields` after the update; `None` if that needs the withheld ones decoded.
-    fn track(&self, base: &Base<'_>, new: &Value, empty: &EmptyFields, old: &Value) -> Option<Tracked> {
+    fn track_managed_fields(
+        &self,
+        base: &AttemptBase<'_>,
+        new: &Value,
+        empty: &EmptyFields,
+        old: &Value,
+    ) -> Option<Tracked> {
         let compared = empty_fields::for_field_manager(&self.call.stored, empty, new);
         let new = &*compared;
         let sends_list =
@@ -287,24 +294,24 @@ impl Change<'_> {
         registry: &Registry,
         warnings: &mut Vec<String>,
         edit: &dyn Edit,
-        base: &Base<'_>,
+        base: &AttemptBase<'_>,
     ) -> Result<Attempt, ApiError> {
         let old = match &base.outline {
             Some(outline) => match sections::decode(outline, base.stored.revision) {
                 Some(old) => Arc::new(old),
                 None => return Ok(Attempt::NeedsWhole),
             },
-            None => registry.converter.value(self.call, base.stored).await?,
+            None => registry.converter.decode_as_requested(self.call, base.stored).await?,
         };
         let DesiredObject { object: mut new, empty, mut managed_fields } =
             edit.apply(&old, base.outline.as_ref(), warnings)?;
         let _defaults = intake::reserve_defaults(registry, self.call, &new).await?;
         let empty = empty_fields::new_since(&empty, &old);
         // A patch applies to what its client has read; everything after that compares normal forms.
-        let old = decode::stored(&self.call.stored, old);
+        let old = decode::normalize_stored(&self.call.stored, old);
         // An apply need not repeat the name.
         if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
-            return Err(other_name(meta::name(&new), meta::name(&old)));
+            return Err(name_mismatch_error(meta::name(&new), meta::name(&old)));
         }
         self.check_revision(&new, &old)?;
         let is_patch = self.call.info.verb == "patch";
@@ -320,7 +327,7 @@ impl Change<'_> {
         if managed_fields.is_none() && owns_sent {
             keep_metadata(&mut new, &old);
             normalize::decoded_with_defaults(&self.call.stored, &mut new);
-            managed_fields = self.track(base, &new, &empty, &old);
+            managed_fields = self.track_managed_fields(base, &new, &empty, &old);
             if managed_fields.is_none() {
                 return Ok(Attempt::NeedsWhole);
             }
@@ -328,18 +335,20 @@ impl Change<'_> {
         if is_patch {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
-        self.prepare(&mut new, &old)?;
-        let Some(managed_fields) = managed_fields.or_else(|| self.track(base, &new, &empty, &old)) else {
+        self.prepare_for_update(&mut new, &old)?;
+        let Some(managed_fields) =
+            managed_fields.or_else(|| self.track_managed_fields(base, &new, &empty, &old))
+        else {
             return Ok(Attempt::NeedsWhole);
         };
         meta::metadata_mut(&mut new).remove("managedFields");
-        self.finish(registry, warnings, base, OldAndNew { old, new, empty }, &managed_fields).await
+        self.admit_and_commit(registry, warnings, base, OldAndNew { old, new, empty }, &managed_fields).await
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
     fn check_revision(&self, new: &Value, old: &Value) -> Result<(), ApiError> {
         let call = self.call;
-        let (group, plural) = call.names();
+        let (group, plural) = call.group_and_plural();
         let uid = meta::uid(new);
         if !uid.is_empty() && uid != meta::uid(old) {
             let why = format!(
@@ -350,7 +359,7 @@ impl Change<'_> {
             );
             return Err(ApiError::conflict(group, plural, &call.info.name, why));
         }
-        if !names_revision(new) {
+        if !has_resource_version(new) {
             if *self.lens == Lens::Main && !call.stored.rules.allow_unconditional_update {
                 let mut errors = api_machinery::field::Errors::new();
                 let path = api_machinery::field::Path::new("metadata");
@@ -366,17 +375,17 @@ impl Change<'_> {
     }
 
     /// Restores the fields that this request may not change.
-    fn prepare(&self, new: &mut Value, old: &Value) -> Result<(), ApiError> {
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
         create::set_namespace_from_path(resource, &self.call.namespace, new)?;
         keep_metadata(new, old);
         self.lens.prepare(resource, new, old);
-        decode::default(resource, new);
+        decode::apply_defaults(resource, new);
         Ok(())
     }
 
     /// Increments the generation if the spec has changed. This follows mutating admission, which may undo a change.
-    fn count_generation(&self, new: &mut Value, old: &Value, empty: &EmptyFields) {
+    fn update_generation(&self, new: &mut Value, old: &Value, empty: &EmptyFields) {
         let resource = &*self.call.stored;
         let has_generation = resource.has_generation && *self.lens != Lens::Status;
         if has_generation
@@ -400,7 +409,7 @@ impl Change<'_> {
         warnings
     }
 
-    fn admission<'a>(&'a self, base: &Base<'_>, old: &'a Value) -> AdmissionAttributes<'a> {
+    fn admission<'a>(&'a self, base: &AttemptBase<'_>, old: &'a Value) -> AdmissionAttributes<'a> {
         AdmissionAttributes {
             call: self.call,
             operation: Operation::Update,
@@ -418,7 +427,7 @@ impl Change<'_> {
         new: &mut Value,
         empty: &mut EmptyFields,
         old: &Value,
-        base: &Base<'_>,
+        base: &AttemptBase<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
@@ -427,18 +436,18 @@ impl Change<'_> {
             if registry.admission.mutate(&admission, Some(&mut *new), warnings).await? {
                 // A patch is applied to JSON, which omits them.
                 *empty = EmptyFields::default();
-                self.prepare(new, old)?;
+                self.prepare_for_update(new, old)?;
                 warnings.extend(owner_references::deduplicate(new, Stage::Admission));
                 meta::metadata_mut(new).remove("managedFields");
             }
             // In an update of a kind with a section, the built-in plugins change nothing else.
             if !base.withholds_section() {
-                decode::default(resource, new);
+                decode::apply_defaults(resource, new);
             }
         }
-        self.count_generation(new, old, empty);
+        self.update_generation(new, old, empty);
         empty_fields::derive_update(resource, empty, (&mut *new, old), &registry.clock.now_rfc3339());
-        allocation::settle(&registry.allocator, self.call, Some(old), new)
+        allocation::set_ip_families(&registry.allocator, self.call, Some(old), new)
     }
 
     /// Validates the mutated object, completes it for storage, and adds the kind's warnings.
@@ -451,9 +460,9 @@ impl Change<'_> {
         old: &Value,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        warnings.extend(validate::updated(registry, admission, self.lens, new, empty, old).await?);
+        warnings.extend(validate::validate_update(registry, admission, self.lens, new, empty, old).await?);
         type_check::update_status(&registry.cache.catalog(), &self.call.stored, new, Some(old));
-        storable::complete(self.call, new, Some(old))?;
+        storable::complete_and_check(self.call, new, Some(old))?;
         warnings.extend(self.warnings(new, old));
         Ok(())
     }
@@ -462,13 +471,13 @@ impl Change<'_> {
     async fn encode(
         &self,
         registry: &Registry,
-        base: &Base<'_>,
+        base: &AttemptBase<'_>,
         new: &Value,
         managed_fields: &Tracked,
     ) -> Result<Bytes, ApiError> {
         let resource = &*self.call.stored;
         let old_bytes = base.stored.bytes();
-        let storable = registry.converter.storable(self.call, new).await?;
+        let storable = registry.converter.to_storage_version(self.call, new).await?;
         let bytes =
             sections::encode(resource, &storable, managed_fields.json.as_bytes(), base.outline.as_ref())?;
         storable::check_limits(&bytes, &old_bytes)?;
@@ -480,11 +489,11 @@ impl Change<'_> {
     }
 
     /// Admission, validation and commit.
-    async fn finish(
+    async fn admit_and_commit(
         &self,
         registry: &Registry,
         warnings: &mut Vec<String>,
-        base: &Base<'_>,
+        base: &AttemptBase<'_>,
         objects: OldAndNew,
         managed_fields: &Tracked,
     ) -> Result<Attempt, ApiError> {
@@ -501,7 +510,7 @@ impl Change<'_> {
         let allocations = allocation::plan(&registry.allocator, &admission, &mut new).await?;
         let mut charge = Charge::nothing();
         if self.admit {
-            registry.admission.check(&admission, Some(&mut new), warnings).await?;
+            registry.admission.validate(&admission, Some(&mut new), warnings).await?;
             charge = quota::charge(registry, call, &admission, &new).await?;
         }
         // A warning may be about what the section seems to lack.
@@ -516,17 +525,17 @@ impl Change<'_> {
         let is_unchanged = !managed_fields.changed && is_same(&new, old) && is_in_storage_version;
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
-            return Ok(Attempt::Done(Changed::Stored(stored.at(stored.revision))));
+            return Ok(Attempt::Done(Changed::Stored(stored.at_revision(stored.revision))));
         }
         if self.dry_run {
-            return Ok(Attempt::Done(Changed::Stored(Cached::new(&key, bytes, stored.revision))));
+            return Ok(Attempt::Done(Changed::Stored(CachedObject::new(&key, bytes, stored.revision))));
         }
-        let is_removed = super::delete::is_done(&new);
+        let is_removed = super::delete::is_ready_for_removal(&new);
         let (allocations, txn) = if is_removed {
             let released = allocation::plan_removal(&registry.allocator, call, old).await?;
-            (released, storage::removal(&store_key, stored.revision))
+            (released, storage::delete_txn(&store_key, stored.revision))
         } else {
-            (allocations, storage::replacement(&store_key, stored.revision, bytes.clone()))
+            (allocations, storage::replace_txn(&store_key, stored.revision, bytes.clone()))
         };
         let is_recorded =
             changes::is_recorded(registry, call) && (is_removed || changes::is_notable(call, &new, old));
@@ -540,7 +549,7 @@ impl Change<'_> {
             let after = (!is_removed).then_some(&bytes);
             changes::record(registry, call, &store_key, revision, Some(stored), after);
         }
-        let object = Cached::new(&key, bytes, revision);
+        let object = CachedObject::new(&key, bytes, revision);
         Ok(Attempt::Done(if is_removed { Changed::Removed(object) } else { Changed::Stored(object) }))
     }
 }

@@ -22,7 +22,7 @@ use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 /// Fits the limit for request paths even if every byte is percent-encoded.
 const MAX_NAME_BYTES: usize = 2048;
 
-pub async fn created(
+pub async fn validate_create(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     object: &Value,
@@ -35,11 +35,11 @@ pub async fn created(
     }
     let object = sent.as_ref().unwrap_or(object);
     let validate = |object: &Value| errors_of_create(admission.call, object);
-    verdict(registry, admission, object, validate(object), &validate).await
+    finish_validation(registry, admission, object, validate(object), &validate).await
 }
 
 /// Validates an update, and returns warnings for the ratcheted validation rules of a CRD.
-pub async fn updated(
+pub async fn validate_update(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     lens: &Lens,
@@ -55,12 +55,12 @@ pub async fn updated(
     let new = sent.as_ref().unwrap_or(new);
     let (errors, warnings) = findings_of_update(admission.call, lens, new, old);
     let validate = |new: &Value| findings_of_update(admission.call, lens, new, old).0;
-    verdict(registry, admission, new, errors, &validate).await?;
+    finish_validation(registry, admission, new, errors, &validate).await?;
     Ok(warnings)
 }
 
 /// Adds the errors that depend on other objects to those that `validate` has found in `object`.
-async fn verdict(
+async fn finish_validation(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     object: &Value,
@@ -76,7 +76,8 @@ async fn verdict(
             errors = errors_after_allocation;
         }
     }
-    let forbidden = devices::admin_access(&*registry.cache, &admission.request(None), object).await?;
+    let forbidden =
+        devices::validate_admin_access(&*registry.cache, &admission.request(None), object).await?;
     let all: Vec<FieldError> = forbidden.into_iter().chain(errors.into_vec()).collect();
     if all.is_empty() {
         return Ok(());
@@ -108,13 +109,13 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
         validate_metadata(&mut errors);
     }
     if errors.is_empty() {
-        addressable(object, &mut errors);
+        validate_addressable_name(object, &mut errors);
     }
     errors
 }
 
 /// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
-fn addressable(object: &Value, errors: &mut Errors) {
+fn validate_addressable_name(object: &Value, errors: &mut Errors) {
     let metadata = Path::new("metadata");
     let name = meta::name(object);
     let prefix = meta::generate_name(object);
@@ -142,7 +143,7 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
     let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
     if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
         errors.extend(new_violations(
-            |object, errors| mutable_names(version_rules(call), lens, object, errors),
+            |object, errors| validate_mutable_names(version_rules(call), lens, object, errors),
             new,
             old,
         ));
@@ -177,7 +178,7 @@ fn version_rules(call: &ResourceCall) -> &Rules {
 }
 
 /// `generateName` and the finalizers, which an update may change.
-fn mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &mut Errors) {
+fn validate_mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &mut Errors) {
     let check = |rule: NameRule| {
         violations(|object, errors| meta::validate_meta(object, false, rule, errors), object)
     };

@@ -220,7 +220,7 @@ impl FlowStage {
             return Ok(Some(Box::pin(async move { inflight.enter(user, info).await.map(Seats::Inflight) })));
         };
         let request = attributes(user, info);
-        let (work, watches) = self.estimate(&request, query, class.max_seats());
+        let (work, watches) = self.estimate_work(&request, query, class.max_seats());
         let seat =
             class.enter(&request, Demand { work, watches, unbounded: state.unbounded }).map_err(rejection)?;
         if !seat.is_queued() {
@@ -228,7 +228,8 @@ impl FlowStage {
             return Ok(None);
         }
         // Routing reports an invalid timeout.
-        let limit = super::timeout::of(info, query, self.request_timeout).unwrap_or(self.request_timeout) / 4;
+        let limit =
+            super::timeout::parse(info, query, self.request_timeout).unwrap_or(self.request_timeout) / 4;
         Ok(Some(Box::pin(async move {
             seat.wait(limit.min(MAX_QUEUE_WAIT)).await.map_err(rejection)?;
             Ok(Seats::Fair(seat))
@@ -236,7 +237,7 @@ impl FlowStage {
     }
 
     /// The work of a request, and the watches that a write notifies.
-    fn estimate(&self, request: &Attributes<'_>, query: &Query, max_seats: u32) -> (Work, Option<u32>) {
+    fn estimate_work(&self, request: &Attributes<'_>, query: &Query, max_seats: u32) -> (Work, Option<u32>) {
         match request.verb {
             "watch" if !has_initial_events(query) => (Work::MINIMAL, None),
             "list" | "watch" => {
@@ -255,7 +256,7 @@ impl FlowStage {
     }
 
     /// Reads a request's body. If that takes a while, the request releases its seats and queues again afterwards.
-    pub async fn upload<T>(
+    pub async fn read_body<T>(
         &self,
         state: &mut FlowState,
         call: &Call,
@@ -331,7 +332,7 @@ impl FlowStage {
         let details = call.query.get("includeRequestDetails").is_some_and(|value| !value.is_empty());
         let table =
             self.dispatcher.as_ref().and_then(|fair| flow_control::dump::table(fair, name, details, now));
-        Ok(encode::text(StatusCode::OK, table.ok_or_else(ApiError::no_such_path)?))
+        Ok(encode::text_response(StatusCode::OK, table.ok_or_else(ApiError::no_such_path)?))
     }
 }
 

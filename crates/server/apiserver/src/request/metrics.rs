@@ -170,7 +170,7 @@ impl RequestMetrics {
                 known.map(|other| other.name.clone()).unwrap_or_default()
             }
         };
-        self.is_deprecated = super::route::deprecation(catalog, resource).is_some();
+        self.is_deprecated = super::route::deprecation_warning(catalog, resource).is_some();
         self.resource = Some(resource.clone());
     }
 

@@ -30,7 +30,7 @@ use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
 use crate::authz;
-use crate::body::held;
+use crate::body::with_guard;
 use crate::call::query::Query;
 use crate::call::{ResourceCall, negotiate};
 use crate::computed::{self, ComputedResources};
@@ -110,9 +110,9 @@ impl RequestHandler {
             _ => Ok(response),
         });
         let mut response = served.unwrap_or_else(|error| {
-            telemetry::failed(&error);
-            let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
-            encode::warn(&mut response, &state.warnings);
+            telemetry::record_failure(&error);
+            let mut response = encode::error_response(&error, negotiate::error_format(accept.as_ref()));
+            encode::add_warnings(&mut response, &state.warnings);
             response
         });
         if state.upgrade.is_some() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -141,7 +141,7 @@ impl RequestHandler {
                 .await;
         }
         // The query of a proxied request belongs to its backend.
-        let query = if path::is_passed_on(parts.uri.path()) {
+        let query = if path::is_proxy_path(parts.uri.path()) {
             Query::default()
         } else {
             Query::parse(parts.uri.query().unwrap_or_default())?
@@ -150,7 +150,7 @@ impl RequestHandler {
         state.observation.parsed(&parsed.info);
         let user = self.authenticate(&parts).await;
         // A failed authentication is audited too, so its error is returned only afterwards.
-        telemetry::authenticated(&parts, &parsed.info, user.as_ref().ok()).await?;
+        telemetry::record_authentication(&parts, &parsed.info, user.as_ref().ok()).await?;
         let user = user?;
         state.observation.authenticated(&user, &parsed.info);
         state.tenant = Tenant::of(&user);
@@ -171,11 +171,11 @@ impl RequestHandler {
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
         }
-        if let Some(remote) = self.aggregation.responsible(&parsed.info) {
+        if let Some(remote) = self.aggregation.find_for_request(&parsed.info) {
             state.flow.forward();
             let request = Request::from_parts(parts, body);
             let forwarded = aggregation::AggregatedRequest { user, info: parsed.info, request, permit };
-            return Box::pin(aggregation::pass(&self.backends, &remote, forwarded)).await;
+            return Box::pin(aggregation::forward(&self.backends, &remote, forwarded)).await;
         }
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
         match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await?
@@ -189,7 +189,7 @@ impl RequestHandler {
             }
             Route::Proxy { call, tail } => {
                 let forwarded = ProxyRequest { call, tail, parts, body, permit };
-                Box::pin(proxy::pass(&self.proxy, forwarded)).await
+                Box::pin(proxy::forward(&self.proxy, forwarded)).await
             }
             Route::Read(call) => {
                 self.flow.pace(&state.flow).run(pin!(self.serve_read(call, parts, permit, state))).await
@@ -211,7 +211,7 @@ impl RequestHandler {
         let response = response::send(&self.responder, &call, reply, permit).await?;
         Ok(match upgrade {
             Some(upgrade) => {
-                upgrade.accept(&self.lifecycle, response.map(|body| held(body, state.upgrade.clone())))
+                upgrade.accept(&self.lifecycle, response.map(|body| with_guard(body, state.upgrade.clone())))
             }
             None => response,
         })
@@ -226,7 +226,7 @@ impl RequestHandler {
     ) -> Result<Response<Body>, ApiError> {
         state.warnings.extend(call.deprecation.clone());
         let reading = registry::receive(&self.registry, &call, body, self.max_body);
-        let body = self.flow.upload(&mut state.flow, &call, reading).await?;
+        let body = self.flow.read_body(&mut state.flow, &call, reading).await?;
         let handler = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
@@ -241,7 +241,7 @@ impl RequestHandler {
                 }
                 Err(error) => {
                     // The client may have disconnected.
-                    telemetry::failed(&error);
+                    telemetry::record_failure(&error);
                     Err((error, warnings))
                 }
             };
@@ -283,8 +283,10 @@ impl RequestHandler {
         &self,
         work: BoxFuture<'static, Result<T, ApiError>>,
     ) -> BoxFuture<'static, Result<T, ApiError>> {
-        let running =
-            tokio::time::timeout(self.request_timeout, self.lifecycle.tasks.spawn(telemetry::inherit(work)));
+        let running = tokio::time::timeout(
+            self.request_timeout,
+            self.lifecycle.tasks.spawn(telemetry::inherit_scope(work)),
+        );
         Box::pin(async move {
             match running.await {
                 Ok(Ok(result)) => result,

@@ -42,7 +42,7 @@ impl Observation {
             target: parts.uri.clone(),
             status: None,
             response_bytes: 0,
-            _scope: telemetry::current(),
+            _scope: telemetry::current_scope(),
             metrics: RequestMetrics::new(&parts.method),
         }
     }

@@ -15,7 +15,7 @@ const MAX_PATH_BYTES: usize = 8 * 1024;
 
 /// A parsed path, with the remainder below its subresource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parsed {
+pub struct ParsedPath {
     pub info: RequestInfo,
     /// Decoded segments after the subresource.
     pub rest: Vec<String>,
@@ -23,9 +23,9 @@ pub struct Parsed {
     pub tail: String,
 }
 
-pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<Parsed, ApiError> {
+pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<ParsedPath, ApiError> {
     let (api_path, tail) = split_tail(raw_path)?;
-    let mut segments = segments(api_path)?;
+    let mut segments = split_segments(api_path)?;
     let mut info = RequestInfo {
         verb: method.as_str().to_ascii_lowercase(),
         path: raw_path.to_owned(),
@@ -42,15 +42,15 @@ pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<Parsed, A
             info.api_version = std::mem::take(&mut segments[2]);
             rest = segments.split_off(3);
         }
-        _ => return Ok(Parsed { info, rest: Vec::new(), tail: String::new() }),
+        _ => return Ok(ParsedPath { info, rest: Vec::new(), tail: String::new() }),
     }
     let watch_prefix = rest[0] == "watch" && rest.len() > 1;
     if watch_prefix {
         rest.remove(0);
     }
     info.is_resource = true;
-    locate(&mut info, &mut rest);
-    info.verb = verb(method, &info, watch_prefix, query)?;
+    take_resource_segments(&mut info, &mut rest);
+    info.verb = api_verb(method, &info, watch_prefix, query)?;
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         info.label_selector = query.get("labelSelector").unwrap_or_default().to_owned();
         info.field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
@@ -58,11 +58,11 @@ pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<Parsed, A
             info.name = name_in_selector(&info.field_selector).unwrap_or_default();
         }
     }
-    Ok(Parsed { info, rest, tail: tail.to_owned() })
+    Ok(ParsedPath { info, rest, tail: tail.to_owned() })
 }
 
 /// Takes namespace, resource, name and subresource off the front of `rest`.
-fn locate(info: &mut RequestInfo, rest: &mut Vec<String>) {
+fn take_resource_segments(info: &mut RequestInfo, rest: &mut Vec<String>) {
     if rest[0] == "namespaces" && rest.len() > 1 {
         info.namespace = rest[1].clone();
         // `namespaces/x/status` and `namespaces/x/finalize` are subresources of the namespace itself.
@@ -77,7 +77,12 @@ fn locate(info: &mut RequestInfo, rest: &mut Vec<String>) {
     *rest = parts.collect();
 }
 
-fn verb(method: &Method, info: &RequestInfo, watch_prefix: bool, query: &Query) -> Result<String, ApiError> {
+fn api_verb(
+    method: &Method,
+    info: &RequestInfo,
+    watch_prefix: bool,
+    query: &Query,
+) -> Result<String, ApiError> {
     let is_collection = info.name.is_empty();
     let verb = match *method {
         Method::GET | Method::HEAD if watch_prefix => "watch",
@@ -109,7 +114,7 @@ fn name_in_selector(selector: &str) -> Option<String> {
 }
 
 /// Whether a path addresses the `proxy` subresource.
-pub fn is_passed_on(raw: &str) -> bool {
+pub fn is_proxy_path(raw: &str) -> bool {
     proxy_end(raw).is_some()
 }
 
@@ -153,7 +158,7 @@ fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
 }
 
 /// Splits and decodes a path. One slash at the end is allowed, nothing else that is empty.
-fn segments(raw: &str) -> Result<Vec<String>, ApiError> {
+fn split_segments(raw: &str) -> Result<Vec<String>, ApiError> {
     let inner = raw.strip_prefix('/').unwrap_or(raw);
     let inner = inner.strip_suffix('/').unwrap_or(inner);
     if inner.is_empty() {
@@ -161,12 +166,12 @@ fn segments(raw: &str) -> Result<Vec<String>, ApiError> {
     }
     let mut segments = Vec::with_capacity(8);
     for raw in inner.split('/') {
-        segments.push(segment(raw)?);
+        segments.push(decode_segment(raw)?);
     }
     Ok(segments)
 }
 
-fn segment(raw: &str) -> Result<String, ApiError> {
+fn decode_segment(raw: &str) -> Result<String, ApiError> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
     if !matches!(raw, "" | "." | "..") && raw.bytes().all(is_plain) {
         return Ok(raw.to_owned());

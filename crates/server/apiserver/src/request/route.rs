@@ -9,7 +9,7 @@ use api_machinery::status::ApiError;
 use http::request::Parts;
 use tokio::time::Instant;
 
-use super::path::Parsed;
+use super::path::ParsedPath;
 use super::timeout;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
@@ -41,12 +41,12 @@ pub async fn find(
     cache: &Cache,
     request_timeout: Duration,
     parts: &mut Parts,
-    parsed: Parsed,
+    parsed: ParsedPath,
     query: Query,
     user: UserInfo,
 ) -> Result<Route, ApiError> {
-    let Parsed { info, rest, tail } = parsed;
-    let deadline = Instant::now() + timeout::of(&info, &query, request_timeout)?;
+    let ParsedPath { info, rest, tail } = parsed;
+    let deadline = Instant::now() + timeout::parse(&info, &query, request_timeout)?;
     let method = parts.method.clone();
     let target = parts.uri.clone();
     let headers = std::mem::take(&mut parts.headers);
@@ -55,19 +55,19 @@ pub async fn find(
         return Ok(Route::Document(call));
     }
     let info = &call.info;
-    let (catalog, resource) = served(cache, info).await?;
-    let namespace = namespace(&resource, info)?;
-    let permitted = permits(&resource, info).ok_or_else(ApiError::no_such_path)?;
-    if !permitted || !placed(&resource, &namespace, info) {
+    let (catalog, resource) = find_resource(cache, info).await?;
+    let namespace = object_namespace(&resource, info)?;
+    let permitted = supports_verb(&resource, info).ok_or_else(ApiError::no_such_path)?;
+    if !permitted || !has_required_namespace(&resource, &namespace, info) {
         return Err(ApiError::method_not_allowed());
     }
     if !call.rest.is_empty() {
         return Err(ApiError::no_such_path());
     }
-    nameable(&resource, info)?;
+    validate_long_name(&resource, info)?;
     let is_read = matches!(call.info.verb.as_str(), "get" | "list" | "watch");
-    let (stored, custom) = stored(&catalog, &resource)?;
-    let deprecation = deprecation(&catalog, &resource);
+    let (stored, custom) = storage_resource(&catalog, &resource)?;
+    let deprecation = deprecation_warning(&catalog, &resource);
     if call.info.subresource == "proxy" || streams::is_stream(&call.info.subresource) {
         parts.headers = call.headers.clone();
         // The backend chooses the format.
@@ -77,13 +77,13 @@ pub async fn find(
     }
     // Negotiated first, so that a client that cannot read the response changes nothing.
     let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };
-    let accept = Accept::of(&call.headers, offer)?;
+    let accept = Accept::negotiate(&call.headers, offer)?;
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
 }
 
 /// The resource that stores the objects, and its CRD.
-fn stored(
+fn storage_resource(
     catalog: &Catalog,
     resource: &Arc<Resource>,
 ) -> Result<(Arc<Resource>, Option<Arc<Crd>>), ApiError> {
@@ -93,22 +93,22 @@ fn stored(
             found.ok_or_else(|| ApiError::internal("the resource is a view of one that does not exist"))?;
         return Ok((found.clone(), None));
     }
-    let custom = resource.defined.as_ref().and_then(|_| catalog.custom(&resource.group, &resource.plural));
+    let custom = resource.defined.as_ref().and_then(|_| catalog.crd(&resource.group, &resource.plural));
     Ok((resource.clone(), custom.cloned()))
 }
 
-pub(super) fn deprecation(catalog: &Catalog, resource: &Resource) -> Option<String> {
+pub(super) fn deprecation_warning(catalog: &Catalog, resource: &Resource) -> Option<String> {
     if resource.defined.is_none() {
         return resource.deprecation.map(str::to_owned);
     }
-    let custom = catalog.custom(&resource.group, &resource.plural)?;
+    let custom = catalog.crd(&resource.group, &resource.plural)?;
     let version =
         custom.definition.versions.iter().find(|version| version.resource.version == resource.version);
     version?.deprecation.clone()
 }
 
 /// The requested resource. An unknown one may just have been defined, so the cache catches up before a 404.
-async fn served(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog>, Arc<Resource>), ApiError> {
+async fn find_resource(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog>, Arc<Resource>), ApiError> {
     let find = |catalog: &Catalog| catalog.find(&info.api_group, &info.api_version, &info.resource).cloned();
     let mut catalog = cache.catalog();
     let mut found = find(&catalog);
@@ -121,7 +121,7 @@ async fn served(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog>, Arc<
 }
 
 /// The namespace of the object. A cluster-scoped resource has none and cannot be reached through one.
-fn namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError> {
+fn object_namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError> {
     if resource.namespaced() {
         // Below a name, a namespaced object needs its namespace.
         let names_object =
@@ -141,7 +141,7 @@ fn namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError
     }
 }
 
-fn nameable(resource: &Resource, info: &RequestInfo) -> Result<(), ApiError> {
+fn validate_long_name(resource: &Resource, info: &RequestInfo) -> Result<(), ApiError> {
     let is_collection = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
     // The name before `proxy` may include a scheme and a port.
     if is_collection || info.subresource == "proxy" || info.name.len() <= MAX_NAME_LENGTH {
@@ -156,12 +156,12 @@ fn nameable(resource: &Resource, info: &RequestInfo) -> Result<(), ApiError> {
 }
 
 /// Only lists and watches go over all namespaces.
-fn placed(resource: &Resource, namespace: &str, info: &RequestInfo) -> bool {
+fn has_required_namespace(resource: &Resource, namespace: &str, info: &RequestInfo) -> bool {
     !resource.namespaced() || !namespace.is_empty() || matches!(info.verb.as_str(), "list" | "watch")
 }
 
 /// Whether the verb fits the path, or `None` if there is nothing at the path.
-fn permits(resource: &Resource, info: &RequestInfo) -> Option<bool> {
+fn supports_verb(resource: &Resource, info: &RequestInfo) -> Option<bool> {
     let find_subresource = |name: &str| resource.subresources.others.iter().find(|entry| entry.name == name);
     if info.verb.is_empty() {
         return find_subresource(&info.subresource).map(|_| true);

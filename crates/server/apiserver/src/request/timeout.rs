@@ -11,7 +11,7 @@ use crate::proxy::streams;
 use crate::types::RequestInfo;
 
 /// The time that a request may take, at most `longest`. Long-running requests ignore the parameter, as upstream's do.
-pub fn of(info: &RequestInfo, query: &Query, longest: Duration) -> Result<Duration, ApiError> {
+pub fn parse(info: &RequestInfo, query: &Query, longest: Duration) -> Result<Duration, ApiError> {
     let long_running = info.verb == "watch"
         || matches!(info.subresource.as_str(), "log" | "proxy")
         || streams::is_stream(&info.subresource);

@@ -12,10 +12,10 @@ use crate::call::ResourceCall;
 use crate::conversion::Converter;
 use crate::registry::Page;
 use crate::telemetry;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// Records the outcome before it is sent, since the client of a write may have disconnected.
-pub fn outcome(call: &ResourceCall, code: StatusCode) {
+pub fn record_outcome(call: &ResourceCall, code: StatusCode) {
     telemetry::audit(Level::Metadata, |record| {
         record.set_code(code.as_u16());
         if call.deprecation.is_some() {
@@ -24,15 +24,15 @@ pub fn outcome(call: &ResourceCall, code: StatusCode) {
     });
 }
 
-pub fn object(clock: &Clock, call: &ResourceCall, object: &Cached) {
+pub fn record_object(clock: &Clock, call: &ResourceCall, object: &CachedObject) {
     telemetry::audit(Level::RequestResponse, |record| {
         if call.accept.transform == Transform::Table {
             let head = table::without_items(clock, call, &Page::whole(Vec::new(), 0));
-            let rows = table::items(clock, call);
+            let rows = table::item_renderer(clock, call);
             return record.set_response_list(&head, rows.field, &mut std::iter::once(rows.value(object)));
         }
         // The response fails for an unreadable object, and its error is recorded.
-        let Ok(value) = table::view(call, object) else { return };
+        let Ok(value) = table::decode_as_requested(call, object) else { return };
         record.set_response_object(match call.accept.transform {
             Transform::None => value,
             _ => table::metadata_of(call, &value),
@@ -40,7 +40,7 @@ pub fn object(clock: &Clock, call: &ResourceCall, object: &Cached) {
     });
 }
 
-pub fn value(value: &Value) {
+pub fn record_value(value: &Value) {
     telemetry::audit(Level::Metadata, |record| {
         if value["kind"] == "Status" && value["apiVersion"] == "v1" {
             record.set_status(value);
@@ -50,7 +50,7 @@ pub fn value(value: &Value) {
     });
 }
 
-pub async fn list(
+pub async fn record_list(
     converter: &Converter,
     clock: &Clock,
     call: &ResourceCall,
@@ -61,10 +61,10 @@ pub async fn list(
         telemetry::audit(Level::RequestResponse, Record::mark_truncated);
         return Ok(());
     }
-    let objects = converter.shown(call, page.objects.clone()).await?;
+    let objects = converter.to_requested_version(call, page.objects.clone()).await?;
     telemetry::audit(Level::RequestResponse, |record| {
         let head = table::without_items(clock, call, page);
-        let items = table::items(clock, call);
+        let items = table::item_renderer(clock, call);
         // As upstream, the items of a built-in list do not repeat their type.
         let is_untyped = call.custom.is_none() && call.accept.transform == Transform::None;
         let mut values = objects.iter().map(|object| {

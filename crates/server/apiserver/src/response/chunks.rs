@@ -7,12 +7,12 @@ use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
-use super::protobuf::Protobuf;
+use super::protobuf::ProtobufEncoder;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
-use super::table::Items;
+use super::table::ItemRenderer;
 use super::yaml;
 use crate::memory::MemoryBudgets;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// The stored bytes of the objects in one chunk, unless it has only one.
 pub const CHUNK_BYTES: usize = MAX_COPIED_BYTES;
@@ -44,18 +44,18 @@ impl BufferPool {
 /// The encoder of one list.
 pub struct ListEncoder {
     format: Media,
-    items: Items,
+    items: ItemRenderer,
     memory: Arc<MemoryBudgets>,
     /// For large items, with the time that their encoding depends on.
     pub sharing: Option<(Sharing, i64)>,
     /// For protobuf items that need no decoding.
-    pub protobuf: Option<Protobuf>,
+    pub protobuf: Option<ProtobufEncoder>,
     buffers: BufferPool,
     is_first: bool,
 }
 
 impl ListEncoder {
-    pub fn new(format: Media, items: Items, memory: Arc<MemoryBudgets>) -> ListEncoder {
+    pub fn new(format: Media, items: ItemRenderer, memory: Arc<MemoryBudgets>) -> ListEncoder {
         let buffers = BufferPool::default();
         ListEncoder { format, items, memory, sharing: None, protobuf: None, buffers, is_first: true }
     }
@@ -91,8 +91,8 @@ impl ListEncoder {
     }
 
     /// The size of an item in protobuf.
-    pub fn protobuf_size(&self, object: &Cached) -> Result<usize, ApiError> {
-        let _decoding = self.memory.decoding(&object.packed);
+    pub fn protobuf_size(&self, object: &CachedObject) -> Result<usize, ApiError> {
+        let _decoding = self.memory.lock_large_decode(&object.packed);
         match self.protobuf.as_ref().and_then(|protobuf| protobuf.item_size(object)) {
             Some(size) => Ok(size),
             None => Ok(api_protobuf::list::item(&self.items.value(object))?.len()),
@@ -100,7 +100,7 @@ impl ListEncoder {
     }
 
     /// Appends items.
-    pub fn write_all(&mut self, objects: &[Arc<Cached>], out: &mut BytesMut) -> Result<(), ApiError> {
+    pub fn write_all(&mut self, objects: &[Arc<CachedObject>], out: &mut BytesMut) -> Result<(), ApiError> {
         for object in objects {
             self.write(object, out)?;
             self.is_first = false;
@@ -109,7 +109,7 @@ impl ListEncoder {
     }
 
     /// Encodes the next items.
-    pub fn chunk(&mut self, objects: &[Arc<Cached>]) -> Result<Bytes, ApiError> {
+    pub fn chunk(&mut self, objects: &[Arc<CachedObject>]) -> Result<Bytes, ApiError> {
         let stored: usize = objects.iter().map(|object| object.size()).sum();
         if stored > CHUNK_BYTES
             && let [object] = objects
@@ -130,8 +130,8 @@ impl ListEncoder {
         Ok(shared::compact(out))
     }
 
-    fn write(&self, object: &Cached, out: &mut BytesMut) -> Result<(), ApiError> {
-        let _decoding = if self.is_copy() { None } else { self.memory.decoding(&object.packed) };
+    fn write(&self, object: &CachedObject, out: &mut BytesMut) -> Result<(), ApiError> {
+        let _decoding = if self.is_copy() { None } else { self.memory.lock_large_decode(&object.packed) };
         match self.format {
             Media::Json => {
                 if !self.is_first {
@@ -161,10 +161,10 @@ mod tests {
     use std::io::Read;
 
     fn encoder(format: Media) -> ListEncoder {
-        ListEncoder::new(format, Items::stored(), Arc::new(MemoryBudgets::new(0)))
+        ListEncoder::new(format, ItemRenderer::stored(), Arc::new(MemoryBudgets::new(0)))
     }
 
-    fn chunks(format: Media, objects: &[Arc<Cached>]) -> Vec<Bytes> {
+    fn chunks(format: Media, objects: &[Arc<CachedObject>]) -> Vec<Bytes> {
         let mut encoder = encoder(format);
         let mut chunks = vec![encoder.head(&json!({"kind": "List"}), objects.len()).expect("a head")];
         chunks.extend(objects.chunks(1250).map(|batch| encoder.chunk(batch).expect("a chunk")));
@@ -174,10 +174,10 @@ mod tests {
 
     #[test]
     fn pieces_join_to_a_list_and_survive_compression() {
-        let objects: Vec<Arc<Cached>> = (0..5000)
+        let objects: Vec<Arc<CachedObject>> = (0..5000)
             .map(|at| {
                 let bytes = format!("{{\"metadata\":{{\"name\":\"n{at}\"}}}}");
-                Arc::new(Cached::new(&format!("n{at}"), bytes.into(), at + 1))
+                Arc::new(CachedObject::new(&format!("n{at}"), bytes.into(), at + 1))
             })
             .collect();
         let plain = chunks(Media::Json, &objects).concat();

@@ -17,7 +17,7 @@ use crate::types::Body;
 /// Bodies of at least this size are compressed for clients that accept gzip.
 pub const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 
-pub fn warn(response: &mut Response<Body>, warnings: &[String]) {
+pub fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
     for warning in warning_limits::select(warnings) {
         if let Some(value) = warning_header(warning) {
             response.headers_mut().append(WARNING, value);
@@ -33,10 +33,10 @@ fn warning_header(text: &str) -> Option<HeaderValue> {
 }
 
 pub fn value_response(value: &Value, accept: Accept) -> Result<Response<Body>, ApiError> {
-    Ok(whole(written(value, accept.format)?, accept))
+    Ok(bytes_response(serialize(value, accept.format)?, accept))
 }
 
-fn written(value: &Value, format: Media) -> Result<Bytes, ApiError> {
+fn serialize(value: &Value, format: Media) -> Result<Bytes, ApiError> {
     Ok(match format {
         Media::Json => value.to_string().into(),
         Media::Yaml => yaml::to_string(value).into(),
@@ -45,18 +45,18 @@ fn written(value: &Value, format: Media) -> Result<Bytes, ApiError> {
 }
 
 /// A body in one piece, compressed when that pays.
-pub fn whole(bytes: Bytes, accept: Accept) -> Response<Body> {
+pub fn bytes_response(bytes: Bytes, accept: Accept) -> Response<Body> {
     if accept.gzip && bytes.len() >= MIN_COMPRESSED_BYTES {
         let mut gzip = Gzip::new();
-        let mut response = head(accept.format, full([gzip.push(&bytes), gzip.finish()].concat()));
+        let mut response = new_response(accept.format, full([gzip.push(&bytes), gzip.finish()].concat()));
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         return response;
     }
-    head(accept.format, full(bytes))
+    new_response(accept.format, full(bytes))
 }
 
 /// A response with this body, and nothing else decided.
-pub fn head(format: Media, body: Body) -> Response<Body> {
+pub fn new_response(format: Media, body: Body) -> Response<Body> {
     let media = match format {
         Media::Json => "application/json",
         Media::Yaml => "application/yaml",
@@ -68,20 +68,20 @@ pub fn head(format: Media, body: Body) -> Response<Body> {
     response
 }
 
-pub fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+pub fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(text));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
 
-pub fn error(error: &ApiError, format: Media) -> Response<Body> {
-    let status = error_limits::status(error);
-    let (format, bytes) = match written(&status, format) {
+pub fn error_response(error: &ApiError, format: Media) -> Response<Body> {
+    let status = error_limits::bounded_status(error);
+    let (format, bytes) = match serialize(&status, format) {
         Ok(bytes) => (format, bytes),
         Err(_) => (Media::Json, status.to_string().into()),
     };
-    let mut response = head(format, full(bytes));
+    let mut response = new_response(format, full(bytes));
     *response.status_mut() = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if let Some(seconds) = error.retry_after() {
         response.headers_mut().insert(RETRY_AFTER, seconds.into());

@@ -10,7 +10,7 @@ const MAX_CAUSE_BYTES: usize = 16 << 10;
 const MAX_TOTAL_CAUSE_BYTES: usize = 128 << 10;
 
 /// The `Status` of an error, within the limits.
-pub fn status(error: &ApiError) -> Value {
+pub fn bounded_status(error: &ApiError) -> Value {
     let mut status = error.to_value();
     shorten(status.get_mut("message"), MAX_MESSAGE_BYTES);
     shorten(status.pointer_mut("/details/name"), MAX_CAUSE_BYTES);
@@ -54,9 +54,9 @@ mod tests {
             (0..count).for_each(|at| errors.invalid(&Path::new("spec").index(at), value, "the reason"));
             ApiError::invalid("", "Pod", "p", errors)
         };
-        assert_eq!(status(&invalid(100, "x")), invalid(100, "x").to_value());
+        assert_eq!(bounded_status(&invalid(100, "x")), invalid(100, "x").to_value());
         for error in [invalid(5000, "x"), invalid(50, &"é".repeat(300_000))] {
-            let status = status(&error);
+            let status = bounded_status(&error);
             assert!(status.to_string().len() < 256 << 10);
             let first = &status["details"]["causes"][0];
             assert!(

@@ -9,13 +9,13 @@ use api_machinery::table::RowWriter;
 use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 
-use super::protobuf::Protobuf;
+use super::protobuf::ProtobufEncoder;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::{self, is_metadata, is_plain};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
 use crate::memory::MemoryBudgets;
-use crate::watch::{Cached, Converting, Render};
+use crate::watch::{CachedObject, Converting, Render};
 
 const INITIAL_END: &str = "k8s.io/initial-events-end";
 /// The bytes of an event besides its stored object.
@@ -28,7 +28,7 @@ pub struct EventRenderer {
     pub clock: Clock,
     pub call: ResourceCall,
     pub sharing: Sharing,
-    pub protobuf: Option<Box<Protobuf>>,
+    pub protobuf: Option<Box<ProtobufEncoder>>,
     pub rows: Option<RowWriter>,
     /// Of the tables in a watch, only the first has column definitions.
     pub sent_columns: AtomicBool,
@@ -44,11 +44,11 @@ impl EventRenderer {
         self.call.accept.format == Media::Json && (is_plain(&self.call) || is_metadata(&self.call))
     }
 
-    fn write(&self, kind: &str, object: &Cached, live: bool, out: &mut BytesMut) {
+    fn write(&self, kind: &str, object: &CachedObject, live: bool, out: &mut BytesMut) {
         if self.is_copy() {
             return self.write_line(kind, object, out);
         }
-        let _decoding = self.memory.decoding(&object.packed);
+        let _decoding = self.memory.lock_large_decode(&object.packed);
         if self.call.accept.format == Media::Json {
             return self.write_line(kind, object, out);
         }
@@ -61,7 +61,7 @@ impl EventRenderer {
         out.extend_from_slice(&self.frame(line.freeze()));
     }
 
-    fn write_line(&self, kind: &str, object: &Cached, out: &mut BytesMut) {
+    fn write_line(&self, kind: &str, object: &CachedObject, out: &mut BytesMut) {
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
@@ -80,23 +80,24 @@ impl EventRenderer {
             out.extend_from_slice(&row);
             out.extend_from_slice(b"]}");
         } else {
-            out.extend_from_slice(self.shaped(object).to_string().as_bytes());
+            out.extend_from_slice(self.transform(object).to_string().as_bytes());
         }
         out.extend_from_slice(b"}\n");
     }
 
     /// The row of a table that is not the first.
-    fn later_row(&self, object: &Cached) -> Option<Vec<u8>> {
+    fn later_row(&self, object: &CachedObject) -> Option<Vec<u8>> {
         let rows = self.rows.as_ref().filter(|_| self.sent_columns.load(Ordering::Relaxed))?;
         table::stored_row(rows, &self.call.resource, object, self.clock.now())
     }
 
-    fn shaped(&self, object: &Cached) -> Value {
-        let value = table::view(&self.call, object).unwrap_or_else(|error| error.to_value());
+    fn transform(&self, object: &CachedObject) -> Value {
+        let value = table::decode_as_requested(&self.call, object).unwrap_or_else(|error| error.to_value());
         match self.call.accept.transform {
             Transform::None => value,
             Transform::Table => {
-                let mut table = table::table(&self.clock, &self.call, std::slice::from_ref(&value), None);
+                let mut table =
+                    table::build_table(&self.clock, &self.call, std::slice::from_ref(&value), None);
                 if self.sent_columns.swap(true, Ordering::Relaxed) {
                     table["columnDefinitions"] = Value::Null;
                 }
@@ -109,7 +110,7 @@ impl EventRenderer {
     }
 
     /// The shared encoding of an event, if sharing pays. Other watchers get a `live` event at about the same time.
-    fn shared(&self, kind: &'static str, object: &Cached, live: bool) -> Option<Bytes> {
+    fn shared_encoding(&self, kind: &'static str, object: &CachedObject, live: bool) -> Option<Bytes> {
         let is_worth_sharing = object.size() > MAX_COPIED_BYTES || (live && !self.is_copy());
         if !is_worth_sharing || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
             return None;
@@ -124,15 +125,15 @@ impl EventRenderer {
 }
 
 impl Render for EventRenderer {
-    fn converted(&self, objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
+    fn converted(&self, objects: &[Arc<CachedObject>]) -> Option<Converting<'_>> {
         self.call.custom.as_ref()?;
-        Some(Box::pin(self.converter.shown(&self.call, objects.to_vec())))
+        Some(Box::pin(self.converter.to_requested_version(&self.call, objects.to_vec())))
     }
 
-    fn events(&self, events: &[(&'static str, Arc<Cached>)], live: bool) -> Bytes {
+    fn events(&self, events: &[(&'static str, Arc<CachedObject>)], live: bool) -> Bytes {
         let mut out = BytesMut::new();
         for (kind, object) in events {
-            match self.shared(kind, object, live) {
+            match self.shared_encoding(kind, object, live) {
                 Some(shared) if events.len() == 1 => return shared,
                 Some(shared) => out.extend_from_slice(&shared),
                 None => {
@@ -165,7 +166,7 @@ impl Render for EventRenderer {
             ),
             Transform::Table => {
                 let plain = bookmark(&resource.api_version(), &resource.kind, revision, initial_end);
-                let mut value = table::table(&self.clock, &self.call, &[], None);
+                let mut value = table::build_table(&self.clock, &self.call, &[], None);
                 value["metadata"] = json!({"resourceVersion": revision.to_string()});
                 // Informers look for the annotation on the row's object.
                 value["rows"] = json!([{"cells": [], "object": table::metadata_of(&self.call, &plain)}]);

@@ -25,7 +25,7 @@ use crate::limits;
 use crate::memory::{Claim, Quota, Tenant};
 use crate::registry::Page;
 use crate::types::{Body, BoxError};
-use crate::watch::{Backlog, Cached};
+use crate::watch::{Backlog, CachedObject};
 
 /// Lists up to this size are sent in one chunk.
 const MAX_UNCHUNKED_BYTES: usize = 64 << 10;
@@ -79,14 +79,14 @@ pub async fn list(
     page: Page,
 ) -> Result<Response<Body>, ApiError> {
     let total_bytes: usize = page.objects.iter().map(|object| object.size() + 64).sum();
-    let items = table::items(&responder.clock, call);
+    let items = table::item_renderer(&responder.clock, call);
     let mut encoder = ListEncoder::new(call.accept.format, items, responder.memory.clone());
     encoder.protobuf = responder.protobuf(call);
     if total_bytes > MAX_UNCHUNKED_BYTES {
         return Box::pin(long_list(responder, call, page, encoder, total_bytes)).await;
     }
     let list = table::without_items(&responder.clock, call, &page);
-    let objects = responder.converter.shown(call, page.objects).await?;
+    let objects = responder.converter.to_requested_version(call, page.objects).await?;
     // Only JSON's head does not depend on the items, which can then be written in place.
     let json_head = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
     let mut out = BytesMut::with_capacity(
@@ -100,7 +100,7 @@ pub async fn list(
         Some(_) => shared::compact(out),
         None => [&encoder.head(&list, item_bytes)?[..], &out[..]].concat().into(),
     };
-    Ok(encode::whole(body, call.accept))
+    Ok(encode::bytes_response(body, call.accept))
 }
 
 async fn long_list(
@@ -130,7 +130,7 @@ async fn long_list(
         Media::Protobuf => protobuf_size(&encoder, &page.objects).await?,
         Media::Json | Media::Yaml => total_bytes,
     };
-    responder.converter.prepare(call, &page.objects, MAX_PRECONVERTED_BYTES).await?;
+    responder.converter.preconvert(call, &page.objects, MAX_PRECONVERTED_BYTES).await?;
     // Compression is dropped first when memory is short.
     let compress = call.accept.gzip && total_bytes >= MIN_COMPRESSED_BYTES && claim.grow(GZIP_STATE_BYTES);
     let stream = ListStream {
@@ -145,7 +145,7 @@ async fn long_list(
     let frames = futures::stream::try_unfold(stream, |mut stream| async move {
         Ok::<_, BoxError>(stream.next().await?.map(|chunk| (http_body::Frame::data(chunk), stream)))
     });
-    let mut response = encode::head(call.accept.format, StreamBody::new(frames).boxed_unsync());
+    let mut response = encode::new_response(call.accept.format, StreamBody::new(frames).boxed_unsync());
     if compress {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
@@ -153,7 +153,7 @@ async fn long_list(
 }
 
 /// A protobuf list is prefixed with its length, so its items are measured before any is sent.
-async fn protobuf_size(encoder: &ListEncoder, objects: &[Arc<Cached>]) -> Result<usize, ApiError> {
+async fn protobuf_size(encoder: &ListEncoder, objects: &[Arc<CachedObject>]) -> Result<usize, ApiError> {
     let mut total_bytes = 0;
     let mut since_yield = 0;
     for object in objects {
@@ -211,7 +211,7 @@ impl ListStream {
             return Ok(Some(self.encoder.tail().into()));
         }
         if let Some((converter, call)) = &self.conversion {
-            objects = converter.shown(call, objects).await.inspect_err(|error| {
+            objects = converter.to_requested_version(call, objects).await.inspect_err(|error| {
                 tracing::warn!(%error, path = call.info.path, "aborting a list whose objects cannot be converted");
             })?;
         }

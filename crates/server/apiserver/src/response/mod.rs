@@ -26,12 +26,12 @@ use bytes::BytesMut;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
 
-use self::encode::{head, value_response, warn, whole};
+use self::encode::{add_warnings, bytes_response, new_response, value_response};
 use self::events::EventRenderer;
 pub use self::list::LongListLimiter;
-use self::protobuf::Protobuf;
+use self::protobuf::ProtobufEncoder;
 use self::shared::SharedEncodings;
-use crate::body::held;
+use crate::body::with_guard;
 use crate::call::ResourceCall;
 use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
@@ -39,7 +39,7 @@ use crate::lifecycle::Lifecycle;
 use crate::memory::{MemoryBudgets, Tenant};
 use crate::registry::{Content, Reply};
 use crate::types::{Body, Permit};
-use crate::watch::{Cache, Cached, WatchPlan, watch_body};
+use crate::watch::{Cache, CachedObject, WatchPlan, watch_body};
 
 /// The memory of an open watch, besides its request and its initial events.
 const WATCH_STATE_BYTES: usize = 8 << 10;
@@ -58,8 +58,8 @@ pub struct Responder {
 }
 
 impl Responder {
-    fn protobuf(&self, call: &ResourceCall) -> Option<Protobuf> {
-        Protobuf::for_call(call, &self.encodings.messages, &self.memory)
+    fn protobuf(&self, call: &ResourceCall) -> Option<ProtobufEncoder> {
+        ProtobufEncoder::for_call(call, &self.encodings.messages, &self.memory)
     }
 }
 
@@ -79,52 +79,56 @@ pub async fn send(
                 let waiting = responder.memory.outbox.wait_for_capacity(Tenant::of(&call.user));
                 Box::pin(waiting).await;
             }
-            let converted = responder.converter.shown(call, vec![object]).await?;
-            audited::object(&responder.clock, call, &converted[0]);
-            one(responder, call, &converted[0])?
+            let converted = responder.converter.to_requested_version(call, vec![object]).await?;
+            audited::record_object(&responder.clock, call, &converted[0]);
+            object_response(responder, call, &converted[0])?
         }
         Content::Value(value) => {
-            audited::value(&value);
+            audited::record_value(&value);
             value_response(&value, call.accept)?
         }
-        Content::Json(bytes) => whole(bytes, Accept { format: Media::Json, ..call.accept }),
+        Content::Json(bytes) => bytes_response(bytes, Accept { format: Media::Json, ..call.accept }),
         Content::List(page) => {
-            if crate::telemetry::wants(audit::Level::RequestResponse) {
-                Box::pin(audited::list(&responder.converter, &responder.clock, call, &page)).await?;
+            if crate::telemetry::audits_at(audit::Level::RequestResponse) {
+                Box::pin(audited::record_list(&responder.converter, &responder.clock, call, &page)).await?;
             }
             Box::pin(list::list(responder, call, page)).await?
         }
-        Content::Watch(plan) => watch(responder, call, *plan)?,
+        Content::Watch(plan) => watch_response(responder, call, *plan)?,
         Content::Whole(response) => match permit.take() {
-            Some(permit) => response.map(|body| held(body, permit)),
+            Some(permit) => response.map(|body| with_guard(body, permit)),
             None => response,
         },
     };
-    audited::outcome(call, code);
+    audited::record_outcome(call, code);
     if code != StatusCode::OK {
         *response.status_mut() = code;
     }
-    warn(&mut response, call.deprecation.as_slice());
-    warn(&mut response, &warnings);
+    add_warnings(&mut response, call.deprecation.as_slice());
+    add_warnings(&mut response, &warnings);
     drop(permit);
     Ok(response)
 }
 
-fn one(responder: &Responder, call: &ResourceCall, object: &Arc<Cached>) -> Result<Response<Body>, ApiError> {
+fn object_response(
+    responder: &Responder,
+    call: &ResourceCall,
+    object: &Arc<CachedObject>,
+) -> Result<Response<Body>, ApiError> {
     let plain = call.accept.transform == Transform::None && !call.is_view();
     if plain && call.accept.format == Media::Json {
         let mut out = BytesMut::with_capacity(object.size() + 64);
         object.write_json(&mut out);
-        return Ok(whole(out.freeze(), call.accept));
+        return Ok(bytes_response(out.freeze(), call.accept));
     }
-    let _decoding = responder.memory.decoding(&object.packed);
+    let _decoding = responder.memory.lock_large_decode(&object.packed);
     if let Some(bytes) = responder.protobuf(call).and_then(|protobuf| protobuf.response(object)) {
-        return Ok(whole(bytes, call.accept));
+        return Ok(bytes_response(bytes, call.accept));
     }
-    let value = table::view(call, object)?;
+    let value = table::decode_as_requested(call, object)?;
     let value = match call.accept.transform {
         Transform::None => value,
-        Transform::Table => table::table(&responder.clock, call, std::slice::from_ref(&value), None),
+        Transform::Table => table::build_table(&responder.clock, call, std::slice::from_ref(&value), None),
         Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
             table::metadata_of(call, &value)
         }
@@ -132,7 +136,11 @@ fn one(responder: &Responder, call: &ResourceCall, object: &Arc<Cached>) -> Resu
     value_response(&value, call.accept)
 }
 
-fn watch(responder: &Responder, call: &ResourceCall, plan: WatchPlan) -> Result<Response<Body>, ApiError> {
+fn watch_response(
+    responder: &Responder,
+    call: &ResourceCall,
+    plan: WatchPlan,
+) -> Result<Response<Body>, ApiError> {
     let format = call.accept.format;
     if format == Media::Yaml {
         return Err(ApiError::not_acceptable(&["application/json", "application/json;stream=watch"]));
@@ -155,8 +163,8 @@ fn watch(responder: &Responder, call: &ResourceCall, plan: WatchPlan) -> Result<
     let admit = |objects: usize| {
         responder.memory.open_stream(Tenant::of(&call.user), state_bytes + objects * size_of::<usize>())
     };
-    let request = plan.with(responder.cache.clone(), render, responder.lifecycle.shutdown.clone());
-    let mut response = head(format, watch_body(request, admit)?);
+    let request = plan.into_request(responder.cache.clone(), render, responder.lifecycle.shutdown.clone());
+    let mut response = new_response(format, watch_body(request, admit)?);
     if format == Media::Json {
         return Ok(response);
     }

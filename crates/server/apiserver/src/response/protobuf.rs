@@ -15,7 +15,7 @@ use super::shared::MAX_COPIED_BYTES;
 use super::table::{is_metadata, is_plain, write_metadata};
 use crate::call::ResourceCall;
 use crate::memory::MemoryBudgets;
-use crate::watch::{Cached, ProtobufMessage, RetainedBytes};
+use crate::watch::{CachedObject, ProtobufMessage, RetainedBytes};
 
 /// Kept messages may take this fraction of the memory limit.
 const MEMORY_DIVISOR: usize = 16;
@@ -30,7 +30,7 @@ pub struct KeptMessages {
 }
 
 /// The protobuf encoder of one response.
-pub struct Protobuf {
+pub struct ProtobufEncoder {
     transcoder: Transcoder,
     /// Whether the response has only the metadata of objects. Such messages are not kept.
     is_metadata: bool,
@@ -40,13 +40,13 @@ pub struct Protobuf {
     max_kept_bytes: usize,
 }
 
-impl Protobuf {
+impl ProtobufEncoder {
     /// `None` unless the response is protobuf, of stored objects or their metadata.
     pub fn for_call(
         call: &ResourceCall,
         kept: &Arc<KeptMessages>,
         memory: &MemoryBudgets,
-    ) -> Option<Protobuf> {
+    ) -> Option<ProtobufEncoder> {
         let transcoder = match call.accept.format {
             Media::Protobuf if is_plain(call) => {
                 Transcoder::new(&call.resource.api_version(), &call.resource.kind)
@@ -56,7 +56,7 @@ impl Protobuf {
             }
             _ => return None,
         };
-        Some(Protobuf {
+        Some(ProtobufEncoder {
             transcoder,
             is_metadata: is_metadata(call),
             prefix: key_prefix(&call.resource.plural),
@@ -66,29 +66,35 @@ impl Protobuf {
     }
 
     /// The body of a response with one object.
-    pub fn response(&self, object: &Cached) -> Option<Bytes> {
+    pub fn response(&self, object: &CachedObject) -> Option<Bytes> {
         let message = self.message(object, false)?;
         let mut out = BytesMut::new();
-        write(&self.transcoder.response_head(message.size()), &message, ENVELOPE_END, &mut out);
+        write_framed(&self.transcoder.response_head(message.size()), &message, ENVELOPE_END, &mut out);
         Some(out.freeze())
     }
 
     /// Appends a watch event. Initial events are like a list.
-    pub fn write_event(&self, kind: &str, object: &Cached, is_live: bool, out: &mut BytesMut) -> Option<()> {
+    pub fn write_event(
+        &self,
+        kind: &str,
+        object: &CachedObject,
+        is_live: bool,
+        out: &mut BytesMut,
+    ) -> Option<()> {
         let message = self.message(object, !is_live)?;
-        write(&self.transcoder.event_head(kind, message.size()), &message, ENVELOPE_END, out);
+        write_framed(&self.transcoder.event_head(kind, message.size()), &message, ENVELOPE_END, out);
         Some(())
     }
 
     /// Appends an item of a list.
-    pub fn write_item(&self, object: &Cached, out: &mut BytesMut) -> Option<()> {
+    pub fn write_item(&self, object: &CachedObject, out: &mut BytesMut) -> Option<()> {
         let message = self.message(object, true)?;
-        write(&api_protobuf::list::item_head(message.size()), &message, &[], out);
+        write_framed(&api_protobuf::list::item_head(message.size()), &message, &[], out);
         Some(())
     }
 
-    /// The length of what [`Protobuf::write_item`] appends.
-    pub fn item_size(&self, object: &Cached) -> Option<usize> {
+    /// The length of what [`ProtobufEncoder::write_item`] appends.
+    pub fn item_size(&self, object: &CachedObject) -> Option<usize> {
         let size = match self.known(object) {
             Some(known) => known.size,
             None => self.message(object, true)?.size(),
@@ -96,11 +102,11 @@ impl Protobuf {
         Some(api_protobuf::list::item_head(size).len() + size)
     }
 
-    fn known<'a>(&self, object: &'a Cached) -> Option<&'a ProtobufMessage> {
+    fn known<'a>(&self, object: &'a CachedObject) -> Option<&'a ProtobufMessage> {
         object.protobuf.get().map(|known| &**known).filter(|_| !self.is_metadata)
     }
 
-    fn message(&self, object: &Cached, keep: bool) -> Option<Packed> {
+    fn message(&self, object: &CachedObject, keep: bool) -> Option<Packed> {
         if let Some((kept, _)) = self.known(object).and_then(|known| known.kept.as_ref()) {
             return Some(kept.clone());
         }
@@ -122,7 +128,7 @@ impl Protobuf {
         Some(Bytes::from(message).into())
     }
 
-    fn keep(&self, object: &Cached, message: &[u8]) -> Option<(Packed, RetainedBytes)> {
+    fn keep(&self, object: &CachedObject, message: &[u8]) -> Option<(Packed, RetainedBytes)> {
         if message.len() > MAX_COPIED_BYTES || self.kept.bytes.load(Ordering::Relaxed) > self.max_kept_bytes {
             return None;
         }
@@ -140,7 +146,7 @@ fn key_prefix(plural: &str) -> String {
     format!("/registry/{plural}/")
 }
 
-fn write(head: &[u8], message: &Packed, tail: &[u8], out: &mut BytesMut) {
+fn write_framed(head: &[u8], message: &Packed, tail: &[u8], out: &mut BytesMut) {
     out.reserve(head.len() + message.size() + tail.len());
     out.extend_from_slice(head);
     message.append_to(out, 0);
@@ -169,11 +175,16 @@ mod tests {
         let transcoder = Transcoder::new("v1", "ConfigMap");
         let kept = Arc::<KeptMessages>::default();
         let prefix = key_prefix("configmaps");
-        let protobuf =
-            Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
+        let protobuf = ProtobufEncoder {
+            transcoder,
+            is_metadata: false,
+            prefix,
+            kept: kept.clone(),
+            max_kept_bytes: 1500,
+        };
         let objects = Vec::from_iter((1..=6).map(|revision| {
             let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"a": "b".repeat(1000)}});
-            Cached::new("n/a", crate::storage::encode(&object).expect("stored"), revision)
+            CachedObject::new("n/a", crate::storage::encode(&object).expect("stored"), revision)
         }));
         for object in objects.iter().chain(&objects) {
             let value = object.value().expect("decoded");
@@ -183,7 +194,8 @@ mod tests {
             assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));
             assert_eq!(protobuf.item_size(object), Some(item.len()));
         }
-        let is_kept = |object: &&Cached| protobuf.known(object).is_some_and(|known| known.kept.is_some());
+        let is_kept =
+            |object: &&CachedObject| protobuf.known(object).is_some_and(|known| known.kept.is_some());
         assert_eq!(objects.iter().filter(is_kept).count(), 3);
         drop(objects);
         assert_eq!(kept.bytes.load(Ordering::Relaxed), 0);

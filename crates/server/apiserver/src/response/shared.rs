@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::protobuf::KeptMessages;
 use crate::call::ResourceCall;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 const MAX_CACHE_BYTES: usize = 8 << 20;
 /// The memory of an entry besides its buffer.
@@ -67,7 +67,7 @@ impl SharedEncodings {
             accept.transform,
             accept.meta_version,
             accept.offers_protobuf,
-            super::table::include(call),
+            super::table::include_object(call),
         );
         Sharing { encodings: self.clone(), form: form.into() }
     }
@@ -77,7 +77,7 @@ impl Sharing {
     /// The encoding of a stored object, which `encode` writes unless another response has done so recently.
     pub fn get(
         &self,
-        object: &Cached,
+        object: &CachedObject,
         role: &'static str,
         time: i64,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), ApiError>,

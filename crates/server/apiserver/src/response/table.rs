@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 
 use crate::call::ResourceCall;
 use crate::registry::Page;
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// The field of a table that corresponds to a list's `items`.
 const ROWS: &str = "rows";
 
-pub fn include(call: &ResourceCall) -> IncludeObject {
+pub fn include_object(call: &ResourceCall) -> IncludeObject {
     IncludeObject::parse(call.query.get("includeObject").unwrap_or_default()).unwrap_or_default()
 }
 
 /// The table of these objects; `page` is the list that they are from.
-pub fn table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option<&Page>) -> Value {
+pub fn build_table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option<&Page>) -> Value {
     let metadata = match (page, objects) {
         (Some(page), _) => page.metadata(),
         (None, [object, ..]) => {
@@ -32,17 +32,29 @@ pub fn table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option
         (None, []) => json!({}),
     };
     let now = clock.now();
-    table::table(&call.resource.columns, objects, metadata, call.accept.meta_version, include(call), now)
+    table::table(
+        &call.resource.columns,
+        objects,
+        metadata,
+        call.accept.meta_version,
+        include_object(call),
+        now,
+    )
 }
 
 /// `None` unless the response is a table of objects in their stored version.
 pub fn row_writer(call: &ResourceCall) -> Option<RowWriter> {
     let is_wanted = call.accept.transform == Transform::Table && !call.is_view();
-    is_wanted.then(|| RowWriter::new(&call.resource.columns, call.accept.meta_version, include(call)))
+    is_wanted.then(|| RowWriter::new(&call.resource.columns, call.accept.meta_version, include_object(call)))
 }
 
 /// An object's row in JSON, unless that takes the whole decoded object.
-pub fn stored_row(rows: &RowWriter, resource: &Resource, object: &Cached, now: Timestamp) -> Option<Vec<u8>> {
+pub fn stored_row(
+    rows: &RowWriter,
+    resource: &Resource,
+    object: &CachedObject,
+    now: Timestamp,
+) -> Option<Vec<u8>> {
     if object.revision == 0 {
         return None;
     }
@@ -50,7 +62,7 @@ pub fn stored_row(rows: &RowWriter, resource: &Resource, object: &Cached, now: T
 }
 
 /// An object as a value in the version of the path.
-pub fn view(call: &ResourceCall, object: &Cached) -> Result<Value, ApiError> {
+pub fn decode_as_requested(call: &ResourceCall, object: &CachedObject) -> Result<Value, ApiError> {
     let value = object.value().or_else(|| object.placeholder().map(Arc::new));
     let value = value.ok_or_else(|| object.read_error(&call.stored))?;
     Ok(call.to_view(Arc::unwrap_or_clone(value)))
@@ -64,7 +76,7 @@ pub fn metadata_of(call: &ResourceCall, object: &Value) -> Value {
 pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
     let (version, kind) = match call.accept.transform {
         Transform::Table => {
-            let mut list = table(clock, call, &[], Some(page));
+            let mut list = build_table(clock, call, &[], Some(page));
             if let Some(fields) = list.as_object_mut() {
                 fields.remove(ROWS);
             }
@@ -79,10 +91,10 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
     Value::from_iter([("apiVersion", version.into()), ("kind", kind.into()), ("metadata", page.metadata())])
 }
 
-type RenderItem = Box<dyn Fn(&Cached) -> Value + Send + Sync>;
+type RenderItem = Box<dyn Fn(&CachedObject) -> Value + Send + Sync>;
 
 /// Renders the items of a list.
-pub struct Items {
+pub struct ItemRenderer {
     /// The field of the list that holds them.
     pub field: &'static str,
     form: ItemForm,
@@ -105,9 +117,9 @@ enum ItemForm {
     Rendered(RenderItem),
 }
 
-impl Items {
-    pub fn stored() -> Items {
-        Items { field: "items", form: ItemForm::Stored, is_untyped: false, rows: None }
+impl ItemRenderer {
+    pub fn stored() -> ItemRenderer {
+        ItemRenderer { field: "items", form: ItemForm::Stored, is_untyped: false, rows: None }
     }
 
     /// Whether items are the stored objects as they are.
@@ -115,7 +127,7 @@ impl Items {
         matches!(self.form, ItemForm::Stored)
     }
 
-    pub fn value(&self, object: &Cached) -> Value {
+    pub fn value(&self, object: &CachedObject) -> Value {
         let stored = || object.value().map(Arc::unwrap_or_clone).unwrap_or_default();
         let mut value = match &self.form {
             ItemForm::Stored => stored(),
@@ -128,7 +140,7 @@ impl Items {
         value
     }
 
-    pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
+    pub fn write_json(&self, object: &CachedObject, out: &mut BytesMut) {
         if let Some(rows) = &self.rows
             && let Some(row) = stored_row(&rows.writer, &rows.resource, object, rows.now)
         {
@@ -143,7 +155,7 @@ impl Items {
                 out.extend_from_slice(b"}");
             }
             ItemForm::Metadata => write_metadata(object, out),
-            ItemForm::Rendered(_) => write(out, &self.value(object)),
+            ItemForm::Rendered(_) => write_value(out, &self.value(object)),
         }
     }
 }
@@ -155,7 +167,7 @@ pub fn remove_type(item: &mut Value) {
     }
 }
 
-pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
+pub fn item_renderer(clock: &Clock, call: &ResourceCall) -> ItemRenderer {
     // As upstream, the items of a built-in list do not repeat their type. The protobuf encoder needs it, and omits it.
     let is_untyped = match call.accept.transform {
         _ if call.accept.format == Media::Protobuf => false,
@@ -166,28 +178,32 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
         }
     };
     if is_plain(call) {
-        return Items { is_untyped, ..Items::stored() };
+        return ItemRenderer { is_untyped, ..ItemRenderer::stored() };
     }
     if is_metadata(call) {
-        return Items { field: "items", form: ItemForm::Metadata, is_untyped, rows: None };
+        return ItemRenderer { field: "items", form: ItemForm::Metadata, is_untyped, rows: None };
     }
     let call = call.clone();
     let now = clock.now();
     let rows = row_writer(&call).map(|writer| StoredRows { writer, resource: call.resource.clone(), now });
     let field = if call.accept.transform == Transform::Table { ROWS } else { "items" };
-    let render = move |object: &Cached| {
-        let value = view(&call, object).unwrap_or_else(|error| error.to_value());
+    let render = move |object: &CachedObject| {
+        let value = decode_as_requested(&call, object).unwrap_or_else(|error| error.to_value());
         match call.accept.transform {
             Transform::None => value,
-            Transform::Table => {
-                table::row(&call.resource.columns, &value, call.accept.meta_version, include(&call), now)
-            }
+            Transform::Table => table::row(
+                &call.resource.columns,
+                &value,
+                call.accept.meta_version,
+                include_object(&call),
+                now,
+            ),
             Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
                 metadata_of(&call, &value)
             }
         }
     };
-    Items { field, form: ItemForm::Rendered(Box::new(render)), is_untyped, rows }
+    ItemRenderer { field, form: ItemForm::Rendered(Box::new(render)), is_untyped, rows }
 }
 
 pub fn is_plain(call: &ResourceCall) -> bool {
@@ -200,12 +216,12 @@ pub fn is_metadata(call: &ResourceCall) -> bool {
 }
 
 /// Writes [`metadata_of`] a stored object without decoding the rest of it.
-pub fn write_metadata(object: &Cached, out: &mut BytesMut) {
+pub fn write_metadata(object: &CachedObject, out: &mut BytesMut) {
     out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#);
     object.write_metadata(out);
     out.extend_from_slice(b"}");
 }
 
-fn write(out: &mut BytesMut, value: &Value) {
+fn write_value(out: &mut BytesMut, value: &Value) {
     out.extend_from_slice(value.to_string().as_bytes());
 }

@@ -97,7 +97,7 @@ impl Upgrade {
             Some((account, tenant)) => (account.evicted.clone(), account.meter(tenant, body)),
             None => (CancellationToken::new(), body),
         };
-        let streaming = evicted.run_until_cancelled_owned(stream(self.client, body, self.encoding));
+        let streaming = evicted.run_until_cancelled_owned(serve_websocket(self.client, body, self.encoding));
         lifecycle.spawn_until_shutdown(async move {
             streaming.await;
         });
@@ -105,20 +105,20 @@ impl Upgrade {
     }
 }
 
-async fn stream(client: OnUpgrade, body: Body, encoding: Encoding) {
+async fn serve_websocket(client: OnUpgrade, body: Body, encoding: Encoding) {
     let (mut receiver, mut sender) = match client.await {
         Ok(client) => websocket::split(Box::new(TokioIo::new(client))),
         Err(error) => return tracing::debug!(%error, "client disconnected before the WebSocket upgrade"),
     };
     let ended = tokio::select! {
-        ended = discard(&mut receiver) => ended,
+        ended = read_until_closed(&mut receiver) => ended,
         ended = send_body(body, &mut sender, encoding) => ended.map_err(FrameError::Io),
     };
     websocket::close(receiver, sender, ended).await;
 }
 
 /// Reads until the client closes, which also notices its pings.
-async fn discard(receiver: &mut websocket::Receiver) -> Result<(), FrameError> {
+async fn read_until_closed(receiver: &mut websocket::Receiver) -> Result<(), FrameError> {
     while receiver.next().await?.is_some() {}
     Ok(())
 }

@@ -24,7 +24,7 @@ fn write(out: &mut String, value: &Value, indent: usize, inline: bool) {
                 }
                 out.push_str(&Value::from(key.as_str()).to_string());
                 out.push(':');
-                nested(out, value, indent + 2);
+                write_nested(out, value, indent + 2);
             }
         }
         Value::Array(items) if is_block(value, indent) => {
@@ -57,7 +57,7 @@ fn is_block(value: &Value, indent: usize) -> bool {
     }
 }
 
-fn nested(out: &mut String, value: &Value, indent: usize) {
+fn write_nested(out: &mut String, value: &Value, indent: usize) {
     out.push(if is_block(value, indent) { '\n' } else { ' ' });
     write(out, value, indent, false);
 }

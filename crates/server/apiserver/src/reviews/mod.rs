@@ -10,13 +10,13 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
-pub use self::token::request as token_request;
+pub use self::token::issue as token_request;
 use crate::authn::{self, Authenticator, user_value};
 use crate::authz::rules::Rule;
 use crate::authz::{Authorizer, Verdict};
 use crate::types::{RequestInfo, UserInfo};
 
-pub async fn reply(
+pub async fn evaluate(
     authenticator: &Authenticator,
     authorizer: &Authorizer,
     user: &UserInfo,
@@ -31,27 +31,27 @@ pub async fn reply(
         "SelfSubjectRulesReview" if review.str_at("/spec/namespace").is_empty() => {
             Err(ApiError::bad_request("no namespace on request"))
         }
-        "TokenReview" => authn::review(authenticator, review).await,
+        "TokenReview" => authn::review_token(authenticator, review).await,
         "SelfSubjectReview" => {
             review["status"] = json!({"userInfo": user_value(user)});
             Ok(())
         }
-        "SelfSubjectAccessReview" => access(authorizer, user, review).await,
-        "SubjectAccessReview" => access(authorizer, &subject(review), review).await,
+        "SelfSubjectAccessReview" => review_access(authorizer, user, review).await,
+        "SubjectAccessReview" => review_access(authorizer, &reviewed_user(review), review).await,
         "LocalSubjectAccessReview" => {
             let requested = review.str_at("/spec/resourceAttributes/namespace");
             if requested != namespace {
                 let why = format!("spec.resourceAttributes.namespace must match namespace: {namespace}");
                 return Err(ApiError::bad_request(why));
             }
-            access(authorizer, &subject(review), review).await
+            review_access(authorizer, &reviewed_user(review), review).await
         }
-        "SelfSubjectRulesReview" => rules(authorizer, user, review).await,
+        "SelfSubjectRulesReview" => review_rules(authorizer, user, review).await,
         other => Err(ApiError::internal(format_args!("{other} is not a supported review"))),
     }
 }
 
-fn subject(review: &Value) -> UserInfo {
+fn reviewed_user(review: &Value) -> UserInfo {
     let spec = review.get("spec").unwrap_or(&Value::Null);
     let texts = |value: &Value| -> Vec<String> {
         value.array_or_empty().iter().filter_map(|item| item.as_str().map(str::to_owned)).collect()
@@ -65,7 +65,7 @@ fn subject(review: &Value) -> UserInfo {
     }
 }
 
-fn requested(review: &Value) -> RequestInfo {
+fn reviewed_request(review: &Value) -> RequestInfo {
     if let Some(other) = review.pointer("/spec/nonResourceAttributes").filter(|value| value.is_object()) {
         return RequestInfo {
             verb: other.str_field("verb").to_owned(),
@@ -122,8 +122,8 @@ fn label_selector(selector: &Value) -> String {
     requirements.iter().filter_map(convert).map(|one| one.to_string()).collect::<Vec<_>>().join(",")
 }
 
-async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
-    let (allowed, denied, reason, error) = match authorizer.explain(user, &requested(review)).await? {
+async fn review_access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
+    let (allowed, denied, reason, error) = match authorizer.explain(user, &reviewed_request(review)).await? {
         Verdict::Allow(reason) => (true, false, reason, None),
         Verdict::NoOpinion(reason) => (false, false, reason, None),
         Verdict::Deny(reason) => (false, true, reason, None),
@@ -167,7 +167,7 @@ fn selector_error(review: &Value, name: &str) -> Option<String> {
         .then(|| format!("spec.resourceAttributes.{name} {extent}ignored due to parse error"))
 }
 
-async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
+async fn review_rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
     let namespace = review.str_at("/spec/namespace").to_owned();
     let (found, errors) = authorizer.rules(user, &namespace).await?;
     let mut resources = Vec::new();

@@ -11,14 +11,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::references::node_name;
-use crate::tokens::{Bound, Claims, Reference, Tokens};
+use crate::tokens::{Claims, KubernetesClaim, Reference, Tokens};
 use crate::types::{DEFAULT_TOKEN_SECONDS, Lookup};
 
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const MAX_AUDIENCES: usize = 64;
 
-pub async fn request(
+pub async fn issue(
     lookup: &dyn Lookup,
     tokens: &Tokens,
     clock: &Clock,
@@ -34,10 +34,10 @@ pub async fn request(
         );
         return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", meta::name(account), why));
     }
-    let seconds = tokens.lifetime(seconds(request)?);
-    let audiences = audiences(request)?;
+    let seconds = tokens.lifetime(expiration_seconds(request)?);
+    let audiences = requested_audiences(request)?;
     let audiences = if audiences.is_empty() { tokens.audiences().to_vec() } else { audiences };
-    let mut kubernetes = bound(lookup, account, request).await?;
+    let mut kubernetes = resolve_bindings(lookup, account, request).await?;
     let now = clock.now();
     let expiry = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
     // The response still has the requested expiry, so the kubelet renews an extended token within the hour.
@@ -87,7 +87,7 @@ fn check_names(account: &Value, request: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn seconds(request: &Value) -> Result<i64, ApiError> {
+fn expiration_seconds(request: &Value) -> Result<i64, ApiError> {
     let Some(given) = request.pointer("/spec/expirationSeconds").filter(|given| !given.is_null()) else {
         return Ok(DEFAULT_TOKEN_SECONDS);
     };
@@ -116,7 +116,7 @@ fn seconds(request: &Value) -> Result<i64, ApiError> {
     }
 }
 
-fn audiences(request: &Value) -> Result<Vec<String>, ApiError> {
+fn requested_audiences(request: &Value) -> Result<Vec<String>, ApiError> {
     let list = match request.pointer("/spec/audiences") {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(list) => list.as_array().filter(|list| list.len() <= MAX_AUDIENCES),
@@ -132,10 +132,17 @@ fn reference(object: &Value) -> Reference {
 }
 
 /// The bindings of a token: the service account, and the object that the request names.
-async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<Bound, ApiError> {
+async fn resolve_bindings(
+    lookup: &dyn Lookup,
+    account: &Value,
+    request: &Value,
+) -> Result<KubernetesClaim, ApiError> {
     let namespace = meta::namespace(account);
-    let mut bound =
-        Bound { namespace: namespace.to_owned(), serviceaccount: reference(account), ..Bound::default() };
+    let mut bound = KubernetesClaim {
+        namespace: namespace.to_owned(),
+        serviceaccount: reference(account),
+        ..KubernetesClaim::default()
+    };
     let Some(wanted) = request.pointer("/spec/boundObjectRef").filter(|wanted| !wanted.is_null()) else {
         return Ok(bound);
     };

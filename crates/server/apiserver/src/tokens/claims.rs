@@ -16,7 +16,7 @@ pub struct Reference {
 
 /// The claim `kubernetes.io`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bound {
+pub struct KubernetesClaim {
     /// The namespace of everything but the node.
     pub namespace: String,
     /// The node of the pod, or the node that the token is bound to.
@@ -50,7 +50,7 @@ pub struct Claims {
     pub jti: String,
     /// The service account and the bound object.
     #[serde(rename = "kubernetes.io")]
-    pub kubernetes: Bound,
+    pub kubernetes: KubernetesClaim,
     /// The start of validity.
     pub nbf: i64,
     /// The user's name.
@@ -87,17 +87,17 @@ impl Claims {
             return None;
         }
         let Legacy { sub, namespace, secret, account, uid } = serde_json::from_slice(json).ok()?;
-        let kubernetes = Bound {
+        let kubernetes = KubernetesClaim {
             namespace,
             secret: Some(Reference { name: secret, uid: String::new() }),
             serviceaccount: Reference { name: account, uid },
-            ..Bound::default()
+            ..KubernetesClaim::default()
         };
         Some(Claims { iss, sub, kubernetes, aud: audiences.to_owned(), exp: i64::MAX, ..Claims::default() })
     }
 
     /// The Secret that has to hold this very token, for one that upstream's controller signed.
-    pub fn held_by(&self) -> Option<&str> {
+    pub fn legacy_secret_name(&self) -> Option<&str> {
         let secret = self.kubernetes.secret.as_ref().filter(|_| self.iss == LEGACY_ISSUER);
         secret.map(|secret| secret.name.as_str())
     }

@@ -74,7 +74,7 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// All keys in a PEM file, of which there must be one.
-    pub(super) fn all(pem: &str) -> Result<Vec<Verifier>, TokenError> {
+    pub(super) fn all_from_pem(pem: &str) -> Result<Vec<Verifier>, TokenError> {
         let mut found = Vec::new();
         for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(pem.as_bytes()) {
             let (kind, der) = section.map_err(invalid_key)?;

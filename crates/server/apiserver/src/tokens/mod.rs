@@ -18,12 +18,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-pub use self::claims::{Bound, Claims, Reference};
+pub use self::claims::{Claims, KubernetesClaim, Reference};
 use self::keys::{SigningKey, Verifier};
 
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// The tolerated clock skew, as upstream.
-pub const LEEWAY: i64 = 60;
+pub const LEEWAY_SECONDS: i64 = 60;
 /// The lifetime that the ServiceAccount plugin requests for pods: one hour, and seven seconds to recognize it by.
 pub const POD_TOKEN_SECONDS: i64 = 3607;
 /// How long such a token is valid if its lifetime is extended.
@@ -141,7 +141,7 @@ impl KeySet {
         let (key, own) = SigningKey::from_pkcs8(pkcs8)?;
         let mut verifiers = vec![own];
         if let Some(pem) = other {
-            verifiers.extend(Verifier::all(pem)?);
+            verifiers.extend(Verifier::all_from_pem(pem)?);
         }
         Ok(Arc::new(KeySet { key, verifiers, signed: Mutex::default() }))
     }
@@ -217,7 +217,7 @@ impl Tokens {
 
     /// Also accepts tokens signed with the keys in this PEM file: `PUBLIC KEY`, or private keys in PKCS #8.
     pub fn trust(&mut self, pem: &str) -> Result<(), TokenError> {
-        for key in Verifier::all(pem)? {
+        for key in Verifier::all_from_pem(pem)? {
             if !self.other_issuer_keys.iter().any(|known| known.kid == key.kid) {
                 self.other_issuer_keys.push(key);
             }
@@ -227,7 +227,7 @@ impl Tokens {
 
     /// Checks that [`Tokens::trust`] would accept a PEM file.
     pub fn check_keys(pem: &str) -> Result<(), TokenError> {
-        Verifier::all(pem).map(drop)
+        Verifier::all_from_pem(pem).map(drop)
     }
 
     /// Applies the settings.
@@ -316,12 +316,12 @@ impl Tokens {
         audiences: &[String],
         now: Timestamp,
     ) -> Result<Arc<Claims>, TokenError> {
-        let claims = self.open(token).ok_or(TokenError::Invalid)?;
+        let claims = self.verify_signature_cached(token).ok_or(TokenError::Invalid)?;
         let now = now.as_second();
-        if now - LEEWAY > claims.exp {
+        if now - LEEWAY_SECONDS > claims.exp {
             return Err(TokenError::Expired);
         }
-        if now + LEEWAY < claims.nbf {
+        if now + LEEWAY_SECONDS < claims.nbf {
             return Err(TokenError::NotYet);
         }
         if !claims.aud.iter().any(|audience| audiences.contains(audience)) {
@@ -331,7 +331,7 @@ impl Tokens {
     }
 
     /// The claims, if algorithm, key, signature and issuer are valid or the token is in the signature cache.
-    fn open(&self, token: &str) -> Option<Arc<Claims>> {
+    fn verify_signature_cached(&self, token: &str) -> Option<Arc<Claims>> {
         if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
@@ -342,12 +342,12 @@ impl Tokens {
         if let Some(claims) = signed().find(&digest) {
             return Some(claims);
         }
-        let claims = Arc::new(self.open_anew(&keys, token)?);
+        let claims = Arc::new(self.verify_signature(&keys, token)?);
         signed().add(digest, claims.clone());
         Some(claims)
     }
 
-    fn open_anew(&self, keys: &KeySet, token: &str) -> Option<Claims> {
+    fn verify_signature(&self, keys: &KeySet, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
@@ -597,7 +597,7 @@ mod tests {
         };
         let token = claims("kubernetes/serviceaccount");
         let read = tokens.verify(&token, tokens.audiences(), at(i64::from(u32::MAX))).expect("good");
-        assert_eq!(read.held_by(), Some("robot-token"));
+        assert_eq!(read.legacy_secret_name(), Some("robot-token"));
         let account = &read.kubernetes.serviceaccount;
         assert_eq!((&*read.kubernetes.namespace, &*account.name, &*account.uid), ("ns", "robot", "7"));
         let vault = tokens.verify(&token, &["vault".to_owned()], at(2000));

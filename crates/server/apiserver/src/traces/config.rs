@@ -61,7 +61,7 @@ impl TracingConfig {
             anyhow!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
         };
         let rate = u64::try_from(file.sampling_rate_per_million).ok().filter(|rate| *rate <= MILLION);
-        let endpoint = endpoint(file.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT));
+        let endpoint = parse_endpoint(file.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT));
         let forms = "must be the collector's gRPC address as HOST:PORT, dns:///HOST:PORT, unix:///PATH or unix-abstract:NAME";
         Ok(TracingConfig {
             endpoint: endpoint.ok_or_else(|| invalid("endpoint", forms))?,
@@ -72,7 +72,7 @@ impl TracingConfig {
 }
 
 /// Parses a gRPC target name.
-fn endpoint(target: &str) -> Option<Endpoint> {
+fn parse_endpoint(target: &str) -> Option<Endpoint> {
     let (scheme, rest) = target.split_once(':')?;
     let path = rest.strip_prefix("//").unwrap_or(rest);
     let address = match scheme {
@@ -115,7 +115,7 @@ mod tests {
             ("unix:///run/otel", Endpoint::Unix("/run/otel".into())),
             ("unix-abstract:otel", Endpoint::Unix("\0otel".into())),
         ] {
-            assert_eq!(endpoint(target), Some(expected));
+            assert_eq!(parse_endpoint(target), Some(expected));
         }
     }
 

@@ -20,15 +20,15 @@ use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
 use super::crd_change::CrdChange;
-use super::object::Cached;
-use super::resource::{Found, ResourceCache};
+use super::object::CachedObject;
+use super::resource::{Listing, ResourceCache};
 use super::retention::Retention;
 use super::selection::Selection;
 use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
 use crate::name_index::{NameIndex, is_same};
 use crate::storage::store_error;
-use crate::storage_keys::{REGISTRY, places, prefix_of};
+use crate::storage_keys::{REGISTRY, prefix_of, prefix_splits};
 use crate::types::UserInfo;
 
 /// How long a read waits for the cache to catch up.
@@ -111,7 +111,7 @@ pub struct Cache {
 /// By the prefix of their keys.
 type Resources = BTreeMap<String, Arc<ResourceCache>>;
 /// The objects of each resource, by prefix.
-type Listed = BTreeMap<String, Vec<Arc<Cached>>>;
+type Listed = BTreeMap<String, Vec<Arc<CachedObject>>>;
 
 /// A key of the store, split at the prefix of its resource.
 struct LocatedKey<'a> {
@@ -170,7 +170,7 @@ impl Cache {
     }
 
     /// Drops superseded objects if they take too much memory.
-    pub fn shed(&self) {
+    pub fn shed_superseded(&self) {
         if !self.retention.is_exceeded() {
             return;
         }
@@ -252,37 +252,37 @@ impl Cache {
     }
 
     /// Waits until the cache has reached `revision`; a revision from the future is an error after a while.
-    pub async fn reach(&self, revision: u64) -> Result<(), ApiError> {
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<(), ApiError> {
         let mut reached = self.revision.subscribe();
         if *reached.borrow_and_update() >= revision {
             return Ok(());
         }
         match tokio::time::timeout(CATCH_UP_TIMEOUT, reached.wait_for(|now| *now >= revision)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(too_large(revision, self.revision())),
+            Ok(Err(_)) | Err(_) => Err(too_large_resource_version(revision, self.revision())),
         }
     }
 
     /// Waits until the cache holds everything that was committed before the call, by whichever server.
     pub async fn catch_up(&self) -> Result<(), ApiError> {
-        self.reach(self.store.newest_revision().await.map_err(store_error)?).await
+        self.wait_for_revision(self.store.newest_revision().await.map_err(store_error)?).await
     }
 
     /// Like [`Cache::catch_up`], for a read that may be served from the last known state.
     pub async fn catch_up_for(&self, user: &UserInfo) -> Result<Freshness, ApiError> {
         match self.store.newest_revision().await {
-            Ok(newest) => self.reach(newest).await.map(|()| Freshness::Newest),
-            Err(error) => self.despite(error, user),
+            Ok(newest) => self.wait_for_revision(newest).await.map(|()| Freshness::Newest),
+            Err(error) => self.fall_back_to_stale(error, user),
         }
     }
 
     /// An object as of this call or later. `key` is its key below the resource, and `store_key` the whole one.
-    pub async fn newest(
+    pub async fn get_consistent(
         &self,
         resource: &Resource,
         key: &str,
         store_key: &str,
-    ) -> Result<Option<Arc<Cached>>, StoreError> {
+    ) -> Result<Option<Arc<CachedObject>>, StoreError> {
         let cached = || self.resource(resource)?.get(key).filter(|object| !object.is_unreadable());
         // An encrypted object is read with the keys of now.
         if self.store.has_shared_barrier()
@@ -301,20 +301,20 @@ impl Cache {
         {
             return Ok(Some(object));
         }
-        Ok(Some(Arc::new(Cached::new(key, item.value, item.mod_revision))))
+        Ok(Some(Arc::new(CachedObject::new(key, item.value, item.mod_revision))))
     }
 
     /// A failure is left to the read of the store that follows.
     async fn catches_up_quickly(&self) -> bool {
         let catching_up = async {
             let Ok(newest) = self.store.newest_revision().await else { return false };
-            self.reach(newest).await.is_ok()
+            self.wait_for_revision(newest).await.is_ok()
         };
         tokio::time::timeout(BARRIER_TIMEOUT, catching_up).await.unwrap_or(false)
     }
 
     /// Whether this user's read may continue with the last known state after the store failed.
-    pub fn despite(&self, error: StoreError, user: &UserInfo) -> Result<Freshness, ApiError> {
+    pub fn fall_back_to_stale(&self, error: StoreError, user: &UserInfo) -> Result<Freshness, ApiError> {
         if self.allows_stale_reads && matches!(error, StoreError::Unavailable(_)) && is_person(user) {
             tracing::debug!(%error, "serving a read from the last known state");
             return Ok(Freshness::LastKnown);
@@ -328,15 +328,15 @@ impl Cache {
         resource: &ResourceCache,
         selection: &Selection,
         limit: usize,
-    ) -> Result<Found, ApiError> {
+    ) -> Result<Listing, ApiError> {
         loop {
             let revision = self.revision();
-            let found = resource.first(selection, limit);
+            let found = resource.list_up_to(selection, limit);
             // The feeder may be in the middle of a revision; then wait until it is through.
             if found.revision <= revision {
-                return Ok(Found { revision, ..found });
+                return Ok(Listing { revision, ..found });
             }
-            self.reach(found.revision).await?;
+            self.wait_for_revision(found.revision).await?;
         }
     }
 
@@ -344,16 +344,16 @@ impl Cache {
     async fn list_store(&self) -> Result<(Listed, u64), StoreError> {
         let mut crds = BTreeMap::new();
         let revision = self
-            .each(CRD_PREFIX, None, |item| {
+            .visit_items(CRD_PREFIX, None, |item| {
                 let name = item.key.strip_prefix(CRD_PREFIX).unwrap_or_default().to_owned();
                 crds.insert(name, (item.value, item.mod_revision));
             })
             .await?;
-        self.define_all(&crds, revision);
+        self.apply_all_crds(&crds, revision);
         let mut listed = Listed::new();
-        self.each(REGISTRY, Some(revision), |item| {
-            if let Some(LocatedKey { prefix, key, .. }) = self.place(&item.key) {
-                let object = self.packed(&item.key, key, item.value, item.mod_revision, None);
+        self.visit_items(REGISTRY, Some(revision), |item| {
+            if let Some(LocatedKey { prefix, key, .. }) = self.locate_key(&item.key) {
+                let object = self.pack(&item.key, key, item.value, item.mod_revision, None);
                 listed.entry(prefix.to_owned()).or_default().push(object);
             }
         })
@@ -362,25 +362,25 @@ impl Cache {
     }
 
     /// An object that shares its memory with the store, or else with similar objects such as its state in `cache`.
-    fn packed(
+    fn pack(
         &self,
         store_key: &str,
         key: &str,
         value: Bytes,
         revision: u64,
         cache: Option<&ResourceCache>,
-    ) -> Arc<Cached> {
+    ) -> Arc<CachedObject> {
         let shared = self.store.packed(store_key, revision).filter(|packed| packed.is(&value));
         let packed = shared.unwrap_or_else(|| {
             let previous = cache.and_then(|cache| cache.get(key));
             let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
             packer.pack(store_key, value, previous.as_ref().map(|previous| &previous.packed))
         });
-        Arc::new(Cached::from_packed(key, packed, revision))
+        Arc::new(CachedObject::from_packed(key, packed, revision))
     }
 
     /// Visits every item below a prefix at one revision, which it returns.
-    async fn each(
+    async fn visit_items(
         &self,
         prefix: &str,
         mut at: Option<u64>,
@@ -404,9 +404,9 @@ impl Cache {
     }
 
     /// The resource that a key of the store belongs to.
-    fn place<'a>(&self, store_key: &'a str) -> Option<LocatedKey<'a>> {
+    fn locate_key<'a>(&self, store_key: &'a str) -> Option<LocatedKey<'a>> {
         let find_in = |resources: &Resources| {
-            places(store_key).find_map(|(prefix, key)| {
+            prefix_splits(store_key).find_map(|(prefix, key)| {
                 let cache = resources.get(prefix)?.clone();
                 Some(LocatedKey { cache, prefix, key })
             })
@@ -415,21 +415,27 @@ impl Cache {
     }
 
     /// Applies all CRDs at once. New resources get empty caches, which the caller fills.
-    fn define_all(&self, crds: &BTreeMap<String, (Bytes, u64)>, revision: u64) {
+    fn apply_all_crds(&self, crds: &BTreeMap<String, (Bytes, u64)>, revision: u64) {
         let catalog = self.catalog();
-        for custom in catalog.customs().filter(|custom| !crds.contains_key(&*custom.name)) {
-            self.define(&custom.name, None, Vec::new(), revision);
+        for custom in catalog.crds().filter(|custom| !crds.contains_key(&*custom.name)) {
+            self.apply_crd(&custom.name, None, Vec::new(), revision);
         }
         for (name, (bytes, crd_revision)) in crds {
             let change = CrdChange::of(&self.catalog(), name, Some((bytes, *crd_revision)));
             if let Some(change) = change {
-                self.define(name, change.custom, Vec::new(), revision);
+                self.apply_crd(name, change.custom, Vec::new(), revision);
             }
         }
     }
 
     /// Applies a CRD change or deletion. `objects` are the existing objects of a new resource.
-    fn define(&self, name: &str, custom: Option<Arc<Crd>>, objects: Vec<Arc<Cached>>, revision: u64) {
+    fn apply_crd(
+        &self,
+        name: &str,
+        custom: Option<Arc<Crd>>,
+        objects: Vec<Arc<CachedObject>>,
+        revision: u64,
+    ) {
         let Some((plural, group)) = name.split_once('.') else { return };
         let prefix = prefix_of(group, plural);
         if self.built_in.contains_key(&prefix) {
@@ -445,7 +451,7 @@ impl Cache {
                 cache.fill(objects, revision);
                 let replaced = self.custom_mut().insert(prefix.clone(), cache);
                 if let Some(replaced) = replaced {
-                    replaced.end();
+                    replaced.close();
                 }
             }
             None => {}
@@ -453,11 +459,11 @@ impl Cache {
         let is_deleted = custom.is_none();
         {
             let mut catalog = self.catalog.write().unwrap_or_else(PoisonError::into_inner);
-            *catalog = Arc::new(catalog.with(group, plural, custom));
+            *catalog = Arc::new(catalog.with_crd(group, plural, custom));
         }
         if is_deleted {
             if let Some(removed) = self.custom_mut().remove(&prefix) {
-                removed.end();
+                removed.close();
             }
             self.remove_stale_metrics();
         }
@@ -469,7 +475,12 @@ impl Cache {
     }
 
     /// Handles a CRD event, so that its resource is served before the event is visible.
-    async fn redefine(&self, name: &str, value: Option<&Bytes>, revision: u64) -> Result<(), StoreError> {
+    async fn handle_crd_event(
+        &self,
+        name: &str,
+        value: Option<&Bytes>,
+        revision: u64,
+    ) -> Result<(), StoreError> {
         let change = CrdChange::of(&self.catalog(), name, value.map(|bytes| (bytes, revision)));
         let Some(CrdChange { custom, reload }) = change else { return Ok(()) };
         let mut objects = Vec::new();
@@ -477,11 +488,11 @@ impl Cache {
             let prefix = custom.prefix();
             let add = |item: store::Item| {
                 let key = item.key.strip_prefix(prefix.as_str()).unwrap_or_default();
-                objects.push(self.packed(&item.key, key, item.value, item.mod_revision, None));
+                objects.push(self.pack(&item.key, key, item.value, item.mod_revision, None));
             };
-            self.each(&prefix, Some(revision), add).await?;
+            self.visit_items(&prefix, Some(revision), add).await?;
         }
-        self.define(name, custom, objects, revision);
+        self.apply_crd(name, custom, objects, revision);
         Ok(())
     }
 
@@ -508,14 +519,15 @@ impl Cache {
             };
             for event in batch.events {
                 if let Some(name) = event.key.strip_prefix(CRD_PREFIX)
-                    && let Err(error) = self.redefine(name, event.value.as_ref(), event.revision).await
+                    && let Err(error) =
+                        self.handle_crd_event(name, event.value.as_ref(), event.revision).await
                 {
                     return error;
                 }
-                if let Some(LocatedKey { cache, key, .. }) = self.place(&event.key) {
+                if let Some(LocatedKey { cache, key, .. }) = self.locate_key(&event.key) {
                     match event.value {
                         Some(value) => {
-                            cache.put(self.packed(&event.key, key, value, event.revision, Some(&*cache)))
+                            cache.put(self.pack(&event.key, key, value, event.revision, Some(&*cache)))
                         }
                         None => cache.delete(key, event.revision),
                     }
@@ -524,7 +536,7 @@ impl Cache {
             // Only after the whole batch: a reader that sees this revision relies on every resource having reached
             // it.
             self.revision.send_replace(batch.revision);
-            self.shed();
+            self.shed_superseded();
         }
     }
 
@@ -541,7 +553,8 @@ impl Cache {
         };
         for (prefix, cache) in self.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
-            let is_created_by_this_relist = cache.oldest() == revision && cache.changed_at() == revision;
+            let is_created_by_this_relist =
+                cache.oldest_revision() == revision && cache.changed_at() == revision;
             if is_created_by_this_relist {
                 cache.fill(objects, revision);
             } else {
@@ -561,7 +574,7 @@ fn is_person(user: &UserInfo) -> bool {
 }
 
 /// Upstream's error for a resource version in the future.
-fn too_large(requested: u64, current: u64) -> ApiError {
+fn too_large_resource_version(requested: u64, current: u64) -> ApiError {
     ApiError::timeout(format_args!("Too large resource version: {requested}, current: {current}"), 1)
         .with_cause(Cause {
             reason: "ResourceVersionTooLarge".to_owned(),

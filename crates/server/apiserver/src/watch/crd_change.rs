@@ -23,7 +23,7 @@ impl CrdChange {
             // An unreadable CRD is not a deleted one: its last state is still served.
             return None;
         }
-        let known = catalog.custom(group, plural);
+        let known = catalog.crd(group, plural);
         let read =
             |(bytes, revision): (&Bytes, u64)| Crd::read(name, bytes, revision, known.map(|known| &**known));
         match (known, written.and_then(read)) {

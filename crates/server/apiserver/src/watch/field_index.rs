@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use api_machinery::resource::Resource;
 
-use super::object::{Cached, Entry};
+use super::object::{CachedObject, Entry};
 
 /// The number of changes that an unused index survives at least.
 const MIN_UNUSED_CHANGES: usize = 1024;
@@ -27,10 +27,10 @@ pub(super) enum Attribute {
 }
 
 impl Attribute {
-    fn of<'a>(&self, resource: &Resource, object: &'a Cached) -> Option<&'a str> {
+    fn value_of<'a>(&self, resource: &Resource, object: &'a CachedObject) -> Option<&'a str> {
         match self {
-            Attribute::Field(position) => object.selected(resource).field(*position),
-            Attribute::Label(key) => object.selected(resource).label(key),
+            Attribute::Field(position) => object.selector_index(resource).field(*position),
+            Attribute::Label(key) => object.selector_index(resource).label(key),
         }
     }
 }
@@ -63,7 +63,7 @@ impl FieldIndices {
             }
             let mut index = FieldIndex::default();
             for entry in all {
-                index.insert(attribute.of(resource, &entry.0), &entry.0);
+                index.insert(attribute.value_of(resource, &entry.0), &entry.0);
             }
             self.0.insert(attribute.clone(), index);
         }
@@ -77,12 +77,12 @@ impl FieldIndices {
     }
 
     /// One object was `previous` and is `current`. `total` is how many there are.
-    pub(super) fn change(
+    pub(super) fn update(
         &mut self,
         resource: &Resource,
         total: usize,
-        previous: Option<&Arc<Cached>>,
-        current: Option<&Arc<Cached>>,
+        previous: Option<&Arc<CachedObject>>,
+        current: Option<&Arc<CachedObject>>,
     ) {
         let max_unused_changes = MIN_UNUSED_CHANGES.max(2 * total);
         self.0.retain(|attribute, index| {
@@ -90,9 +90,12 @@ impl FieldIndices {
             if index.changes_since_use > max_unused_changes {
                 return false;
             }
-            let value = current.and_then(|current| attribute.of(resource, current));
+            let value = current.and_then(|current| attribute.value_of(resource, current));
             if let Some(previous) = previous {
-                index.remove(attribute.of(resource, previous).filter(|old| Some(*old) != value), previous);
+                index.remove(
+                    attribute.value_of(resource, previous).filter(|old| Some(*old) != value),
+                    previous,
+                );
             }
             if let Some(current) = current {
                 index.insert(value, current);
@@ -108,7 +111,7 @@ impl FieldIndices {
 
 impl FieldIndex {
     /// Adds an object, or replaces the one with its key.
-    fn insert(&mut self, value: Option<&str>, object: &Arc<Cached>) {
+    fn insert(&mut self, value: Option<&str>, object: &Arc<CachedObject>) {
         let Some(value) = value else { return };
         let entry = Entry(object.clone());
         match self.by_value.get_mut(value) {
@@ -121,7 +124,7 @@ impl FieldIndex {
         }
     }
 
-    fn remove(&mut self, value: Option<&str>, object: &Cached) {
+    fn remove(&mut self, value: Option<&str>, object: &CachedObject) {
         let Some(value) = value else { return };
         let Some(entries) = self.by_value.get_mut(value) else { return };
         entries.remove(&*object.key);
@@ -141,7 +144,7 @@ mod tests {
         let pod = |node: &str, revision| {
             let text =
                 format!(r#"{{"metadata":{{"name":"p","namespace":"n"}},"spec":{{"nodeName":"{node}"}}}}"#);
-            Arc::new(Cached::new("n/p", text.into(), revision))
+            Arc::new(CachedObject::new("n/p", text.into(), revision))
         };
         let at =
             resource.selectable.iter().position(|field| field.field == "spec.nodeName").expect("a field");
@@ -153,13 +156,13 @@ mod tests {
         };
         assert_eq!((found(&mut indices, "a"), found(&mut indices, "b")), (1, 0));
         let second = pod("b", 2);
-        indices.change(&resource, 1, Some(&first), Some(&second));
+        indices.update(&resource, 1, Some(&first), Some(&second));
         assert_eq!((found(&mut indices, "a"), found(&mut indices, "b")), (0, 1));
         for _ in 0..MIN_UNUSED_CHANGES {
-            indices.change(&resource, 1, Some(&second), Some(&second));
+            indices.update(&resource, 1, Some(&second), Some(&second));
         }
         assert_eq!(indices.0.len(), 1);
-        indices.change(&resource, 1, Some(&second), None);
+        indices.update(&resource, 1, Some(&second), None);
         assert_eq!(indices.0.len(), 0);
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 use super::cache::Cache;
-use super::object::Cached;
+use super::object::CachedObject;
 use super::resource::ResourceCache;
 use super::selection::Selection;
 use crate::storage_keys::key;
@@ -22,7 +22,7 @@ const MAX_RECENT_OBJECT_BYTES: usize = 16 << 10;
 
 impl Cache {
     /// An object. A miss is confirmed after catching up with the store.
-    async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Cached>>, ApiError> {
+    async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<CachedObject>>, ApiError> {
         match cache.get(key) {
             None => self.catch_up().await.map(|()| cache.get(key)),
             found => Ok(found),
@@ -50,8 +50,8 @@ impl Cache {
     }
 
     /// Decodes an object, and keeps it decoded while it is among the recent ones.
-    fn decode_recent(&self, object: &Cached) -> Option<Arc<Value>> {
-        let value = object.content()?;
+    fn decode_recent(&self, object: &CachedObject) -> Option<Arc<Value>> {
+        let value = object.shared_value()?;
         if object.size() <= MAX_RECENT_OBJECT_BYTES {
             let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
             if !recent.iter().any(|known| Arc::ptr_eq(known, &value)) {
@@ -103,7 +103,7 @@ impl Lookup for Cache {
         namespace: &str,
         text: &'a str,
     ) -> Result<Scan<'a>, ApiError> {
-        Ok(self.scan_selected("", "pods", &Selection::by(namespace, "spec.nodeName", node), text))
+        Ok(self.scan_selected("", "pods", &Selection::by_field(namespace, "spec.nodeName", node), text))
     }
 
     async fn list_by_label(
@@ -123,7 +123,7 @@ impl Lookup for Cache {
         let cache = self.by_name(group, plural)?;
         let keys: BTreeSet<Box<str>> = cache.changed_keys(after)?.into_iter().collect_btree();
         let with_value = |key: Box<str>| {
-            let value = cache.get(&key).and_then(|object| object.content());
+            let value = cache.get(&key).and_then(|object| object.shared_value());
             (key, value)
         };
         Some(keys.into_iter().map(with_value).collect())
@@ -132,7 +132,7 @@ impl Lookup for Cache {
     async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
         let Some(nodes) = self.by_name("", "nodes") else { return Ok(None) };
         let node = self.find(&nodes, node).await?;
-        Ok(node.and_then(|node| node.selected(nodes.resource()).label(label).map(str::to_owned)))
+        Ok(node.and_then(|node| node.selector_index(nodes.resource()).label(label).map(str::to_owned)))
     }
 
     fn plural_of(&self, api_version: &str, kind: &str) -> Option<String> {

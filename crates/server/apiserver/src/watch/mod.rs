@@ -15,9 +15,9 @@ mod selection;
 mod stream;
 
 pub use cache::{Cache, Freshness};
-pub use object::{Cached, Index};
+pub use object::{CachedObject, SelectorIndex};
 pub(crate) use object::{ProtobufMessage, RetainedBytes};
-pub use resource::{Found, Next, ResourceCache, Subscription, TooOld};
+pub use resource::{Listing, NextEvents, ResourceCache, Subscription, TooOld};
 pub use retention::{Backlog, Retention, Revoked, batch_length};
 pub use ring::Event;
 pub use selection::Selection;

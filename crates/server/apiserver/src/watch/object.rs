@@ -18,7 +18,7 @@ const LABELS: &str = "/metadata/labels";
 
 /// The labels and fields that selectors read. There is one per revision, so its strings share one allocation.
 #[derive(Debug, Default)]
-pub struct Index {
+pub struct SelectorIndex {
     text: Box<str>,
     /// Keys and values, in key order.
     labels: Box<[(Span, Span)]>,
@@ -29,9 +29,9 @@ pub struct Index {
 /// A part of an index's text.
 type Span = Range<u32>;
 
-impl Index {
+impl SelectorIndex {
     /// Reads the index off an object.
-    pub fn of(resource: &Resource, object: &Value) -> Index {
+    pub fn of(resource: &Resource, object: &Value) -> SelectorIndex {
         let mut text = String::with_capacity(256);
         let end = |text: &str| u32::try_from(text.len()).expect("objects have megabytes at most");
         let mut add = |part: &str| {
@@ -42,7 +42,7 @@ impl Index {
         let labels = meta::labels(object).into_iter().flatten();
         let labels = labels.filter_map(|(key, value)| Some((add(key), add(value.as_str()?)))).collect();
         let fields = resource.selectable.iter().map(|field| add(&field.value(object))).collect();
-        Index { text: text.as_str().into(), labels, fields }
+        SelectorIndex { text: text.as_str().into(), labels, fields }
     }
 
     fn part(&self, span: &Span) -> &str {
@@ -68,14 +68,14 @@ impl Index {
 
 /// One revision of one object.
 #[derive(Debug)]
-pub struct Cached {
+pub struct CachedObject {
     /// The key below the resource's prefix: `namespace/name` or `name`.
     pub key: Box<str>,
     /// The stored bytes, shared with the store.
     pub packed: Packed,
     /// The revision that goes out as `resourceVersion`.
     pub revision: u64,
-    index: OnceLock<Box<Index>>,
+    index: OnceLock<Box<SelectorIndex>>,
     content: Mutex<Weak<Value>>,
     /// The positions of `apiVersion` and `kind`, each as 24 bits of offset and 8 of length; zero until the first JSON list.
     type_members: AtomicU64,
@@ -113,16 +113,16 @@ impl Drop for RetainedBytes {
     }
 }
 
-impl Cached {
+impl CachedObject {
     /// An object as the store holds it.
-    pub fn new(key: &str, bytes: Bytes, revision: u64) -> Cached {
-        Cached::from_packed(key, bytes.into(), revision)
+    pub fn new(key: &str, bytes: Bytes, revision: u64) -> CachedObject {
+        CachedObject::from_packed(key, bytes.into(), revision)
     }
 
-    pub(super) fn from_packed(key: &str, packed: Packed, revision: u64) -> Cached {
+    pub(super) fn from_packed(key: &str, packed: Packed, revision: u64) -> CachedObject {
         // Stored bytes are copied into responses, so ciphertext must not pass for an object.
         let is_encrypted = packed.starts_with(store::PROVIDER_PREFIX);
-        Cached {
+        CachedObject {
             key: key.into(),
             packed: if is_encrypted {
                 store::unreadable::marker("it is encrypted at rest").into()
@@ -149,8 +149,8 @@ impl Cached {
     }
 
     /// The same state at another revision, which is what a deletion or a departure from a selector shows.
-    pub fn at(&self, revision: u64) -> Cached {
-        Cached::from_packed(&self.key, self.packed.clone(), revision)
+    pub fn at_revision(&self, revision: u64) -> CachedObject {
+        CachedObject::from_packed(&self.key, self.packed.clone(), revision)
     }
 
     /// The namespace, empty for cluster-scoped objects.
@@ -197,13 +197,13 @@ impl Cached {
     }
 
     /// The index, built at the first selector that needs it.
-    pub fn selected(&self, resource: &Resource) -> &Index {
+    pub fn selector_index(&self, resource: &Resource) -> &SelectorIndex {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let pointers: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
             let read = partial::read(&self.bytes(), &pointers);
             let read = read.inspect_err(|error| self.log_decode_error(error));
-            Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
+            Box::new(read.map(|value| SelectorIndex::of(resource, &value)).unwrap_or_default())
         })
     }
 
@@ -213,7 +213,7 @@ impl Cached {
     }
 
     /// The value without `managedFields`, shared while any reader holds it. Not for updates or responses.
-    pub fn content(&self) -> Option<Arc<Value>> {
+    pub fn shared_value(&self) -> Option<Arc<Value>> {
         let mut shared = self.content.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(value) = shared.upgrade() {
             return Some(value);
@@ -234,14 +234,14 @@ impl Cached {
         // A delta is expanded straight into the response.
         let prefix = encode::PREFIX.as_bytes();
         if !self.packed.starts_with(prefix) {
-            return self.written(Err(encode::EncodeError::NotStored), out);
+            return self.write_null_on_error(Err(encode::EncodeError::NotStored), out);
         }
         out.reserve(self.size() + encode::MAX_REVISION_BYTES);
         encode::write_head(out, self.revision);
         self.packed.append_to(out, prefix.len());
     }
 
-    /// Like [`Cached::write_json`], without `apiVersion` and `kind`. Only the first call looks for them.
+    /// Like [`CachedObject::write_json`], without `apiVersion` and `kind`. Only the first call looks for them.
     pub fn write_untyped_json(&self, out: &mut BytesMut) {
         let prefix = encode::PREFIX.as_bytes();
         // The members are only ever looked for in an object that has the prefix.
@@ -278,10 +278,10 @@ impl Cached {
         if let Some(placeholder) = self.placeholder() {
             return out.extend_from_slice(placeholder["metadata"].to_string().as_bytes());
         }
-        self.written(encode::splice_metadata_into(out, &self.bytes(), self.revision), out);
+        self.write_null_on_error(encode::splice_metadata_into(out, &self.bytes(), self.revision), out);
     }
 
-    fn written(&self, outcome: Result<(), encode::EncodeError>, out: &mut BytesMut) {
+    fn write_null_on_error(&self, outcome: Result<(), encode::EncodeError>, out: &mut BytesMut) {
         if let Err(error) = outcome {
             self.log_decode_error(&error);
             out.extend_from_slice(b"null");
@@ -309,7 +309,7 @@ impl Cached {
 
 /// A cached object in a set ordered by key.
 #[derive(Clone, Debug)]
-pub(super) struct Entry(pub Arc<Cached>);
+pub(super) struct Entry(pub Arc<CachedObject>);
 
 impl Borrow<str> for Entry {
     fn borrow(&self) -> &str {
@@ -357,7 +357,7 @@ mod tests {
         ] {
             for (revision, member) in [(0, ""), (7, r#""resourceVersion":"7","#)] {
                 let stored = format!(r#"{{"metadata":{{"kind":"a"}}{members}}}"#);
-                let object = Cached::new("a", stored.into(), revision);
+                let object = CachedObject::new("a", stored.into(), revision);
                 let mut out = BytesMut::new();
                 object.write_untyped_json(&mut out);
                 object.write_untyped_json(&mut out);

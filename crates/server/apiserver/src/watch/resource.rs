@@ -12,7 +12,7 @@ use small_code::{CollectBTree, StableSort};
 use tokio::sync::watch;
 
 use super::field_index::{Attribute, FieldIndices};
-use super::object::{Cached, Entry};
+use super::object::{CachedObject, Entry};
 use super::retention::Retention;
 use super::ring::{Capacity, Event, Ring};
 use super::selection::{Interest, Selection};
@@ -22,9 +22,9 @@ const MAX_SCANNED_OBJECTS: usize = 256;
 
 /// The first objects of a list.
 #[derive(Debug)]
-pub struct Found {
+pub struct Listing {
     /// In key order.
-    pub objects: Vec<Arc<Cached>>,
+    pub objects: Vec<Arc<CachedObject>>,
     /// How many more are selected.
     pub remaining: usize,
     /// A revision of which this is the state.
@@ -103,7 +103,7 @@ impl ResourceCache {
     }
 
     /// The current state of an object.
-    pub fn get(&self, key: &str) -> Option<Arc<Cached>> {
+    pub fn get(&self, key: &str) -> Option<Arc<CachedObject>> {
         self.lock().objects.get(key).map(|entry| entry.0.clone())
     }
 
@@ -158,17 +158,17 @@ impl ResourceCache {
     }
 
     /// The revision before which nothing can be watched.
-    pub fn oldest(&self) -> u64 {
+    pub fn oldest_revision(&self) -> u64 {
         self.lock().oldest
     }
 
     /// The selected objects in key order.
-    pub fn list(&self, selection: &Selection) -> Vec<Arc<Cached>> {
-        self.first(selection, usize::MAX).objects
+    pub fn list(&self, selection: &Selection) -> Vec<Arc<CachedObject>> {
+        self.list_up_to(selection, usize::MAX).objects
     }
 
     /// The first so many of them.
-    pub fn first(&self, selection: &Selection, limit: usize) -> Found {
+    pub fn list_up_to(&self, selection: &Selection, limit: usize) -> Listing {
         let mut inner = self.lock();
         let revision = inner.changed;
         // Selectors are evaluated outside the lock, so with one the limit can only be applied afterwards.
@@ -178,10 +178,10 @@ impl ResourceCache {
         let mut objects = self.filter(selection, found);
         let remaining = omitted + objects.len().saturating_sub(limit);
         objects.truncate(limit);
-        Found { objects, remaining, revision }
+        Listing { objects, remaining, revision }
     }
 
-    fn filter(&self, selection: &Selection, mut objects: Vec<Arc<Cached>>) -> Vec<Arc<Cached>> {
+    fn filter(&self, selection: &Selection, mut objects: Vec<Arc<CachedObject>>) -> Vec<Arc<CachedObject>> {
         if selection.is_filtered() {
             objects.retain(|object| selection.matches(&self.resource, object));
         }
@@ -189,7 +189,7 @@ impl ResourceCache {
     }
 
     /// Fills an empty cache with what the store listed at `revision`.
-    pub(super) fn fill(&self, objects: Vec<Arc<Cached>>, revision: u64) {
+    pub(super) fn fill(&self, objects: Vec<Arc<CachedObject>>, revision: u64) {
         let mut inner = self.lock();
         inner.oldest = revision;
         inner.changed = revision;
@@ -205,7 +205,7 @@ impl ResourceCache {
     }
 
     /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.
-    pub(super) fn catch_up_with(&self, mut changed: Vec<Arc<Cached>>, revision: u64) {
+    pub(super) fn catch_up_with(&self, mut changed: Vec<Arc<CachedObject>>, revision: u64) {
         let deleted_keys: Vec<String> = {
             let listed: BTreeSet<&str> = changed.iter().map(|object| &*object.key).collect_btree();
             let inner = self.lock();
@@ -225,7 +225,7 @@ impl ResourceCache {
     }
 
     /// Closes all subscriptions, because the resource changed or was removed.
-    pub(super) fn end(&self) {
+    pub(super) fn close(&self) {
         let mut inner = self.lock();
         inner.ended = true;
         for channel in inner.channels.values() {
@@ -234,11 +234,11 @@ impl ResourceCache {
     }
 
     /// An object was written.
-    pub(super) fn put(&self, object: Arc<Cached>) {
+    pub(super) fn put(&self, object: Arc<CachedObject>) {
         self.put_locked(&mut self.lock(), object);
     }
 
-    fn put_locked(&self, inner: &mut Inner, object: Arc<Cached>) {
+    fn put_locked(&self, inner: &mut Inner, object: Arc<CachedObject>) {
         let previous = inner.objects.replace(Entry(object.clone())).map(|entry| entry.0);
         if let Some(previous) = &previous {
             self.retention.retire(previous);
@@ -255,7 +255,7 @@ impl ResourceCache {
     fn delete_locked(&self, inner: &mut Inner, key: &str, revision: u64) {
         let Some(previous) = inner.objects.take(key).map(|entry| entry.0) else { return };
         self.retention.retire(&previous);
-        let object = Arc::new(previous.at(revision));
+        let object = Arc::new(previous.at_revision(revision));
         inner.publish(&self.resource, Event { revision, object, previous: Some(previous), deleted: true });
     }
 
@@ -273,7 +273,7 @@ impl ResourceCache {
             }
             Some(from) => {
                 let start = inner.history.events.partition_point(|event| event.revision <= from);
-                inner.history.first + start as u64..inner.history.next()
+                inner.history.first + start as u64..inner.history.next_sequence()
             }
             None => 0..0,
         };
@@ -283,7 +283,10 @@ impl ResourceCache {
     }
 
     /// The selected objects and a cursor that continues exactly after them.
-    pub fn list_and_subscribe(self: &Arc<Self>, selection: &Selection) -> (Vec<Arc<Cached>>, Subscription) {
+    pub fn list_and_subscribe(
+        self: &Arc<Self>,
+        selection: &Selection,
+    ) -> (Vec<Arc<CachedObject>>, Subscription) {
         let mut inner = self.lock();
         let interest = inner.interest(&self.resource, selection);
         let (found, _) = inner.candidates(&self.resource, selection, usize::MAX);
@@ -300,7 +303,7 @@ impl ResourceCache {
             lagging_watchers: 0,
         });
         channel.watchers += 1;
-        let next = channel.ring.next();
+        let next = channel.ring.next_sequence();
         let wake = channel.wake.subscribe();
         Subscription { cache: self.clone(), interest, missed, next, wake, changed: inner.changed }
     }
@@ -314,7 +317,7 @@ impl Inner {
         resource: &Resource,
         selection: &Selection,
         max_count: usize,
-    ) -> (Vec<Arc<Cached>>, usize) {
+    ) -> (Vec<Arc<CachedObject>>, usize) {
         let interest = selection.interest(resource);
         if let Interest::Object(key) = &interest {
             return (Vec::from_iter(self.objects.get(key.as_str()).map(|entry| entry.0.clone())), 0);
@@ -385,7 +388,7 @@ impl Inner {
 
     fn publish(&mut self, resource: &Resource, event: Event) {
         let current = (!event.deleted).then_some(&event.object);
-        self.indexes.change(resource, self.objects.len(), event.previous.as_ref(), current);
+        self.indexes.update(resource, self.objects.len(), event.previous.as_ref(), current);
         self.changed = event.revision;
         self.bytes += current.map_or(0, |object| object.size());
         self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.size());
@@ -442,8 +445,8 @@ impl Inner {
         if !matches!(next, Some((Interest::Label(label), _)) if label.starts_with(&prefix)) {
             return;
         }
-        let current = (!event.deleted).then(|| event.object.selected(resource));
-        let before = event.previous.iter().flat_map(|previous| previous.selected(resource).labels());
+        let current = (!event.deleted).then(|| event.object.selector_index(resource));
+        let before = event.previous.iter().flat_map(|previous| previous.selector_index(resource).labels());
         let removed =
             before.filter(|(key, value)| current.is_none_or(|current| current.label(key) != Some(*value)));
         for (key, value) in removed.chain(current.into_iter().flat_map(|current| current.labels())) {
@@ -453,7 +456,8 @@ impl Inner {
 
     /// An event concerns the value that a field has, and the one that it had.
     fn deliver_by_field(&mut self, resource: &Resource, position: usize, event: &Arc<Event>) {
-        let value = |object: &Cached| object.selected(resource).field(position).map(str::to_owned);
+        let value =
+            |object: &CachedObject| object.selector_index(resource).field(position).map(str::to_owned);
         let current = if event.deleted { None } else { value(&event.object) };
         let before = event.previous.as_deref().and_then(value);
         if before != current
@@ -471,19 +475,19 @@ impl Inner {
         if let Some(channel) = self.channels.get_mut(interest) {
             channel.ring.push(event.clone(), capacity);
             channel.lagging_watchers = channel.watchers;
-            channel.wake.send_replace(channel.ring.next());
+            channel.wake.send_replace(channel.ring.next_sequence());
         }
     }
 }
 
-fn log_unreadable(resource: &Resource, object: &Cached) {
+fn log_unreadable(resource: &Resource, object: &CachedObject) {
     let error = object.read_error(resource);
     tracing::error!(revision = object.revision, error = error.message(), "isolating an unreadable object");
 }
 
 /// The result of reading from a subscription.
 #[derive(Debug)]
-pub enum Next {
+pub enum NextEvents {
     /// Events, oldest first; empty when there are none yet.
     Events(Vec<Arc<Event>>),
     /// The ring has moved past the cursor.
@@ -506,7 +510,7 @@ pub struct Subscription {
 
 impl Subscription {
     /// Up to `max_count` further events of at most `bytes` together, or one that is larger.
-    pub fn take(&mut self, max_count: usize, bytes: usize) -> Next {
+    pub fn take(&mut self, max_count: usize, bytes: usize) -> NextEvents {
         let inner = &mut *self.cache.lock();
         if !self.missed.is_empty() {
             let max_count =
@@ -519,7 +523,7 @@ impl Subscription {
             return Next::Events(events);
         }
         let Some(channel) = inner.channels.get_mut(&self.interest) else { return Next::Events(Vec::new()) };
-        if inner.ended && self.next >= channel.ring.next() {
+        if inner.ended && self.next >= channel.ring.next_sequence() {
             return Next::Ended;
         }
         let Some(events) = channel.ring.read(self.next, max_count, bytes) else {
@@ -529,7 +533,7 @@ impl Subscription {
         self.next += events.len() as u64;
         if let Some(last) = events.last() {
             self.changed = last.revision;
-            if self.next == channel.ring.next() {
+            if self.next == channel.ring.next_sequence() {
                 channel.caught_up();
             }
         }
@@ -549,7 +553,7 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let mut inner = self.cache.lock();
         if let Some(channel) = inner.channels.get_mut(&self.interest) {
-            if self.next < channel.ring.next() {
+            if self.next < channel.ring.next_sequence() {
                 channel.caught_up();
             }
             channel.watchers -= 1;
@@ -571,7 +575,7 @@ mod tests {
 
     fn put_pod(cache: &ResourceCache, key: &str, app: usize, revision: u64) {
         let pod = format!(r#"{{"metadata":{{"labels":{{"all":"yes","app":"a{app}"}}}}}}"#);
-        cache.put(Arc::new(Cached::new(key, pod.into(), revision)));
+        cache.put(Arc::new(CachedObject::new(key, pod.into(), revision)));
     }
 
     fn selection(cache: &ResourceCache, namespace: &str, labels: &str) -> Selection {
@@ -616,7 +620,7 @@ mod tests {
         cache.delete("n0/p4", 5);
         assert_eq!(candidates("", "app=a1"), ["n0/p6@1", "n1/p1@4", "n1/p5@2"]);
         assert_eq!(candidates("n1", "app in (a1)"), ["n1/p1@4", "n1/p5@2"]);
-        cache.put(Arc::new(Cached::new("n1/x", store::unreadable::marker("why"), 6)));
+        cache.put(Arc::new(CachedObject::new("n1/x", store::unreadable::marker("why"), 6)));
         assert_eq!(candidates("", "app=none"), ["n1/x@6"]);
         let scans = (0..10).filter(|key| candidates("n1", &format!("other{key}=x")).len() > 300);
         assert_eq!(scans.count(), 4, "the number of indexes is limited");
@@ -639,7 +643,7 @@ mod tests {
         put_pod(&cache, "n/p", 2, 3);
         cache.delete("n/p", 4);
         put_pod(&cache, "m/p", 1, 5);
-        cache.put(Arc::new(Cached::new("m/p", store::unreadable::marker("why"), 6)));
+        cache.put(Arc::new(CachedObject::new("m/p", store::unreadable::marker("why"), 6)));
         let expected = [vec![1, 2, 3, 4, 5, 6], vec![1, 2, 3, 5, 6], vec![3, 4, 6], vec![5, 6]];
         assert_eq!(watchers.each_mut().map(revisions), expected);
     }
@@ -648,7 +652,7 @@ mod tests {
     fn a_watcher_of_a_large_resource_may_fall_further_behind() {
         let cache = pods();
         (1..=12_000).for_each(|at| put_pod(&cache, &format!("n/p{at}"), 0, at));
-        assert_eq!(cache.oldest(), 9000);
+        assert_eq!(cache.oldest_revision(), 9000);
         assert_eq!(
             (cache.changed_keys(8999), cache.changed_keys(11_999)),
             (None, Some(vec!["n/p12000".into()]))
@@ -662,7 +666,7 @@ mod tests {
     fn a_ring_keeps_an_event_until_all_have_read_it_or_gone() {
         let cache = pods();
         let watcher = || cache.subscribe(&Selection::all(""), None).expect("the present");
-        let put = |revision| cache.put(Arc::new(Cached::new("n/p", "{}".into(), revision)));
+        let put = |revision| cache.put(Arc::new(CachedObject::new("n/p", "{}".into(), revision)));
         let kept = || cache.lock().channels[&Interest::All].ring.events.len();
         let read = |watcher: &mut Subscription, most| match watcher.take(most, usize::MAX) {
             Next::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::object::{Cached, RetainedBytes};
+use super::object::{CachedObject, RetainedBytes};
 
 /// The memory of a cached object and its event besides the stored bytes.
 const OBJECT_OVERHEAD_BYTES: usize = 512;
@@ -31,7 +31,7 @@ pub struct Retention {
 #[derive(Debug)]
 struct Unread {
     /// `None` once revoked.
-    objects: Option<VecDeque<Arc<Cached>>>,
+    objects: Option<VecDeque<Arc<CachedObject>>>,
     read_at: Instant,
 }
 
@@ -71,7 +71,7 @@ impl Retention {
     }
 
     /// Counts an object that is not the cache's current one until it is dropped.
-    pub fn retire(&self, object: &Cached) {
+    pub fn retire(&self, object: &CachedObject) {
         let size = object.packed.footprint() + OBJECT_OVERHEAD_BYTES;
         object.retained.get_or_init(|| Box::new(RetainedBytes::new(&self.bytes, size)));
     }
@@ -99,7 +99,7 @@ impl Retention {
     }
 
     /// Registers objects that are yet to be sent.
-    pub fn backlog(self: &Arc<Self>, objects: Vec<Arc<Cached>>) -> Backlog {
+    pub fn backlog(self: &Arc<Self>, objects: Vec<Arc<CachedObject>>) -> Backlog {
         let unread = Arc::new(Mutex::new(Unread { objects: Some(objects.into()), read_at: Instant::now() }));
         let id = self.next_id.fetch_add(1, Relaxed);
         lock(&self.backlogs).insert(id, unread.clone());
@@ -114,7 +114,7 @@ impl Retention {
                 return;
             }
             let mut unread = lock(&backlog);
-            let is_retired = |object: &Arc<Cached>| object.retained.get().is_some();
+            let is_retired = |object: &Arc<CachedObject>| object.retained.get().is_some();
             if unread.read_at.elapsed() >= idle && unread.objects.iter().flatten().any(is_retired) {
                 unread.objects = None;
             }
@@ -124,7 +124,7 @@ impl Retention {
 
 impl Backlog {
     /// The next objects of at most `bytes` together, or one that is larger. Empty at the end.
-    pub fn take(&mut self, bytes: usize) -> Result<Vec<Arc<Cached>>, Revoked> {
+    pub fn take(&mut self, bytes: usize) -> Result<Vec<Arc<CachedObject>>, Revoked> {
         let mut unread = lock(&self.unread);
         unread.read_at = Instant::now();
         let objects = unread.objects.as_mut().ok_or(Revoked)?;
@@ -158,7 +158,7 @@ mod tests {
         let retention = Arc::new(Retention::default());
         retention.set_limit(15_000);
         let backlog = |superseded: bool| {
-            let object = Cached::new("a", vec![b' '; 10_000].into(), 1);
+            let object = CachedObject::new("a", vec![b' '; 10_000].into(), 1);
             if superseded {
                 retention.retire(&object);
             }

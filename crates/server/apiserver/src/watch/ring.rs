@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::object::Cached;
+use super::object::CachedObject;
 use super::retention::batch_length;
 
 /// The capacity of a ring of a small resource.
@@ -36,9 +36,9 @@ pub struct Event {
     /// The revision of the change.
     pub revision: u64,
     /// The new state, or the last one at the revision of the deletion.
-    pub object: Arc<Cached>,
+    pub object: Arc<CachedObject>,
     /// The state before; `None` when the object is new.
-    pub previous: Option<Arc<Cached>>,
+    pub previous: Option<Arc<CachedObject>>,
     /// Whether the object is gone.
     pub deleted: bool,
 }
@@ -76,7 +76,7 @@ impl Ring {
 
     /// Drops all events and frees their buffer.
     pub fn clear(&mut self) {
-        *self = Ring { first: self.next(), ..Ring::default() };
+        *self = Ring { first: self.next_sequence(), ..Ring::default() };
     }
 
     fn pop(&mut self) -> Option<Arc<Event>> {
@@ -103,7 +103,7 @@ impl Ring {
         Some(waiting.take(count).cloned().collect())
     }
 
-    pub fn next(&self) -> u64 {
+    pub fn next_sequence(&self) -> u64 {
         self.first + self.events.len() as u64
     }
 }

@@ -4,7 +4,7 @@ use api_machinery::resource::Resource;
 use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
 
-use super::object::Cached;
+use super::object::CachedObject;
 
 /// So many requirements of a label selector are considered for an index or a ring.
 const MAX_REQUIRED_LABELS: usize = 4;
@@ -87,7 +87,7 @@ impl Selection {
     }
 
     /// Whether an object in the requested version has the deferred fields. Unreadable ones cannot be ruled out.
-    pub fn matches_converted(&self, resource: &Resource, object: &Cached) -> bool {
+    pub fn matches_converted(&self, resource: &Resource, object: &CachedObject) -> bool {
         object.is_unreadable() || fields_match(&self.deferred, resource, object)
     }
 
@@ -103,11 +103,11 @@ impl Selection {
 
     /// One object.
     pub fn one(namespace: &str, name: &str) -> Selection {
-        Selection::by(namespace, "metadata.name", name)
+        Selection::by_field(namespace, "metadata.name", name)
     }
 
     /// Those with this value in a selectable field.
-    pub fn by(namespace: &str, field: &str, value: &str) -> Selection {
+    pub fn by_field(namespace: &str, field: &str, value: &str) -> Selection {
         Selection { fields: FieldSelector::exactly(field, value), ..Selection::all(namespace) }
     }
 
@@ -154,7 +154,7 @@ impl Selection {
     }
 
     /// Whether an object is selected.
-    pub fn matches(&self, resource: &Resource, object: &Cached) -> bool {
+    pub fn matches(&self, resource: &Resource, object: &CachedObject) -> bool {
         if !self.namespace.is_empty() && object.namespace() != self.namespace {
             return false;
         }
@@ -176,18 +176,18 @@ impl Selection {
         if self.labels.is_empty() {
             return true;
         }
-        let index = object.selected(resource);
+        let index = object.selector_index(resource);
         self.labels.matches_with(|key| index.label(key))
     }
 }
 
-fn fields_match(fields: &FieldSelector, resource: &Resource, object: &Cached) -> bool {
+fn fields_match(fields: &FieldSelector, resource: &Resource, object: &CachedObject) -> bool {
     fields.matches(|path| match path {
         "metadata.name" => Some(object.name()),
         "metadata.namespace" => Some(object.namespace()),
         other => {
             let position = resource.selectable.iter().position(|field| field.field == other)?;
-            object.selected(resource).field(position)
+            object.selector_index(resource).field(position)
         }
     })
 }

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::cache::Cache;
-use super::object::Cached;
-use super::resource::{Next, ResourceCache, Subscription, TooOld};
+use super::object::CachedObject;
+use super::resource::{NextEvents, ResourceCache, Subscription, TooOld};
 use super::retention::Backlog;
 use super::ring::Event;
 use super::selection::Selection;
@@ -41,16 +41,16 @@ pub enum Start {
 }
 
 /// A conversion of objects in progress.
-pub type Converting<'a> = BoxFuture<'a, Result<Vec<Arc<Cached>>, ApiError>>;
+pub type Converting<'a> = BoxFuture<'a, Result<Vec<Arc<CachedObject>>, ApiError>>;
 
 /// Encodes the events of a watch.
 pub trait Render: Send + Sync {
     /// Converts objects before they are written; `None` if no conversion is needed.
-    fn converted(&self, _objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
+    fn converted(&self, _objects: &[Arc<CachedObject>]) -> Option<Converting<'_>> {
         None
     }
     /// Encodes events, each a type and an object. They are `live` unless they are the initial ones.
-    fn events(&self, events: &[(&'static str, Arc<Cached>)], live: bool) -> Bytes;
+    fn events(&self, events: &[(&'static str, Arc<CachedObject>)], live: bool) -> Bytes;
     /// Encodes an event that is given as a line of JSON.
     fn frame(&self, line: Bytes) -> Bytes;
     /// The object of a bookmark.
@@ -77,7 +77,7 @@ pub struct WatchPlan {
 
 impl WatchPlan {
     /// The watch, written by `render`, until `shutdown`.
-    pub fn with(
+    pub fn into_request(
         self,
         caches: Arc<Cache>,
         render: Arc<dyn Render>,
@@ -109,7 +109,7 @@ pub(crate) fn watch_body(
         Ok(started) => started,
         // Once a watch is authorized and well-formed, errors are sent as events.
         Err(too_old) => {
-            let event = Full::new(render.frame(error_frame(too_old)));
+            let event = Full::new(render.frame(too_old_event(too_old)));
             return Ok(event.map_err(|never| match never {}).boxed_unsync());
         }
     };
@@ -127,11 +127,11 @@ pub(crate) fn watch_body(
 }
 
 /// The ERROR event that tells a client to list again.
-fn error_frame(too_old: TooOld) -> Bytes {
-    frame_of(&ApiError::too_old_resource_version(too_old.requested, too_old.oldest))
+fn too_old_event(too_old: TooOld) -> Bytes {
+    error_event(&ApiError::too_old_resource_version(too_old.requested, too_old.oldest))
 }
 
-fn frame_of(error: &ApiError) -> Bytes {
+fn error_event(error: &ApiError) -> Bytes {
     Bytes::from(format!("{{\"type\":\"ERROR\",\"object\":{}}}\n", error.to_value()))
 }
 
@@ -139,9 +139,9 @@ fn frame_of(error: &ApiError) -> Bytes {
 #[derive(Default)]
 struct Batch {
     event_types: Vec<&'static str>,
-    objects: Vec<Arc<Cached>>,
+    objects: Vec<Arc<CachedObject>>,
     /// The states before the MODIFIED events, in their order; only if the selection has deferred fields.
-    previous: Vec<Arc<Cached>>,
+    previous: Vec<Arc<CachedObject>>,
     /// Whether they are changes, and not the initial events.
     live: bool,
     /// An error event that follows them and closes the watch.
@@ -149,7 +149,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn push(&mut self, kind: &'static str, object: Arc<Cached>) {
+    fn push(&mut self, kind: &'static str, object: Arc<CachedObject>) {
         self.event_types.push(kind);
         self.objects.push(object);
     }
@@ -217,7 +217,7 @@ impl Watcher {
             tokio::task::yield_now().await;
         }
         let initial = self.initial_batch();
-        if let Some(bytes) = self.written(initial).await {
+        if let Some(bytes) = self.encode_batch(initial).await {
             return Some(bytes);
         }
         if self.ended {
@@ -228,8 +228,8 @@ impl Watcher {
         }
         loop {
             tokio::task::coop::consume_budget().await;
-            let changes = self.changes();
-            if let Some(bytes) = self.written(changes).await {
+            let changes = self.next_changes();
+            if let Some(bytes) = self.encode_batch(changes).await {
                 return Some(bytes);
             }
             if self.ended {
@@ -242,7 +242,7 @@ impl Watcher {
                 () = tokio::time::sleep_until(self.deadline) => return self.end().await,
                 () = tokio::time::sleep_until(self.bookmark_at), if self.request.plan.bookmarks => {
                     self.bookmark_at = Instant::now() + BOOKMARK_INTERVAL;
-                    if let Some(bytes) = self.progress().await {
+                    if let Some(bytes) = self.report_progress().await {
                         return Some(bytes);
                     }
                 }
@@ -255,7 +255,7 @@ impl Watcher {
         let Some(backlog) = &mut self.initial else { return batch };
         let objects = backlog.take(BATCH_BYTES).unwrap_or_else(|revoked| {
             self.ended = true;
-            batch.error = Some(frame_of(&ApiError::expired(revoked.to_string())));
+            batch.error = Some(error_event(&ApiError::expired(revoked.to_string())));
             Vec::new()
         });
         if objects.is_empty() {
@@ -274,18 +274,18 @@ impl Watcher {
     /// Ends the watch with an ERROR event after this batch.
     fn fail(&mut self, batch: &mut Batch, error: &ApiError) {
         self.ended = true;
-        batch.error = Some(frame_of(error));
+        batch.error = Some(error_event(error));
     }
 
     /// The next selected events that the subscription has. A large one is alone, so that its encoding can be shared.
-    fn changes(&mut self) -> Batch {
+    fn next_changes(&mut self) -> Batch {
         let mut batch = Batch { live: true, ..Batch::default() };
         while batch.objects.is_empty() && batch.error.is_none() {
             match self.subscription.take(BATCH, BATCH_BYTES) {
                 Next::Events(events) if events.is_empty() => break,
                 Next::Events(events) => {
                     for event in &events {
-                        self.change(&mut batch, event);
+                        self.push_event(&mut batch, event);
                     }
                 }
                 Next::Ended => {
@@ -294,7 +294,7 @@ impl Watcher {
                 }
                 Next::Lost(too_old) => {
                     self.ended = true;
-                    batch.error = Some(error_frame(too_old));
+                    batch.error = Some(too_old_event(too_old));
                     break;
                 }
             }
@@ -304,7 +304,7 @@ impl Watcher {
 
     /// Encodes a non-empty batch; the result is empty if nothing is selected after conversion. A failed conversion
     /// closes the watch.
-    async fn written(&mut self, batch: Batch) -> Option<Bytes> {
+    async fn encode_batch(&mut self, batch: Batch) -> Option<Bytes> {
         let Batch { event_types, mut objects, previous, live, error } = batch;
         let error = error.map(|line| self.request.render.frame(line));
         if objects.is_empty() {
@@ -318,7 +318,7 @@ impl Watcher {
                 Some(Ok(converted)) => objects = converted,
                 Some(Err(error)) => {
                     self.ended = true;
-                    return Some(self.request.render.frame(frame_of(&error)));
+                    return Some(self.request.render.frame(error_event(&error)));
                 }
                 // The server is stopping.
                 None => {
@@ -330,7 +330,7 @@ impl Watcher {
         let (objects, previous) = objects.split_at(event_types.len());
         let mut previous = previous.iter();
         let WatchPlan { selection, cache, .. } = &self.request.plan;
-        let selected = |object: &Cached| selection.matches_converted(cache.resource(), object);
+        let selected = |object: &CachedObject| selection.matches_converted(cache.resource(), object);
         let mut events = Vec::with_capacity(event_types.len());
         for (kind, object) in event_types.into_iter().zip(objects) {
             let before = if kind == "MODIFIED" { previous.next() } else { None };
@@ -338,7 +338,7 @@ impl Watcher {
                 (Some(before), true) if !selected(before) => events.push(("ADDED", object.clone())),
                 (_, true) => events.push((kind, object.clone())),
                 (Some(before), false) if selected(before) => {
-                    events.push(("DELETED", Arc::new(before.at(object.revision))))
+                    events.push(("DELETED", Arc::new(before.at_revision(object.revision))))
                 }
                 (_, false) => {}
             }
@@ -352,16 +352,17 @@ impl Watcher {
 
     /// An object that leaves the selection is DELETED, with the last state that was selected at the revision of the
     /// change; one that enters is ADDED.
-    fn change(&mut self, batch: &mut Batch, event: &Event) {
+    fn push_event(&mut self, batch: &mut Batch, event: &Event) {
         if event.revision <= self.skip_until || batch.error.is_some() {
             return;
         }
         self.sent_revision = self.sent_revision.max(event.revision);
-        let selected =
-            |object: &Cached| self.request.plan.selection.matches(self.request.plan.cache.resource(), object);
+        let selected = |object: &CachedObject| {
+            self.request.plan.selection.matches(self.request.plan.cache.resource(), object)
+        };
         let is_selected = !event.deleted && selected(&event.object);
         let was_selected = event.previous.as_deref().is_some_and(selected);
-        let is_hidden = |object: &Cached| object.is_unreadable() && !self.request.plan.placeholders;
+        let is_hidden = |object: &CachedObject| object.is_unreadable() && !self.request.plan.placeholders;
         match (was_selected, is_selected, &event.previous) {
             // The client keeps the last state that it saw.
             (_, true, _) if is_hidden(&event.object) => {}
@@ -377,7 +378,9 @@ impl Watcher {
                 }
             }
             (true, false, _) if event.deleted => batch.push("DELETED", event.object.clone()),
-            (true, false, Some(previous)) => batch.push("DELETED", Arc::new(previous.at(event.revision))),
+            (true, false, Some(previous)) => {
+                batch.push("DELETED", Arc::new(previous.at_revision(event.revision)))
+            }
             _ => {}
         }
     }
@@ -390,11 +393,11 @@ impl Watcher {
     }
 
     /// A bookmark, or the changes that came before one could be sent.
-    async fn progress(&mut self) -> Option<Bytes> {
+    async fn report_progress(&mut self) -> Option<Bytes> {
         // In this order: all changes up to `reached` are in the ring once `reached` is read.
         let reached = self.request.caches.revision();
-        let changes = self.changes();
-        if let Some(bytes) = self.written(changes).await {
+        let changes = self.next_changes();
+        if let Some(bytes) = self.encode_batch(changes).await {
             return Some(bytes);
         }
         (reached > self.sent_revision).then(|| self.bookmark(reached, false))
@@ -402,6 +405,6 @@ impl Watcher {
 
     async fn end(&mut self) -> Option<Bytes> {
         self.ended = true;
-        if self.request.plan.bookmarks { self.progress().await } else { None }
+        if self.request.plan.bookmarks { self.report_progress().await } else { None }
     }
 }

@@ -60,7 +60,7 @@ impl Invocation<'_> {
 }
 
 /// An annotation that a webhook or a policy named `owner` provides.
-pub fn provided(owner: &str, key: &str, value: &str) {
+pub fn record_provided(owner: &str, key: &str, value: &str) {
     let key = format!("{owner}/{key}");
     if is_qualified_name(&key).is_empty() {
         telemetry::annotate(&key, value);
@@ -83,13 +83,13 @@ impl PolicyAnnotations {
 
     pub fn publish(&self, policy: &str) {
         for (key, values) in &self.0 {
-            provided(policy, key, &values.join(", "));
+            record_provided(policy, key, &values.join(", "));
         }
     }
 }
 
 /// A validation failed under a binding with the action `Audit`.
-pub fn validation_failure(policy: &str, binding: &Binding, failure: &FailedValidation) {
+pub fn record_validation_failure(policy: &str, binding: &Binding, failure: &FailedValidation) {
     let actions: Vec<String> = binding.actions.iter().map(|action| format!("{action:?}")).collect();
     let value = format!(
         r#"[{{"message":{},"policy":{},"binding":{},"expressionIndex":{},"validationActions":{}}}]"#,

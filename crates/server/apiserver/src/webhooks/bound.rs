@@ -149,7 +149,7 @@ impl Binding {
 }
 
 /// The namespace of a request's object; a namespace itself has none.
-pub async fn namespace(cache: &Cache, subject: &Subject<'_>) -> Result<Option<Arc<Value>>, ApiError> {
+pub async fn namespace_object(cache: &Cache, subject: &Subject<'_>) -> Result<Option<Arc<Value>>, ApiError> {
     let name = subject.namespace();
     if name.is_empty() || subject.is_about_namespaces() {
         return Ok(None);

@@ -24,7 +24,7 @@ use crate::types::{self, Gate, RequestInfo, UserInfo};
 const MAX_AUTHORIZER_CHECKS: usize = 64;
 
 /// The variables of an expression.
-pub struct Input<'a> {
+pub struct CelInput<'a> {
     request: Value,
     object: Option<Cow<'a, Value>>,
     old: Option<Cow<'a, Value>>,
@@ -34,13 +34,13 @@ pub struct Input<'a> {
     pub params: Option<Arc<Value>>,
 }
 
-impl<'a> Input<'a> {
+impl<'a> CelInput<'a> {
     pub async fn new(
         converter: &Converter,
         subject: &Subject<'a>,
         matched_resource: &Resource,
         object: Option<&'a Value>,
-    ) -> Result<Input<'a>, ApiError> {
+    ) -> Result<CelInput<'a>, ApiError> {
         let resource = Attributes {
             // The user was authorized for the resource of the request, not for an equivalent one.
             group: subject.resource().group.to_string(),
@@ -50,8 +50,8 @@ impl<'a> Input<'a> {
             name: subject.name().to_owned(),
             ..Attributes::default()
         };
-        let [object, old] = subject.both(converter, matched_resource, object).await?;
-        Ok(Input {
+        let [object, old] = subject.convert_new_and_old(converter, matched_resource, object).await?;
+        Ok(CelInput {
             request: Value::Object(subject.request(matched_resource)),
             object,
             old,
@@ -83,12 +83,12 @@ impl Authorizer for AuthorizerChecks {
 /// Evaluates repeatedly until all authorization checks are resolved.
 pub async fn evaluate<T>(
     gate: &dyn Gate,
-    input: &Input<'_>,
+    input: &CelInput<'_>,
     evaluate: impl Fn(&AuthorizerChecks) -> T,
 ) -> Result<T, ApiError> {
     let mut resolved = Vec::new();
     loop {
-        let (verdict, unresolved) = attempt(&evaluate, &mut resolved);
+        let (verdict, unresolved) = evaluate_once(&evaluate, &mut resolved);
         let Some(attributes) = unresolved else { return Ok(verdict) };
         if resolved.len() >= MAX_AUTHORIZER_CHECKS {
             return Err(ApiError::internal("too many authorization checks in one expression"));
@@ -107,7 +107,7 @@ pub fn with_compile_error(verdict: Verdict, error: Option<&str>) -> Verdict {
 }
 
 /// One evaluation, with its first unresolved check.
-fn attempt<T>(
+fn evaluate_once<T>(
     evaluate: &impl Fn(&AuthorizerChecks) -> T,
     resolved: &mut Vec<(Attributes, Decision)>,
 ) -> (T, Option<Attributes>) {
@@ -117,7 +117,7 @@ fn attempt<T>(
     (verdict, checks.unresolved.into_inner())
 }
 
-impl Input<'_> {
+impl CelInput<'_> {
     pub fn variables<'a>(&'a self, checks: &'a AuthorizerChecks) -> Variables<'a> {
         static SCHEMA: LazyLock<Arc<cel::types::Schema>> = LazyLock::new(request_schema);
         fn object(object: Option<&Value>) -> CelValue<'_> {

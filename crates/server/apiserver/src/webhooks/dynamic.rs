@@ -91,7 +91,7 @@ impl DynamicAdmission {
 }
 
 /// Replaces `object` with its mutated version, given as `matched_resource`. Returns whether it changed.
-pub async fn replace(
+pub async fn replace_object(
     converter: &Converter,
     subject: &Subject<'_>,
     matched_resource: &Resource,
@@ -100,15 +100,15 @@ pub async fn replace(
     object: &mut Value,
 ) -> Result<bool, ApiError> {
     if subject.shows_objects() {
-        let checked = decode::structured(matched_resource, new, validation, &mut Vec::new());
+        let checked = decode::prune_and_check(matched_resource, new, validation, &mut Vec::new());
         new = checked.map_err(|error| ApiError::internal(error.message()))?;
     }
-    let mut new = subject.put(converter, matched_resource, new, object).await?;
+    let mut new = subject.convert_back(converter, matched_resource, new, object).await?;
     if subject.shows_objects() {
         if decode::size_of_defaults(subject.stored(), &new, MAX_DECODED_BYTES) > MAX_DECODED_BYTES {
             return Err(crate::memory::too_many_values(MAX_DECODED_BYTES));
         }
-        decode::default(subject.stored(), &mut new);
+        decode::apply_defaults(subject.stored(), &mut new);
     }
     let changed = new != *object;
     *object = new;
@@ -116,7 +116,7 @@ pub async fn replace(
 }
 
 /// Fails if the request's deadline has passed.
-pub fn deadline(admission: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+pub fn check_deadline(admission: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     if Instant::now() < admission.call.deadline {
         return Ok(());
     }
@@ -124,7 +124,7 @@ pub fn deadline(admission: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
 }
 
 /// Adds a warning, without duplicates and within the limits.
-pub fn warn(warnings: &mut Vec<String>, text: &str) {
+pub fn add_warning(warnings: &mut Vec<String>, text: &str) {
     if text.is_empty() || warnings.len() >= decode::MAX_WARNINGS {
         return;
     }

@@ -52,7 +52,8 @@ pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
 impl Hook {
     fn of(configuration: &str, webhook: &Value) -> Hook {
         let seconds = webhook["timeoutSeconds"].as_u64().unwrap_or(10).clamp(1, 30);
-        let endpoint = Endpoint::of(&webhook["clientConfig"], &format!("?timeout={seconds}s"));
+        let endpoint =
+            Endpoint::from_client_config(&webhook["clientConfig"], &format!("?timeout={seconds}s"));
         let mut errors = Errors::new();
         let path = Path::new("matchConditions");
         let conditions =
@@ -60,7 +61,7 @@ impl Hook {
         Hook {
             name: webhook.str_field("name").to_owned(),
             configuration: configuration.to_owned(),
-            matching: MatchCriteria::of(webhook),
+            matching: MatchCriteria::of_webhook(webhook),
             conditions,
             condition_error: cel::fatal_error(&errors).map(|error| format!("compilation error: {error}")),
             ignores_failure: webhook["failurePolicy"] == "Ignore",

@@ -36,27 +36,27 @@ enum Scope {
     Cluster,
 }
 
-fn texts(value: &Value, field: &str) -> Vec<String> {
+fn string_list(value: &Value, field: &str) -> Vec<String> {
     value.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Whether `patterns` contains `value` or the wildcard.
-fn names(patterns: &[String], value: &str) -> bool {
+fn contains_or_wildcard(patterns: &[String], value: &str) -> bool {
     patterns.iter().any(|pattern| pattern == "*" || pattern == value)
 }
 
 impl Rule {
     fn of(rule: &Value) -> Rule {
-        let resources = texts(rule, "resources").into_iter().map(|text| match text.split_once('/') {
+        let resources = string_list(rule, "resources").into_iter().map(|text| match text.split_once('/') {
             Some((resource, subresource)) => (resource.to_owned(), subresource.to_owned()),
             None => (text, String::new()),
         });
         Rule {
-            operations: texts(rule, "operations"),
-            groups: texts(rule, "apiGroups"),
-            versions: texts(rule, "apiVersions"),
+            operations: string_list(rule, "operations"),
+            groups: string_list(rule, "apiGroups"),
+            versions: string_list(rule, "apiVersions"),
             resources: resources.collect(),
-            names: texts(rule, "resourceNames"),
+            names: string_list(rule, "resourceNames"),
             scope: match rule["scope"].as_str() {
                 Some("Namespaced") => Scope::Namespaced,
                 Some("Cluster") => Scope::Cluster,
@@ -81,9 +81,9 @@ impl Rule {
             })
         };
         scope
-            && names(&self.operations, subject.operation().as_str())
-            && names(&self.groups, &resource.group)
-            && names(&self.versions, &resource.version)
+            && contains_or_wildcard(&self.operations, subject.operation().as_str())
+            && contains_or_wildcard(&self.groups, &resource.group)
+            && contains_or_wildcard(&self.versions, &resource.version)
             && resources()
             && (self.names.is_empty() || self.names.iter().any(|name| name == subject.name()))
     }
@@ -104,8 +104,8 @@ pub struct MatchCriteria {
 }
 
 impl MatchCriteria {
-    pub fn of(webhook: &Value) -> MatchCriteria {
-        MatchCriteria::with(
+    pub fn of_webhook(webhook: &Value) -> MatchCriteria {
+        MatchCriteria::new(
             Some(webhook.array_field("rules").iter().map(Rule::of).collect()),
             Vec::new(),
             webhook,
@@ -115,10 +115,10 @@ impl MatchCriteria {
     pub fn of_resources(resources: &Value) -> MatchCriteria {
         let rules: Vec<Rule> = resources.array_field("resourceRules").iter().map(Rule::of).collect();
         let exclude_rules = resources.array_field("excludeResourceRules").iter().map(Rule::of).collect();
-        MatchCriteria::with((!rules.is_empty()).then_some(rules), exclude_rules, resources)
+        MatchCriteria::new((!rules.is_empty()).then_some(rules), exclude_rules, resources)
     }
 
-    fn with(rules: Option<Vec<Rule>>, exclude_rules: Vec<Rule>, object: &Value) -> MatchCriteria {
+    fn new(rules: Option<Vec<Rule>>, exclude_rules: Vec<Rule>, object: &Value) -> MatchCriteria {
         let mut selector_error = None;
         let mut selector = |field: &str| match object.get(field) {
             None | Some(Value::Null) => LabelSelector::everything(),
@@ -141,7 +141,7 @@ impl MatchCriteria {
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ApiError> {
         let matched_resource =
-            self.form(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
+            self.match_rules(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
         if matched_resource.is_none() || !self.selects_namespace(cache, subject, object).await? {
             return Ok(None);
         }
@@ -153,21 +153,26 @@ impl MatchCriteria {
 
     /// Whether the rules match a request, whatever its objects are.
     pub fn has_rule_for(&self, catalog: &Catalog, subject: &Subject<'_>) -> bool {
-        self.form(catalog, subject).is_some()
+        self.match_rules(catalog, subject).is_some()
     }
 
     /// The resource as which the rules match a request: the requested one or an equivalent one.
-    fn form(&self, catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
-        if self.named(&self.exclude_rules, catalog, subject).is_some() {
+    fn match_rules(&self, catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
+        if self.first_matching_resource(&self.exclude_rules, catalog, subject).is_some() {
             return None;
         }
         match &self.rules {
-            Some(rules) => self.named(rules, catalog, subject),
+            Some(rules) => self.first_matching_resource(rules, catalog, subject),
             None => Some(subject.resource().clone()),
         }
     }
 
-    fn named(&self, rules: &[Rule], catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
+    fn first_matching_resource(
+        &self,
+        rules: &[Rule],
+        catalog: &Catalog,
+        subject: &Subject<'_>,
+    ) -> Option<Arc<Resource>> {
         let requested = subject.resource();
         if rules.iter().any(|rule| rule.matches(subject, requested)) {
             return Some(requested.clone());
@@ -175,7 +180,7 @@ impl MatchCriteria {
         if self.exact || rules.is_empty() {
             return None;
         }
-        let equivalents = subject.other_forms(catalog);
+        let equivalents = subject.equivalent_resources(catalog);
         rules.iter().find_map(|rule| equivalents.iter().find(|other| rule.matches(subject, other))).cloned()
     }
 

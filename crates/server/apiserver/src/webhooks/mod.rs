@@ -30,11 +30,11 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 
 use self::annotations::Invocation;
-use self::conditions::{AuthorizerChecks, Input};
+use self::conditions::{AuthorizerChecks, CelInput};
 pub use self::dynamic::DynamicAdmission;
-use self::dynamic::{deadline, replace, warn};
+use self::dynamic::{add_warning, check_deadline, replace_object};
 use self::hook::Hook;
-use self::mutations::Mutations;
+use self::mutations::MutatingPolicies;
 use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
@@ -55,7 +55,7 @@ enum CallOutcome {
 pub struct Mutation<'a> {
     dynamic: &'a DynamicAdmission,
     admission: &'a AdmissionAttributes<'a>,
-    policies: Option<Mutations>,
+    policies: Option<MutatingPolicies>,
     hooks: Arc<[Hook]>,
     /// Called webhooks that want reinvocation and have seen the current object.
     up_to_date: BTreeSet<usize>,
@@ -82,7 +82,7 @@ impl<'a> Mutation<'a> {
         if policies.is_none() && hooks.is_none() {
             return Ok(None);
         }
-        let policies = policies.map(Mutations::of);
+        let policies = policies.map(MutatingPolicies::of);
         Ok(Some(Mutation {
             dynamic,
             admission,
@@ -96,7 +96,7 @@ impl<'a> Mutation<'a> {
     }
 
     /// Runs all policies and webhooks. Returns whether one changed the object.
-    pub async fn first(
+    pub async fn run_first_round(
         &mut self,
         object: &mut Option<&mut Value>,
         warnings: &mut Vec<String>,
@@ -106,14 +106,14 @@ impl<'a> Mutation<'a> {
             None => false,
         };
         for index in 0..self.hooks.len() {
-            changed |= self.one(index, object, warnings).await?;
+            changed |= self.invoke_webhook(index, object, warnings).await?;
         }
         self.output = object.as_deref().filter(|_| changed).cloned();
         Ok(changed)
     }
 
     /// Reinvokes those that requested it, if the object changed after they ran.
-    pub async fn again(
+    pub async fn reinvoke(
         &mut self,
         object: &mut Option<&mut Value>,
         warnings: &mut Vec<String>,
@@ -130,14 +130,14 @@ impl<'a> Mutation<'a> {
         }
         for index in 0..self.hooks.len() {
             if self.to_reinvoke.contains(&index) {
-                self.one(index, object, warnings).await?;
+                self.invoke_webhook(index, object, warnings).await?;
             }
         }
         Ok(())
     }
 
     /// Calls one webhook if it matches. Returns whether it changed the object.
-    async fn one(
+    async fn invoke_webhook(
         &mut self,
         index: usize,
         object: &mut Option<&mut Value>,
@@ -161,13 +161,14 @@ impl<'a> Mutation<'a> {
         let invocation = Invocation { hook, round: self.round, index };
         let changed = match outcome {
             CallOutcome::Allowed(patch) => {
-                let changed = change(self.dynamic, hook, &subject, &matched_resource, &patch, object).await;
+                let changed =
+                    apply_patch(self.dynamic, hook, &subject, &matched_resource, &patch, object).await;
                 changed.inspect(|_| invocation.patched(&patch))
             }
             CallOutcome::Denied(error) => Err(error),
             CallOutcome::Failed(message) => apply_failure_policy(hook, message).and_then(|()| {
                 invocation.failed_open("mutation");
-                deadline(self.admission).map(|()| false)
+                check_deadline(self.admission).map(|()| false)
             }),
         };
         invocation.mutated(matches!(changed, Ok(true)));
@@ -183,7 +184,7 @@ impl<'a> Mutation<'a> {
 }
 
 /// Applies a webhook's patch. Returns whether that changed the object.
-async fn change(
+async fn apply_patch(
     dynamic: &DynamicAdmission,
     hook: &Hook,
     subject: &Subject<'_>,
@@ -192,13 +193,13 @@ async fn change(
     object: &mut Option<&mut Value>,
 ) -> Result<bool, ApiError> {
     let shown = match object.as_deref() {
-        Some(object) => Some(subject.show(&dynamic.converter, matched_resource, object).await?),
+        Some(object) => Some(subject.convert_to(&dynamic.converter, matched_resource, object).await?),
         None => None,
     };
-    let Some(new) = review::patched(&hook.name, patch, shown.as_deref())? else { return Ok(false) };
+    let Some(new) = review::apply_patch(&hook.name, patch, shown.as_deref())? else { return Ok(false) };
     let Some(object) = object.as_deref_mut() else { return Ok(false) };
     // Unknown fields are dropped silently, as upstream does.
-    replace(&dynamic.converter, subject, matched_resource, new, FieldValidation::Ignore, object).await
+    replace_object(&dynamic.converter, subject, matched_resource, new, FieldValidation::Ignore, object).await
 }
 
 /// Evaluates validating policies, then calls validating webhooks. The first denial is returned.
@@ -254,7 +255,7 @@ async fn validate_by_webhooks(
     add_webhook_time(started);
     for (_, hook_warnings) in &responses {
         for warning in hook_warnings {
-            warn(warnings, warning);
+            add_warning(warnings, warning);
         }
     }
     for (index, ((hook, _), (outcome, _))) in matched.iter().zip(responses).enumerate() {
@@ -284,7 +285,7 @@ async fn matching_resource(
     if hook.conditions.is_empty() && hook.condition_error.is_none() {
         return Ok(Some(matched_resource));
     }
-    let input = Input::new(&dynamic.converter, subject, &matched_resource, object).await?;
+    let input = CelInput::new(&dynamic.converter, subject, &matched_resource, object).await?;
     let evaluate = |checks: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, evaluate).await?;
     match conditions::with_compile_error(verdict, hook.condition_error.as_deref()) {
@@ -319,12 +320,12 @@ async fn call_webhook(
     };
     let uid = dynamic.entropy.uuid();
     let request_fields: Map<String, Value> = subject.request(matched_resource);
-    let [new, old] = match subject.both(&dynamic.converter, matched_resource, object).await {
+    let [new, old] = match subject.convert_new_and_old(&dynamic.converter, matched_resource, object).await {
         Ok(shown) => shown,
         // The fault is not this webhook's, so its failure policy does not excuse it.
         Err(error) => return CallOutcome::Denied(ApiError::internal(error.message())),
     };
-    let body = match review::body(version, &uid, &request_fields, new.as_deref(), old.as_deref()) {
+    let body = match review::encode_request(version, &uid, &request_fields, new.as_deref(), old.as_deref()) {
         Ok(body) => body,
         Err(error) => return CallOutcome::Failed(format!("could not create admission objects: {error}")),
     };
@@ -339,15 +340,15 @@ async fn call_webhook(
         Ok(response) => response,
         Err(error) => return CallOutcome::Failed(format!("failed to call webhook: {error}")),
     };
-    let response = match review::read(&response, version, &uid, &hook.name, mutating) {
+    let response = match review::parse_response(&response, version, &uid, &hook.name, mutating) {
         Ok(response) => response,
         Err(error) => return CallOutcome::Failed(error.to_string()),
     };
     for (key, value) in &response.audit_annotations {
-        annotations::provided(&hook.name, key, value);
+        annotations::record_provided(&hook.name, key, value);
     }
     for warning in &response.warnings {
-        warn(warnings, warning);
+        add_warning(warnings, warning);
     }
     match response.verdict {
         Ok(patch) => CallOutcome::Allowed(patch),

@@ -17,8 +17,8 @@ use cel::policy::Change;
 use serde_json::Value;
 
 use super::bound::{self, BoundPolicy};
-use super::conditions::{self, AuthorizerChecks, Input};
-use super::dynamic::{DynamicAdmission, deadline, replace};
+use super::conditions::{self, AuthorizerChecks, CelInput};
+use super::dynamic::{DynamicAdmission, check_deadline, replace_object};
 use super::params::ConfigurationError;
 use super::subject::Subject;
 use crate::call::AdmissionAttributes;
@@ -34,7 +34,7 @@ struct InvocationKey {
 }
 
 /// The state of mutating policies during one request.
-pub struct Mutations {
+pub struct MutatingPolicies {
     policies: Arc<[BoundPolicy]>,
     /// The invocations that want reinvocation after a change.
     reinvocable: BTreeSet<InvocationKey>,
@@ -73,9 +73,10 @@ impl Invocation<'_> {
         dynamic: &DynamicAdmission,
         subject: &Subject<'a>,
         object: &'a Value,
-    ) -> Result<Input<'a>, ApiError> {
-        let mut input = Input::new(&dynamic.converter, subject, &self.matched_resource, Some(object)).await?;
-        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
+    ) -> Result<CelInput<'a>, ApiError> {
+        let mut input =
+            CelInput::new(&dynamic.converter, subject, &self.matched_resource, Some(object)).await?;
+        input.namespace = bound::namespace_object(&dynamic.cache, subject).await?;
         input.params.clone_from(&self.params);
         Ok(input)
     }
@@ -97,9 +98,9 @@ impl<'p> Failure<'p> {
     }
 }
 
-impl Mutations {
-    pub fn of(policies: Arc<[BoundPolicy]>) -> Mutations {
-        Mutations { policies, reinvocable: BTreeSet::new(), output: None, changed: false }
+impl MutatingPolicies {
+    pub fn of(policies: Arc<[BoundPolicy]>) -> MutatingPolicies {
+        MutatingPolicies { policies, reinvocable: BTreeSet::new(), output: None, changed: false }
     }
 
     /// Applies all policies, or with `is_reinvocation` those that want reinvocation. Returns whether the object changed.
@@ -115,7 +116,7 @@ impl Mutations {
         };
         let policies = self.policies.clone();
         let subject = Subject::new(admission, Some(object));
-        let (invocations, mut failures) = invocations(dynamic, &policies, &subject, object).await;
+        let (invocations, mut failures) = plan_invocations(dynamic, &policies, &subject, object).await;
         let before = object.clone();
         let mut reinvocable = std::mem::take(&mut self.reinvocable);
         for invocation in &invocations {
@@ -123,7 +124,7 @@ impl Mutations {
             if is_reinvocation && !reinvocable.contains(&key) {
                 continue;
             }
-            deadline(admission)?;
+            check_deadline(admission)?;
             match match_conditions(dynamic, &subject, invocation, object).await? {
                 Verdict::Matches => {}
                 // A policy that was not invoked is not reinvoked either, even if a later change makes it match.
@@ -140,7 +141,7 @@ impl Mutations {
             }
         }
         self.reinvocable = reinvocable;
-        refuse(&subject, object, &failures)?;
+        deny_on_failure(&subject, object, &failures)?;
         self.changed = *object != before;
         self.output = Some(object.clone());
         Ok(self.changed)
@@ -153,7 +154,7 @@ impl Mutations {
 }
 
 /// The policies that a request concerns, with their bindings and parameters, in order.
-async fn invocations<'p>(
+async fn plan_invocations<'p>(
     dynamic: &DynamicAdmission,
     policies: &'p [BoundPolicy],
     subject: &Subject<'_>,
@@ -250,7 +251,7 @@ async fn apply_mutation(
     object: &mut Value,
 ) -> Result<MutationOutcome, ApiError> {
     let failed = |message: String| Ok(MutationOutcome::Failed { message });
-    let shown = subject.show(&dynamic.converter, matched_resource, object).await?;
+    let shown = subject.convert_to(&dynamic.converter, matched_resource, object).await?;
     let (new, validation) = match change {
         Change::Merge(mut applied) => {
             for field in ["apiVersion", "kind"] {
@@ -282,12 +283,12 @@ async fn apply_mutation(
         return failed("the policy changed the apiVersion or kind of the object".to_owned());
     }
     drop(shown);
-    replace(&dynamic.converter, subject, matched_resource, new, validation, object).await?;
+    replace_object(&dynamic.converter, subject, matched_resource, new, validation, object).await?;
     Ok(MutationOutcome::Done)
 }
 
 /// Fails with the first failure that is not ignored, with all of them as causes.
-fn refuse(subject: &Subject<'_>, object: &Value, failures: &[Failure<'_>]) -> Result<(), ApiError> {
+fn deny_on_failure(subject: &Subject<'_>, object: &Value, failures: &[Failure<'_>]) -> Result<(), ApiError> {
     let mut reported = failures.iter().filter(|failure| !failure.bound.ignores_failure).peekable();
     let Some(first) = reported.peek() else { return Ok(()) };
     let forbidden = subject.forbidden(Some(object), "admission request denied by policy");

@@ -114,7 +114,7 @@ async fn as_served(
             (view.from_stored)(Arc::make_mut(param));
         }
     }
-    let custom = dynamic.cache.catalog().custom(&resource.group, &resource.plural).cloned();
+    let custom = dynamic.cache.catalog().crd(&resource.group, &resource.plural).cloned();
     if custom.is_none() {
         return Ok(params);
     }
@@ -130,7 +130,7 @@ async fn as_served(
         let key = storage_keys::key(meta::namespace(&param), meta::name(&param));
         // One that was deleted meanwhile is left out.
         if let Some(stored) = cache.as_ref().and_then(|cache| cache.get(&key)) {
-            served.push(dynamic.converter.of_call(&call, &stored, param).await?);
+            served.push(dynamic.converter.convert_decoded(&call, &stored, param).await?);
         }
     }
     Ok(served)

@@ -8,10 +8,10 @@ use cel::conditions::Verdict;
 use cel::policy::FailedValidation;
 use serde_json::Value;
 
-use super::annotations::{PolicyAnnotations, validation_failure};
+use super::annotations::{PolicyAnnotations, record_validation_failure};
 use super::bound::{self, Action, Binding, BoundPolicy};
-use super::conditions::{self, AuthorizerChecks, Input};
-use super::dynamic::{DynamicAdmission, warn};
+use super::conditions::{self, AuthorizerChecks, CelInput};
+use super::dynamic::{DynamicAdmission, add_warning};
 use super::params::ConfigurationError;
 use super::subject::Subject;
 
@@ -48,7 +48,7 @@ pub async fn validate(
             warnings: &mut *warnings,
             annotations: PolicyAnnotations::default(),
         };
-        evaluation.by_policy(object).await?;
+        evaluation.evaluate_policy(object).await?;
         evaluation.annotations.publish(&bound.name);
     }
     let Some(Denial { message, reason }) = denial else { return Ok(()) };
@@ -61,7 +61,7 @@ pub async fn validate(
 
 impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with all of its bindings.
-    async fn by_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
+    async fn evaluate_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
         let PolicyEvaluation { dynamic, bound, subject, .. } = *self;
         let matched_resource = match bound.matching_resource(&dynamic.cache, subject, object).await {
             Ok(Some(matched_resource)) => matched_resource,
@@ -84,9 +84,9 @@ impl PolicyEvaluation<'_, '_> {
             };
             let mut input = match prepared.take() {
                 Some(input) => input,
-                None => match Input::new(&dynamic.converter, subject, &matched_resource, object).await {
+                None => match CelInput::new(&dynamic.converter, subject, &matched_resource, object).await {
                     Ok(mut input) => {
-                        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
+                        input.namespace = bound::namespace_object(&dynamic.cache, subject).await?;
                         input
                     }
                     Err(error) => {
@@ -97,7 +97,7 @@ impl PolicyEvaluation<'_, '_> {
             };
             for param in params {
                 input.params = param;
-                self.by_binding(binding, &input).await?;
+                self.evaluate_binding(binding, &input).await?;
             }
             prepared = Some(input);
         }
@@ -105,13 +105,13 @@ impl PolicyEvaluation<'_, '_> {
     }
 
     /// Evaluates the policy with one binding and one parameter.
-    async fn by_binding(&mut self, binding: &Binding, input: &Input<'_>) -> Result<(), ApiError> {
+    async fn evaluate_binding(&mut self, binding: &Binding, input: &CelInput<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
         if let Some(error) = &bound.compile_error {
             let applies = |checks: &AuthorizerChecks| bound.policy.applies(&input.variables(checks));
             let verdict = conditions::evaluate(&*self.dynamic.gate, input, applies).await?;
             if !bound.ignores_failure && !matches!(verdict, Verdict::Excluded(_)) {
-                self.act(binding, &FailedValidation::failure(0, error.clone()));
+                self.apply_actions(binding, &FailedValidation::failure(0, error.clone()));
             }
             return Ok(());
         }
@@ -121,12 +121,12 @@ impl PolicyEvaluation<'_, '_> {
         };
         for failure in &findings.complaints {
             if !(failure.failed && bound.ignores_failure) {
-                self.act(binding, failure);
+                self.apply_actions(binding, failure);
             }
         }
         for message in findings.unreadable {
             if !bound.ignores_failure {
-                self.refuse(Some(binding), message, "Invalid");
+                self.deny(Some(binding), message, "Invalid");
             }
         }
         for (key, value) in &findings.annotations {
@@ -135,20 +135,20 @@ impl PolicyEvaluation<'_, '_> {
         Ok(())
     }
 
-    fn act(&mut self, binding: &Binding, failure: &FailedValidation) {
+    fn apply_actions(&mut self, binding: &Binding, failure: &FailedValidation) {
         let policy = &self.bound.name;
         for action in &binding.actions {
             match action {
-                Action::Deny => self.refuse(Some(binding), failure.message.clone(), &failure.reason),
+                Action::Deny => self.deny(Some(binding), failure.message.clone(), &failure.reason),
                 Action::Warn => {
                     let name = &binding.name;
                     let message = &failure.message;
                     let text = format!(
                         "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {message}"
                     );
-                    warn(self.warnings, &text);
+                    add_warning(self.warnings, &text);
                 }
-                Action::Audit => validation_failure(policy, binding, failure),
+                Action::Audit => record_validation_failure(policy, binding, failure),
             }
         }
     }
@@ -158,10 +158,10 @@ impl PolicyEvaluation<'_, '_> {
             return;
         }
         let what = if binding.is_some() { "binding" } else { "policy" };
-        self.refuse(binding, format!("failed to configure {what}: {message}"), "Invalid");
+        self.deny(binding, format!("failed to configure {what}: {message}"), "Invalid");
     }
 
-    fn refuse(&mut self, binding: Option<&Binding>, why: String, reason: &str) {
+    fn deny(&mut self, binding: Option<&Binding>, why: String, reason: &str) {
         let policy = &self.bound.name;
         let with_binding =
             binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();

@@ -44,7 +44,7 @@ impl Version {
 }
 
 #[derive(Serialize)]
-struct Sent<'a> {
+struct OutgoingReview<'a> {
     kind: &'static str,
     #[serde(rename = "apiVersion")]
     api_version: String,
@@ -61,14 +61,14 @@ struct Request<'a> {
     old_object: Option<&'a Value>,
 }
 
-pub fn body(
+pub fn encode_request(
     version: Version,
     uid: &str,
     request_fields: &Map<String, Value>,
     object: Option<&Value>,
     old_object: Option<&Value>,
 ) -> Result<Vec<u8>, serde_json::Error> {
-    serde_json::to_vec(&Sent {
+    serde_json::to_vec(&OutgoingReview {
         kind: "AdmissionReview",
         api_version: group_version(GROUP, version.as_str()),
         request: Request { uid, request_fields, object, old_object },
@@ -140,7 +140,7 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, InvalidResponse> {
     Err(InvalidResponse::Invalid(message.into()))
 }
 
-pub fn read(
+pub fn parse_response(
     bytes: &[u8],
     version: Version,
     uid: &str,
@@ -180,7 +180,7 @@ pub fn read(
     let verdict = match response.allowed {
         Some(true) if mutating => Ok(usable_patch(patch, patch_type)?),
         Some(true) => Ok(Vec::new()),
-        Some(false) | None => Err(denial(name, response.status.unwrap_or_default())),
+        Some(false) | None => Err(denial_error(name, response.status.unwrap_or_default())),
     };
     Ok(Reply {
         audit_annotations: response.audit_annotations.unwrap_or_default(),
@@ -253,7 +253,7 @@ fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, Inv
     }
 }
 
-fn denial(name: &str, result: ResponseStatus) -> ApiError {
+fn denial_error(name: &str, result: ResponseStatus) -> ApiError {
     let text = |text: Option<String>| text.filter(|text| !text.is_empty());
     let message = text(result.message);
     let reason = text(result.reason);
@@ -267,12 +267,12 @@ fn denial(name: &str, result: ResponseStatus) -> ApiError {
     let code = u16::try_from(code).ok().filter(|code| *code < 1000).unwrap_or(500);
     let error = ApiError::new(reason, message).with_code(code);
     match result.details.as_ref().and_then(Value::as_object) {
-        Some(result) => error.with_details(details(result)),
+        Some(result) => error.with_details(parse_details(result)),
         None => error,
     }
 }
 
-fn details(result: &Map<String, Value>) -> Details {
+fn parse_details(result: &Map<String, Value>) -> Details {
     let text = |object: &Map<String, Value>, field: &str| {
         object.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
@@ -296,7 +296,7 @@ fn details(result: &Map<String, Value>) -> Details {
 }
 
 /// The object after a webhook's patch; `None` if that changes nothing.
-pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Option<Value>, ApiError> {
+pub fn apply_patch(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Option<Value>, ApiError> {
     if patch.is_empty() {
         return Ok(None);
     }
@@ -338,7 +338,7 @@ mod tests {
     fn reply(response: Value, mutating: bool) -> Result<Reply, String> {
         let review =
             json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
-        read(review.to_string().as_bytes(), Version::V1, "u", "w", mutating)
+        parse_response(review.to_string().as_bytes(), Version::V1, "u", "w", mutating)
             .map_err(|error| error.to_string())
     }
 
@@ -381,11 +381,13 @@ mod tests {
         for bytes in
             ["", "[]", "{", "1", "null", "{\"response\": 1}", "{\"response\": {\"allowed\": \"yes\"}}"]
         {
-            let error = read(bytes.as_bytes(), Version::V1, "u", "w", true).expect_err("none").to_string();
+            let error =
+                parse_response(bytes.as_bytes(), Version::V1, "u", "w", true).expect_err("none").to_string();
             assert!(error.contains("failed to call") || error.contains("absent"), "{bytes}: {error}");
         }
         let other = json!({"kind": "Pod", "apiVersion": "v1", "response": {"uid": "u"}}).to_string();
-        let error = read(other.as_bytes(), Version::V1, "u", "w", true).expect_err("none").to_string();
+        let error =
+            parse_response(other.as_bytes(), Version::V1, "u", "w", true).expect_err("none").to_string();
         let want = "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got v1, Kind=Pod";
         assert_eq!(error, invalid(want));
     }
@@ -447,7 +449,7 @@ mod tests {
     #[test]
     fn patches() {
         let object = json!({"apiVersion": "v1", "kind": "Pod", "a": 1});
-        let apply = |patch: &str, object: Option<&Value>| patched("w", patch.as_bytes(), object);
+        let apply = |patch: &str, object: Option<&Value>| apply_patch("w", patch.as_bytes(), object);
         assert_eq!(apply("", Some(&object)), Ok(None));
         assert_eq!(apply("[]", None), Ok(None));
         let same = r#"[{"op": "replace", "path": "/a", "value": 1}]"#;
@@ -491,13 +493,16 @@ mod tests {
             for byte in [0, b'"', b'{', b'[', b'9', b'-', b'\\', 0xff] {
                 let mut bytes = whole.clone();
                 bytes[at] = byte;
-                let reply = read(&bytes, Version::V1, "u", "w", true);
+                let reply = parse_response(&bytes, Version::V1, "u", "w", true);
                 read_well += usize::from(reply.is_ok());
                 if let Ok(Reply { verdict: Ok(patch), .. }) = reply {
-                    drop(patched("w", &patch, Some(&object)));
+                    drop(apply_patch("w", &patch, Some(&object)));
                 }
             }
-            assert!(read(&whole[..at], Version::V1, "u", "w", true).is_err(), "it is cut off at {at}");
+            assert!(
+                parse_response(&whole[..at], Version::V1, "u", "w", true).is_err(),
+                "it is cut off at {at}"
+            );
         }
         assert!(read_well > 100);
     }
@@ -506,7 +511,7 @@ mod tests {
     fn the_review_has_the_requests_fields() {
         let request_fields = json!({"operation": "CREATE"}).as_object().cloned().expect("an object");
         let object = json!({"a": 1});
-        let body = body(Version::V1Beta1, "u", &request_fields, Some(&object), None).expect("JSON");
+        let body = encode_request(Version::V1Beta1, "u", &request_fields, Some(&object), None).expect("JSON");
         let want = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1beta1", "request": {
             "uid": "u", "operation": "CREATE", "object": {"a": 1}, "oldObject": null}});
         assert_eq!(serde_json::from_slice::<Value>(&body).expect("JSON"), want);

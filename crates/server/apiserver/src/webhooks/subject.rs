@@ -59,7 +59,7 @@ impl<'a> Subject<'a> {
     }
 
     /// Other resources with the same objects and the same subresource.
-    pub fn other_forms(&self, catalog: &Catalog) -> &[Arc<Resource>] {
+    pub fn equivalent_resources(&self, catalog: &Catalog) -> &[Arc<Resource>] {
         let requested = self.resource();
         let stored = self.stored();
         let subresource = self.subresource();
@@ -103,7 +103,7 @@ impl<'a> Subject<'a> {
         let generated = object.map(meta::generate_name).unwrap_or_default();
         let names = [self.name(), generated, "Unknown"];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
-        let (group, plural) = self.admission.call.names();
+        let (group, plural) = self.admission.call.group_and_plural();
         ApiError::forbidden(group, plural, name, message)
     }
 
@@ -134,7 +134,7 @@ impl<'a> Subject<'a> {
     }
 
     /// An object as `matched_resource` shows it.
-    pub async fn show<'b>(
+    pub async fn convert_to<'b>(
         &self,
         converter: &Converter,
         matched_resource: &Resource,
@@ -147,12 +147,14 @@ impl<'a> Subject<'a> {
                 (view.from_stored)(&mut object);
                 Ok(Cow::Owned(object))
             }
-            _ if self.shows_objects() => converter.form(self.admission.call, matched_resource, object).await,
+            _ if self.shows_objects() => {
+                converter.to_version(self.admission.call, matched_resource, object).await
+            }
             _ => Ok(Cow::Borrowed(object)),
         }
     }
 
-    pub async fn both<'b>(
+    pub async fn convert_new_and_old<'b>(
         &self,
         converter: &Converter,
         matched_resource: &Resource,
@@ -164,14 +166,14 @@ impl<'a> Subject<'a> {
         let mut shown = [None, None];
         for (slot, object) in shown.iter_mut().zip([object, self.old()]) {
             if let Some(object) = object {
-                *slot = Some(self.show(converter, matched_resource, object).await?);
+                *slot = Some(self.convert_to(converter, matched_resource, object).await?);
             }
         }
         Ok(shown)
     }
 
     /// Converts a mutated view back to the stored form of the object.
-    pub async fn put(
+    pub async fn convert_back(
         &self,
         converter: &Converter,
         matched_resource: &Resource,
@@ -179,16 +181,16 @@ impl<'a> Subject<'a> {
         object: &Value,
     ) -> Result<Value, ApiError> {
         match (&self.lens, &matched_resource.view_of) {
-            (Some(lens), _) if !lens.is_whole() => return lens.put(shown, object),
+            (Some(lens), _) if !lens.is_whole() => return lens.write_back(shown, object),
             (_, Some(view)) if self.shows_objects() => (view.to_stored)(&mut shown),
             _ if self.shows_objects() => {
                 let call = self.admission.call;
-                shown = converter.form(call, &call.resource, &shown).await?.into_owned();
+                shown = converter.to_version(call, &call.resource, &shown).await?.into_owned();
             }
             _ => {}
         }
         match &self.lens {
-            Some(lens) => lens.put(shown, object),
+            Some(lens) => lens.write_back(shown, object),
             None => Ok(shown),
         }
     }

@@ -32,7 +32,7 @@ pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value,
     if !is_policy || !object.is_object() || old.is_some_and(|old| old["spec"] == object["spec"]) {
         return;
     }
-    let warnings = warnings(catalog, &object["spec"]);
+    let warnings = expression_warnings(catalog, &object["spec"]);
     if !object["status"].is_object() {
         object["status"] = json!({});
     }
@@ -42,15 +42,16 @@ pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value,
 }
 
 /// One `ExpressionWarning` for each expression that does not fit one of the kinds.
-fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
+fn expression_warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
     let param_kind = |field: &str| spec["paramKind"][field].str_or_empty();
-    let params = catalog.of_kind(param_kind("apiVersion"), param_kind("kind")).map(|params| declared(params));
+    let params =
+        catalog.of_kind(param_kind("apiVersion"), param_kind("kind")).map(|params| cel_schema(params));
     let expressions: usize =
         ["validations", "variables"].iter().map(|list| spec[list].as_array().map_or(0, Vec::len)).sum();
     let mut warnings: BTreeMap<(usize, &str), Vec<String>> = BTreeMap::new();
-    for resource in kinds(catalog, spec).into_iter().take(MAX_CHECKS / expressions.max(1)) {
+    for resource in matched_kinds(catalog, spec).into_iter().take(MAX_CHECKS / expressions.max(1)) {
         let Resource { group, version, kind, .. } = resource;
-        for Mismatch { validation, field, message } in check(spec, &declared(resource), params.as_ref()) {
+        for Mismatch { validation, field, message } in check(spec, &cel_schema(resource), params.as_ref()) {
             let warning = format!("{group}/{version}, Kind={kind}: {message}\n");
             warnings.entry((validation, field)).or_default().push(warning);
         }
@@ -62,7 +63,7 @@ fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
 }
 
 /// The kinds that a policy names. Rules with a wildcard group or version name none.
-fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
+fn matched_kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
     let mut found: BTreeMap<(&str, &str, &str), &Resource> = BTreeMap::new();
     for rule in spec.array_at("/matchConstraints/resourceRules") {
         let strings_of = |field: &str| -> BTreeSet<&str> {
@@ -80,8 +81,8 @@ fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
     found.into_values().take(MAX_KINDS).collect()
 }
 
-fn declared(resource: &Resource) -> Arc<Schema> {
-    Types::default().at(resource.schema.view(), &resource.kind, 0)
+fn cel_schema(resource: &Resource) -> Arc<Schema> {
+    Types::default().get_or_build(resource.schema.view(), &resource.kind, 0)
 }
 
 /// The CEL types of schemas, each built once.
@@ -89,25 +90,25 @@ fn declared(resource: &Resource) -> Arc<Schema> {
 struct Types(BTreeMap<NodeId, Arc<Schema>>);
 
 impl Types {
-    fn at(&mut self, view: View<'_>, name: &str, depth: usize) -> Arc<Schema> {
+    fn get_or_build(&mut self, view: View<'_>, name: &str, depth: usize) -> Arc<Schema> {
         if depth > MAX_DEPTH {
             return Arc::new(Schema::of(Type::Dyn));
         }
         if let Some(known) = self.0.get(&view.id) {
             return known.clone();
         }
-        let schema = Arc::new(self.make(view, name, depth));
+        let schema = Arc::new(self.build(view, name, depth));
         self.0.insert(view.id, schema.clone());
         schema
     }
 
-    fn make(&mut self, view: View<'_>, name: &str, depth: usize) -> Schema {
+    fn build(&mut self, view: View<'_>, name: &str, depth: usize) -> Schema {
         match (view.kind(), view.format()) {
             (Kind::Object(fields), _) if !fields.is_empty() => {
                 let mut object = Object { name: name.to_owned(), fields: BTreeMap::new() };
                 for field in fields {
                     let inner = view.arena.view(field.node);
-                    let schema = self.at(inner, &format!("{name}.{}", field.name), depth + 1);
+                    let schema = self.get_or_build(inner, &format!("{name}.{}", field.name), depth + 1);
                     if let Some(escaped) = escape(&field.name) {
                         object.fields.insert(escaped, Field { json: field.name.clone(), schema });
                     }
@@ -115,11 +116,12 @@ impl Types {
                 Schema::of(Type::Object(Arc::new(object)))
             }
             (Kind::Map(values), _) => {
-                let inner = self.at(view.arena.view(*values), &format!("{name}.@values"), depth + 1);
+                let inner =
+                    self.get_or_build(view.arena.view(*values), &format!("{name}.@values"), depth + 1);
                 Schema { inner: Some(inner.clone()), ..Schema::of(Type::map(Type::String, inner.ty.clone())) }
             }
             (Kind::Array(items), _) => {
-                let inner = self.at(view.arena.view(*items), &format!("{name}.@items"), depth + 1);
+                let inner = self.get_or_build(view.arena.view(*items), &format!("{name}.@items"), depth + 1);
                 Schema { inner: Some(inner.clone()), ..Schema::of(Type::list(inner.ty.clone())) }
             }
             (Kind::String, Format::DateTime | Format::MicroTime) => Schema::of(Type::Timestamp),
@@ -212,7 +214,7 @@ mod tests {
     #[test]
     fn every_built_in_kind_has_a_type() {
         for resource in api_catalog::catalog().iter() {
-            assert!(matches!(declared(resource).ty, Type::Object(_)), "{}", resource.kind);
+            assert!(matches!(cel_schema(resource).ty, Type::Object(_)), "{}", resource.kind);
         }
     }
 }

@@ -237,7 +237,7 @@ pub fn tokens(input: &[u8]) -> String {
                 let header: Value = serde_json::from_str(&header).expect("a header");
                 assert_eq!(header["alg"], "ES256");
                 // Legacy tokens are checked against their Secret.
-                assert!(claims.iss == ISSUER || claims.held_by().is_some());
+                assert!(claims.iss == ISSUER || claims.legacy_secret_name().is_some());
                 assert!(claims.aud.iter().any(|audience| audience == ISSUER));
                 "fine".to_owned()
             }

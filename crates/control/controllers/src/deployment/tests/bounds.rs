@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::super::bounds::{Bounds, Share, proportional};
+use super::super::bounds::{Bounds, Share, proportional_sizes};
 use super::deployment;
 
 #[test]
@@ -23,7 +23,11 @@ fn strategy_bounds() {
     for (replicas, surge, unavailable, most, fewest) in table {
         let strategy = json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
         let bounds = Bounds::of(&deployment(json!({"spec": {"replicas": replicas, "strategy": strategy}})));
-        assert_eq!((bounds.most(), bounds.fewest()), (most, fewest), "{replicas} {surge} {unavailable}");
+        assert_eq!(
+            (bounds.max_pods(), bounds.min_available()),
+            (most, fewest),
+            "{replicas} {surge} {unavailable}"
+        );
     }
     let recreate = json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}});
     let expected = Bounds { replicas: 3, surge: 0, unavailable: 0, rolling: false };
@@ -50,7 +54,7 @@ fn shares_are_proportional() {
             .iter()
             .map(|&(size, previous_max_replicas)| Share { size, previous_max_replicas })
             .collect();
-        assert_eq!(proportional(bounds, &shares), expected, "{bounds:?} {shares:?}");
+        assert_eq!(proportional_sizes(bounds, &shares), expected, "{bounds:?} {shares:?}");
     }
 }
 
@@ -64,8 +68,8 @@ fn shares_add_up() {
         for (a, b, c) in (1..5).flat_map(|a| (1..=a).flat_map(move |b| (1..=b).map(move |c| (a, b, c)))) {
             let old = [a, b, c];
             let shares = old.map(|size| Share { size, previous_max_replicas: before });
-            let new = proportional(bounds, &shares);
-            let allowed = if replicas == 0 { 0 } else { bounds.most() };
+            let new = proportional_sizes(bounds, &shares);
+            let allowed = if replicas == 0 { 0 } else { bounds.max_pods() };
             let why = format!("{bounds:?} {shares:?} -> {new:?}");
             assert!(new.iter().all(|size| *size >= 0), "{why}");
             let total: i32 = new.iter().sum();

@@ -84,7 +84,7 @@ fn an_interrupted_plan_is_resumed() {
                 cluster.deployment.status = status;
                 cluster.deployment.metadata.annotations = annotations;
             }
-            cluster.follow(super::super::working_sets::size);
+            cluster.follow(super::super::working_sets::spec_replicas);
         }
         assert_eq!(cluster.sizes(), [0, 3], "cut {cut}");
         assert_eq!(cluster.reason("Progressing"), "NewReplicaSetAvailable", "cut {cut}");
@@ -258,14 +258,15 @@ fn a_failure_of_the_newest_replica_set_is_reported() {
 fn a_rejected_or_colliding_set_is_reported() {
     let mut cluster = Cluster::new(deployment(json!({})));
     let set = cluster.plan(now()).create.expect("a set");
-    cluster.deployment.status = Some(plan::refused(&cluster.deployment, &set, "no", now()));
+    cluster.deployment.status =
+        Some(plan::status_after_create_failure(&cluster.deployment, &set, "no", now()));
     let (status, reason, message) = cluster.condition("Progressing");
     assert_eq!((status.as_str(), reason.as_str()), ("False", "ReplicaSetCreateError"));
     assert_eq!(
         message,
         format!("Failed to create new replica set {:?}: no", set.metadata.name.as_deref().unwrap_or(""))
     );
-    cluster.deployment.status = Some(plan::collided(&cluster.deployment));
+    cluster.deployment.status = Some(plan::status_after_collision(&cluster.deployment));
     let other = cluster.plan(now()).create.expect("a set");
     assert_ne!(other.metadata.name, set.metadata.name);
 }
@@ -292,7 +293,7 @@ fn empty_and_absent_template_fields_are_equal() {
     ];
     for changes in same {
         let other = changed(changes.clone());
-        assert!(template::same(&base, &other), "{changes}");
+        assert!(template::are_equivalent(&base, &other), "{changes}");
         assert_eq!(template::hash(&base, None), template::hash(&other, None), "{changes}");
     }
     let different = [
@@ -304,7 +305,7 @@ fn empty_and_absent_template_fields_are_equal() {
     ];
     for changes in different {
         let other = changed(changes.clone());
-        assert!(!template::same(&base, &other), "{changes}");
+        assert!(!template::are_equivalent(&base, &other), "{changes}");
         assert_ne!(template::hash(&base, None), template::hash(&other, None), "{changes}");
     }
     let hash = template::hash(&base, None);
@@ -319,7 +320,7 @@ fn empty_and_absent_template_fields_are_equal() {
 fn history_is_bounded() {
     let mut set = ReplicaSet::default();
     for other in 1..1000 {
-        revision::note_newest(&mut set, &deployment(json!({})), other);
+        revision::annotate_newest(&mut set, &deployment(json!({})), other);
     }
     let history = annotation(&set, "deployment.kubernetes.io/revision-history");
     assert!(history.len() <= 2000 && history.ends_with(",998,999"), "{history}");

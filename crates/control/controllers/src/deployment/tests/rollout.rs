@@ -6,7 +6,7 @@ use api_machinery::entropy::Entropy;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::json;
 
-use super::super::working_sets::size;
+use super::super::working_sets::spec_replicas;
 use super::{Cluster, deployment, now, version};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,7 +50,7 @@ impl Game {
         let update = json!({"maxSurge": surge, "maxUnavailable": unavailable});
         let spec = json!({"replicas": replicas, "strategy": {"rollingUpdate": update}});
         let mut cluster = Cluster::settled(deployment(json!({"spec": spec})));
-        cluster.follow(|set| size(set) - broken);
+        cluster.follow(|set| spec_replicas(set) - broken);
         cluster.change(version("2"));
         let fewest = replicas - unavailable.min(replicas);
         let pods = vec![Pods { ready: replicas - broken, starting: 0, broken }];
@@ -81,7 +81,7 @@ impl Game {
 
     fn manage(&mut self, which: usize) {
         let pods = &mut self.pods[which];
-        let wanted = size(&self.cluster.sets[which]);
+        let wanted = spec_replicas(&self.cluster.sets[which]);
         while pods.all() > wanted {
             pods.delete();
         }

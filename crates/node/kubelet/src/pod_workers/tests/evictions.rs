@@ -112,7 +112,7 @@ async fn the_next_eviction_waits_for_the_teardown_and_no_longer() {
     node.status(&path, "ready", is_ready).await;
     let volume = node._data.path().join("agent/pods/u/volumes/kubernetes.io~empty-dir/scratch");
     assert!(volume.exists());
-    let pod = node.workers.active().remove(0);
+    let pod = node.workers.active_pods().remove(0);
     assert!(node.workers.evict("u", eviction(1)));
     crate::eviction::wait_for_release(&node.workers, &pod, Duration::from_secs(1)).await;
     assert!(!volume.exists() && node.runtime.calls("remove c").len() == 1);

@@ -7,7 +7,7 @@ use host::logind::Inhibitor;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::shutdown::{Fields, Settings};
+use crate::config::shutdown::{ShutdownFields, ShutdownSettings};
 use crate::node_shutdown::ShutdownManager;
 
 /// A fake logind that the test controls, and that records when the inhibitor lock is released.
@@ -36,15 +36,18 @@ impl Inhibitor for Machine {
 fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
     let (signal, signals) = mpsc::unbounded_channel();
     let (held, is_held) = watch::channel(false);
-    let reported =
-        Fields { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Fields::default() };
+    let reported = ShutdownFields {
+        grace: Duration::from_secs(30),
+        critical: Duration::from_secs(10),
+        ..ShutdownFields::default()
+    };
     let manager = ShutdownManager {
-        settings: Settings::new(&reported).expect("sound"),
+        settings: ShutdownSettings::new(&reported).expect("sound"),
         events: EventRecorder::new(&node.context, "node-1", None),
         workers: node.workers.clone(),
         shutting_down: node.shutting_down.clone(),
     };
-    node.context.tasks.spawn(async move { manager.follow(&mut Machine { signals, held }).await });
+    node.context.tasks.spawn(async move { manager.handle_events(&mut Machine { signals, held }).await });
     (signal, is_held)
 }
 

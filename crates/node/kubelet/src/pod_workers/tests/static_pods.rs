@@ -46,7 +46,7 @@ async fn a_static_pod_that_a_shutdown_terminated_runs_again_after_the_reboot() {
         grace: Duration::ZERO,
         disruption_target: true,
     };
-    assert!(before.workers.evict(uid(&before.workers.active()[0]), eviction));
+    assert!(before.workers.evict(uid(&before.workers.active_pods()[0]), eviction));
     before.status(MIRROR, "failed", |status| status["phase"] == "Failed").await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     let mirror = before.api.get(MIRROR).expect("the kubelet that ended the pod keeps its mirror pod");

@@ -8,7 +8,8 @@ use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
 use super::violation::{
-    self, Check, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
+    self, Check, Violation, container_names_where, describe_containers, describe_offenders, forbidden_values,
+    join_quoted, pluralize, security_context_field, uses_user_namespace,
 };
 use crate::references::{containers, spec};
 
@@ -18,7 +19,7 @@ pub(super) static CHECKS: [Check; 12] = [
     Check { id: "hostNamespaces", since: 0, evaluate: host_namespaces },
     Check { id: "hostPathVolumes", since: 0, evaluate: host_paths },
     Check { id: "hostPorts", since: 0, evaluate: host_ports },
-    Check { id: "hostProbesAndHostLifecycle", since: 34, evaluate: probes },
+    Check { id: "hostProbesAndHostLifecycle", since: 34, evaluate: probe_hosts },
     Check { id: "privileged", since: 0, evaluate: privileged },
     Check { id: "procMount", since: 0, evaluate: proc_mount },
     Check { id: "seLinuxOptions", since: 0, evaluate: se_linux },
@@ -61,8 +62,10 @@ const SYSCTLS: [(u32, &str); 12] = [
 ];
 
 /// Whether a text field of a security context is set to something that is not allowed.
-fn is_other(holder: &Value, field: &str, allowed: &[&str]) -> bool {
-    security(holder, field).and_then(Value::as_str).is_some_and(|value| !allowed.contains(&value))
+fn has_forbidden_value(holder: &Value, field: &str, allowed: &[&str]) -> bool {
+    security_context_field(holder, field)
+        .and_then(Value::as_str)
+        .is_some_and(|value| !allowed.contains(&value))
 }
 
 fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
@@ -77,23 +80,29 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
         .map(|(key, value)| format!("{key}={value:?}"))
         .collect();
     reported.stable_sort();
-    let by_field = setters(pod, |holder| is_other(holder, field, &PROFILES));
+    let by_field = describe_offenders(pod, |holder| has_forbidden_value(holder, field, &PROFILES));
     let by_annotation =
-        (!reported.is_empty()).then(|| plural(reported.len(), "annotation", "annotations").to_owned());
+        (!reported.is_empty()).then(|| pluralize(reported.len(), "annotation", "annotations").to_owned());
     let offenders: Vec<String> = by_field.into_iter().chain(by_annotation).collect();
     if offenders.is_empty() {
         return None;
     }
-    let forbidden: Vec<&str> =
-        values(pod, field, &PROFILES).into_iter().chain(reported.iter().map(String::as_str)).collect();
-    let reason = plural(forbidden.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
-    let detail =
-        format!("{} must not set AppArmor profile type to {}", offenders.join(" and "), quoted(forbidden));
+    let forbidden: Vec<&str> = forbidden_values(pod, field, &PROFILES)
+        .into_iter()
+        .chain(reported.iter().map(String::as_str))
+        .collect();
+    let reason = pluralize(forbidden.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
+    let detail = format!(
+        "{} must not set AppArmor profile type to {}",
+        offenders.join(" and "),
+        join_quoted(forbidden)
+    );
     Some(Violation::new(reason, detail))
 }
 
 fn capabilities(pod: &Value, _: u32) -> Option<Violation> {
-    added(pod, &CAPABILITIES).map(|detail| Violation::new("non-default capabilities", detail))
+    describe_added_capabilities(pod, &CAPABILITIES)
+        .map(|detail| Violation::new("non-default capabilities", detail))
 }
 
 fn host_namespaces(pod: &Value, _: u32) -> Option<Violation> {
@@ -109,8 +118,8 @@ fn host_paths(pod: &Value, _: u32) -> Option<Violation> {
     let volumes = pod.array_at("/spec/volumes").iter();
     let of_host = volumes.filter(|volume| volume.get("hostPath").is_some_and(|source| !source.is_null()));
     let names: Vec<&str> = of_host.map(|volume| volume.str_field("name")).collect();
-    let noun = plural(names.len(), "volume", "volumes");
-    (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{noun} {}", quoted(names))))
+    let noun = pluralize(names.len(), "volume", "volumes");
+    (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{noun} {}", join_quoted(names))))
 }
 
 fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
@@ -118,18 +127,18 @@ fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
         let ports = container.array_field("ports").iter().filter_map(|port| port.get("hostPort")?.as_i64());
         ports.filter(|port| *port != 0).collect()
     };
-    let forbidden = which(pod, |container| !ports(container).is_empty());
+    let forbidden = container_names_where(pod, |container| !ports(container).is_empty());
     if forbidden.is_empty() {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect_btree();
-    let uses = plural(forbidden.len(), "uses", "use");
-    let noun = plural(all.len(), "hostPort", "hostPorts");
+    let uses = pluralize(forbidden.len(), "uses", "use");
+    let noun = pluralize(all.len(), "hostPort", "hostPorts");
     let list = all.into_iter().collect::<Vec<_>>().join(", ");
-    Some(Violation::new("hostPort", format!("{} {uses} {noun} {list}", named(&forbidden))))
+    Some(Violation::new("hostPort", format!("{} {uses} {noun} {list}", describe_containers(&forbidden))))
 }
 
-fn probes(pod: &Value, _: u32) -> Option<Violation> {
+fn probe_hosts(pod: &Value, _: u32) -> Option<Violation> {
     const PLACES: [&str; 5] =
         ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
     let hosts = |container: &Value| -> Vec<String> {
@@ -139,39 +148,42 @@ fn probes(pod: &Value, _: u32) -> Option<Violation> {
         hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
     };
     let forbidden: BTreeSet<&str> =
-        which(pod, |container| !hosts(container).is_empty()).into_iter().collect_btree();
+        container_names_where(pod, |container| !hosts(container).is_empty()).into_iter().collect_btree();
     if forbidden.is_empty() {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect_btree();
-    let uses = plural(forbidden.len(), "uses", "use");
+    let uses = pluralize(forbidden.len(), "uses", "use");
     let reason = "probe or lifecycle host";
-    let noun = plural(all.len(), reason, "probe or lifecycle hosts");
-    let offenders = named(&forbidden.into_iter().collect::<Vec<_>>());
+    let noun = pluralize(all.len(), reason, "probe or lifecycle hosts");
+    let offenders = describe_containers(&forbidden.into_iter().collect::<Vec<_>>());
     Some(Violation::new(
         reason,
-        format!("{offenders} {uses} {noun} {}", quoted(all.iter().map(String::as_str))),
+        format!("{offenders} {uses} {noun} {}", join_quoted(all.iter().map(String::as_str))),
     ))
 }
 
 fn privileged(pod: &Value, _: u32) -> Option<Violation> {
-    let forbidden = which(pod, |container| security(container, "/privileged") == Some(&Value::Bool(true)));
-    let detail = || format!("{} must not set securityContext.privileged=true", named(&forbidden));
+    let forbidden = container_names_where(pod, |container| {
+        security_context_field(container, "/privileged") == Some(&Value::Bool(true))
+    });
+    let detail =
+        || format!("{} must not set securityContext.privileged=true", describe_containers(&forbidden));
     (!forbidden.is_empty()).then(|| Violation::new("privileged", detail()))
 }
 
 fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
-    if minor >= 35 && has_own_users(pod) { None } else { masked_proc(pod, minor) }
+    if minor >= 35 && uses_user_namespace(pod) { None } else { masked_proc(pod, minor) }
 }
 
 /// The `procMount` check, without the exception for user namespaces.
 pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
     let field = "/procMount";
     let allowed = ["Default"];
-    let forbidden = which(pod, |container| is_other(container, field, &allowed));
+    let forbidden = container_names_where(pod, |container| has_forbidden_value(container, field, &allowed));
     let detail = || {
-        let values = quoted(values(pod, field, &allowed));
-        format!("{} must not set securityContext.procMount to {values}", named(&forbidden))
+        let values = join_quoted(forbidden_values(pod, field, &allowed));
+        format!("{} must not set securityContext.procMount to {values}", describe_containers(&forbidden))
     };
     (!forbidden.is_empty()).then(|| Violation::new("procMount", detail()))
 }
@@ -179,19 +191,20 @@ pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
 fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     const TYPES: [&str; 5] = ["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
     let types = if minor >= 31 { &TYPES[..] } else { &TYPES[..4] };
-    let sets = |holder: &Value, field: &str| is_other(holder, field, &[""]);
+    let sets = |holder: &Value, field: &str| has_forbidden_value(holder, field, &[""]);
     let kind = "/seLinuxOptions/type";
     let user = "/seLinuxOptions/user";
     let role = "/seLinuxOptions/role";
-    let offenders =
-        setters(pod, |holder| is_other(holder, kind, types) || sets(holder, user) || sets(holder, role))?;
-    let forbidden = values(pod, kind, types);
+    let offenders = describe_offenders(pod, |holder| {
+        has_forbidden_value(holder, kind, types) || sets(holder, user) || sets(holder, role)
+    })?;
+    let forbidden = forbidden_values(pod, kind, types);
     let mut problems = Vec::new();
     if !forbidden.is_empty() {
-        problems.push(format!("{} {}", plural(forbidden.len(), "type", "types"), quoted(forbidden)));
+        problems.push(format!("{} {}", pluralize(forbidden.len(), "type", "types"), join_quoted(forbidden)));
     }
     for (field, violation) in [(user, "user may not be set"), (role, "role may not be set")] {
-        if !values(pod, field, &[""]).is_empty() {
+        if !forbidden_values(pod, field, &[""]).is_empty() {
             problems.push(violation.to_owned());
         }
     }
@@ -214,7 +227,7 @@ fn seccomp_annotations(pod: &Value) -> Option<Violation> {
         })
         .map(|(value, key)| format!("{key}={value:?}"))
         .collect_btree();
-    let noun = plural(forbidden.len(), "annotation", "annotations");
+    let noun = pluralize(forbidden.len(), "annotation", "annotations");
     let list = forbidden.iter().cloned().collect::<Vec<_>>().join(", ");
     (!forbidden.is_empty()).then(|| Violation::new("seccompProfile", format!("forbidden {noun} {list}")))
 }
@@ -222,8 +235,8 @@ fn seccomp_annotations(pod: &Value) -> Option<Violation> {
 /// Profiles that switch filtering off, or none that is known.
 pub(super) fn seccomp_fields(pod: &Value) -> Option<Violation> {
     let field = "/seccompProfile/type";
-    let offenders = setters(pod, |holder| is_other(holder, field, &PROFILES))?;
-    let forbidden = quoted(values(pod, field, &PROFILES));
+    let offenders = describe_offenders(pod, |holder| has_forbidden_value(holder, field, &PROFILES))?;
+    let forbidden = join_quoted(forbidden_values(pod, field, &PROFILES));
     Some(Violation::new(
         "seccompProfile",
         format!("{offenders} must not set securityContext.seccompProfile.type to {forbidden}"),
@@ -239,22 +252,30 @@ fn sysctls(pod: &Value, minor: u32) -> Option<Violation> {
 }
 
 fn host_process(pod: &Value, _: u32) -> Option<Violation> {
-    let offenders =
-        setters(pod, |holder| security(holder, "/windowsOptions/hostProcess") == Some(&Value::Bool(true)))?;
+    let offenders = describe_offenders(pod, |holder| {
+        security_context_field(holder, "/windowsOptions/hostProcess") == Some(&Value::Bool(true))
+    })?;
     let detail = format!("{offenders} must not set securityContext.windowsOptions.hostProcess=true");
     Some(Violation::new("hostProcess", detail))
 }
 
 /// Which containers add which capabilities that are not allowed.
-pub(super) fn added(pod: &Value, allowed: &[&str]) -> Option<String> {
+pub(super) fn describe_added_capabilities(pod: &Value, allowed: &[&str]) -> Option<String> {
     let others = |container: &Value| -> Vec<String> {
-        let added = security(container, "/capabilities/add").and_then(Value::as_array).into_iter().flatten();
+        let added = security_context_field(container, "/capabilities/add")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
         let others = added.filter_map(Value::as_str).filter(|name| !allowed.contains(name));
         others.map(str::to_owned).collect()
     };
-    let forbidden = which(pod, |container| !others(container).is_empty());
+    let forbidden = container_names_where(pod, |container| !others(container).is_empty());
     let all: BTreeSet<String> = containers(pod).flat_map(others).collect_btree();
-    let list = quoted(all.iter().map(String::as_str));
-    (!forbidden.is_empty())
-        .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&forbidden)))
+    let list = join_quoted(all.iter().map(String::as_str));
+    (!forbidden.is_empty()).then(|| {
+        format!(
+            "{} must not include {list} in securityContext.capabilities.add",
+            describe_containers(&forbidden)
+        )
+    })
 }

@@ -46,18 +46,18 @@ impl PodSecuritySettings {
     }
 
     pub(super) fn exempts_namespace(&self, name: &str) -> bool {
-        lists(self.exemptions.namespaces.as_deref(), name)
+        is_listed(self.exemptions.namespaces.as_deref(), name)
     }
 
     pub(super) fn exempts_runtime(&self, pod: &Value) -> bool {
-        lists(self.exemptions.runtime_classes.as_deref(), pod.str_at("/spec/runtimeClassName"))
+        is_listed(self.exemptions.runtime_classes.as_deref(), pod.str_at("/spec/runtimeClassName"))
     }
 
     /// Whether a request about a pod or pod template is exempt. The reason becomes an audit annotation.
     pub(super) fn exempts(&self, request: &AdmissionRequest<'_>, pod: &Value) -> bool {
         let reason = if self.exempts_namespace(&request.info.namespace) {
             "namespace"
-        } else if lists(self.exemptions.usernames.as_deref(), &request.user.name) {
+        } else if is_listed(self.exemptions.usernames.as_deref(), &request.user.name) {
             "user"
         } else if self.exempts_runtime(pod) {
             "runtimeClass"
@@ -70,6 +70,6 @@ impl PodSecuritySettings {
 }
 
 /// An empty entry exempts nothing: it would match every pod without a RuntimeClass.
-fn lists(names: Option<&[String]>, name: &str) -> bool {
+fn is_listed(names: Option<&[String]>, name: &str) -> bool {
     !name.is_empty() && names.unwrap_or_default().iter().any(|listed| listed == name)
 }

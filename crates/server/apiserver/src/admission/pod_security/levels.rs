@@ -53,7 +53,7 @@ impl TryFrom<String> for Version {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Version, &'static str> {
-        let known = if text.is_empty() { Some(LATEST) } else { minor(&text) };
+        let known = if text.is_empty() { Some(LATEST) } else { parse_minor_version(&text) };
         known.map(Version).ok_or("a Pod Security version must be \"latest\" or \"v1.x\"")
     }
 }
@@ -158,14 +158,14 @@ impl Mode {
         if let Some(value) = meta::label(namespace, self.level) {
             let known = level_named(value);
             if known.is_none() {
-                invalid(errors, self.level, value, "must be one of privileged, baseline, restricted");
+                add_label_error(errors, self.level, value, "must be one of privileged, baseline, restricted");
             }
             standard.level = known.unwrap_or(self.fallback);
         }
         if let Some(value) = meta::label(namespace, self.version) {
-            let known = minor(value);
+            let known = parse_minor_version(value);
             if known.is_none() {
-                invalid(errors, self.version, value, "must be \"latest\" or \"v1.x\"");
+                add_label_error(errors, self.version, value, "must be \"latest\" or \"v1.x\"");
             }
             standard.minor = known.unwrap_or(LATEST);
         }
@@ -177,7 +177,7 @@ fn level_named(name: &str) -> Option<Level> {
     LEVELS.iter().find(|(known, _)| *known == name).map(|(_, level)| *level)
 }
 
-fn minor(version: &str) -> Option<u32> {
+fn parse_minor_version(version: &str) -> Option<u32> {
     if version == "latest" {
         return Some(LATEST);
     }
@@ -187,7 +187,7 @@ fn minor(version: &str) -> Option<u32> {
     digits.parse().ok().filter(|_| plain)
 }
 
-fn invalid(errors: &mut Errors, label: &str, value: &str, why: &str) {
+fn add_label_error(errors: &mut Errors, label: &str, value: &str, why: &str) {
     let metadata = Path::new("metadata");
     let labels = metadata.child("labels");
     errors.invalid(&labels.key(label), value, why);

@@ -22,13 +22,14 @@ use small_code::StableSort;
 use self::configuration::PodSecuritySettings;
 use self::levels::{Level, Policy, Standard};
 use self::violation::Violation;
-use super::{forbidden, is};
+use super::{forbidden, is_core_resource};
 use crate::references::spec;
 use crate::telemetry;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Pod subresources that cannot affect the checks.
-const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
+const IGNORED_SUBRESOURCES: [&str; 8] =
+    ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
 /// The location of the pod template in each workload resource.
 const TEMPLATES: [(&str, &str, &str); 8] = [
     ("", "podtemplates", "/template"),
@@ -44,7 +45,7 @@ const TEMPLATES: [(&str, &str, &str); 8] = [
 const MAX_CHECKED_PODS: usize = 3000;
 
 /// Rejects the request, or returns warnings.
-pub async fn check(
+pub async fn validate(
     lookup: &dyn Lookup,
     settings: &PodSecuritySettings,
     request: &AdmissionRequest<'_>,
@@ -54,24 +55,27 @@ pub async fn check(
     if !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(Vec::new());
     }
-    if is(request, "namespaces", "") {
-        return namespace(lookup, settings, request, object).await;
+    if is_core_resource(request, "namespaces", "") {
+        return validate_namespace(lookup, settings, request, object).await;
     }
     if resource.group.is_empty() && resource.plural == "pods" {
         let subresource = request.info.subresource.as_str();
-        let is_insignificant =
-            request.operation == Operation::Update && request.old.is_some_and(|old| !matters(object, old));
-        if IGNORED.contains(&subresource) || is_insignificant || settings.exempts(request, object) {
+        let is_insignificant = request.operation == Operation::Update
+            && request.old.is_some_and(|old| !is_significant_update(object, old));
+        if IGNORED_SUBRESOURCES.contains(&subresource)
+            || is_insignificant
+            || settings.exempts(request, object)
+        {
             return Ok(Vec::new());
         }
-        return pod(&policy(lookup, settings, request).await?, request, object);
+        return validate_pod(&namespace_policy(lookup, settings, request).await?, request, object);
     }
     let workload =
         TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural);
     let template = workload.and_then(|(_, _, pointer)| meta::at(object, pointer));
     match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
         Some(template) if !settings.exempts(request, template) => {
-            Ok(warn_and_audit(&policy(lookup, settings, request).await?, template))
+            Ok(warn_and_audit(&namespace_policy(lookup, settings, request).await?, template))
         }
         _ => Ok(Vec::new()),
     }
@@ -88,7 +92,7 @@ pub async fn reads_template(lookup: &dyn Lookup, settings: &PodSecuritySettings,
         || (policy.audit.level != Level::Privileged && telemetry::wants_annotations())
 }
 
-async fn policy(
+async fn namespace_policy(
     lookup: &dyn Lookup,
     settings: &PodSecuritySettings,
     request: &AdmissionRequest<'_>,
@@ -105,24 +109,28 @@ async fn policy(
     Ok(policy)
 }
 
-fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<Vec<String>, ApiError> {
+fn validate_pod(
+    policy: &Policy,
+    request: &AdmissionRequest<'_>,
+    pod: &Value,
+) -> Result<Vec<String>, ApiError> {
     if telemetry::wants_annotations() {
         telemetry::annotate("pod-security.kubernetes.io/enforce-policy", &policy.enforce.to_string());
     }
-    let violations = violations(&policy.enforce, pod);
+    let violations = find_violations(&policy.enforce, pod);
     let warnings = warn_and_audit(policy, pod);
     if violations.is_empty() {
         return Ok(warnings);
     }
-    let details = violation::details(&violations);
+    let details = violation::join_details(&violations);
     Err(forbidden(request, format_args!("violates PodSecurity \"{}\": {details}", policy.enforce)))
 }
 
 /// Evaluates the `warn` and `audit` levels.
 fn warn_and_audit(policy: &Policy, pod: &Value) -> Vec<String> {
     let describe_violations = |standard: &Standard| {
-        let violations = violations(standard, pod);
-        let details = violation::details(&violations);
+        let violations = find_violations(standard, pod);
+        let details = violation::join_details(&violations);
         (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{standard}\": {details}"))
     };
     if telemetry::wants_annotations()
@@ -133,7 +141,7 @@ fn warn_and_audit(policy: &Policy, pod: &Value) -> Vec<String> {
     describe_violations(&policy.warn).into_iter().collect()
 }
 
-fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
+fn find_violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
     let minor = standard.minor;
     if standard.level == Level::Privileged {
         return Vec::new();
@@ -150,7 +158,7 @@ fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
 }
 
 /// Whether an update changes images, containers or legacy annotations, which the checks read.
-fn matters(new: &Value, old: &Value) -> bool {
+fn is_significant_update(new: &Value, old: &Value) -> bool {
     let annotation = |key: &str| meta::annotation(new, key) != meta::annotation(old, key);
     if annotation(violation::SECCOMP_POD) {
         return true;
@@ -177,7 +185,7 @@ fn matters(new: &Value, old: &Value) -> bool {
 }
 
 /// Validates new labels, and warns about existing pods that violate a stricter level.
-async fn namespace(
+async fn validate_namespace(
     lookup: &dyn Lookup,
     settings: &PodSecuritySettings,
     request: &AdmissionRequest<'_>,
@@ -209,11 +217,11 @@ async fn namespace(
     if before.is_none() {
         return Ok(Vec::new());
     }
-    existing(name, &new.enforce, settings, lookup.scan("", "pods", Some(name), "").await?)
+    existing_pod_warnings(name, &new.enforce, settings, lookup.scan("", "pods", Some(name), "").await?)
 }
 
 /// The warnings about existing pods that violate a new level. One pod at a time is decoded.
-fn existing(
+fn existing_pod_warnings(
     namespace: &str,
     standard: &Standard,
     settings: &PodSecuritySettings,
@@ -224,10 +232,10 @@ fn existing(
         |pod: &Result<Arc<Value>, ApiError>| !pod.as_ref().is_ok_and(|pod| settings.exempts_runtime(pod));
     for pod in pods.by_ref().filter(is_checked).take(MAX_CHECKED_PODS) {
         let pod = pod?;
-        let violations = violations(standard, &pod);
+        let violations = find_violations(standard, &pod);
         if !violations.is_empty() {
             pods_by_reasons
-                .entry(violation::reasons(&violations))
+                .entry(violation::join_reasons(&violations))
                 .or_default()
                 .push(meta::name(&pod).to_owned());
         }

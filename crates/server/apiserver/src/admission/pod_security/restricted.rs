@@ -6,17 +6,20 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 
-use super::baseline::{added, masked_proc, seccomp_fields};
-use super::violation::{Check, Violation, has_own_users, named, plural, quoted, security, setters, which};
+use super::baseline::{describe_added_capabilities, masked_proc, seccomp_fields};
+use super::violation::{
+    Check, Violation, container_names_where, describe_containers, describe_offenders, join_quoted, pluralize,
+    security_context_field, uses_user_namespace,
+};
 use crate::references::spec;
 
 pub(super) static CHECKS: [Check; 7] = [
-    Check { id: "allowPrivilegeEscalation", since: 8, evaluate: escalation },
+    Check { id: "allowPrivilegeEscalation", since: 8, evaluate: privilege_escalation },
     Check { id: "capabilities_restricted", since: 22, evaluate: capabilities },
     Check { id: "procMount_restricted", since: 35, evaluate: masked_proc },
     Check { id: "restrictedVolumes", since: 0, evaluate: volumes },
-    Check { id: "runAsNonRoot", since: 0, evaluate: non_root },
-    Check { id: "runAsUser", since: 23, evaluate: user },
+    Check { id: "runAsNonRoot", since: 0, evaluate: run_as_non_root },
+    Check { id: "runAsUser", since: 23, evaluate: run_as_user },
     Check { id: "seccompProfile_restricted", since: 19, evaluate: seccomp },
 ];
 
@@ -47,9 +50,13 @@ fn is_windows(pod: &Value, minor: u32) -> bool {
     minor >= 25 && pod.str_at("/spec/os/name") == "windows"
 }
 
-fn escalation(pod: &Value, minor: u32) -> Option<Violation> {
-    let forbidden = which(pod, |container| security(container, "/allowPrivilegeEscalation") != FALSE);
-    let detail = || format!("{} must set securityContext.allowPrivilegeEscalation=false", named(&forbidden));
+fn privilege_escalation(pod: &Value, minor: u32) -> Option<Violation> {
+    let forbidden = container_names_where(pod, |container| {
+        security_context_field(container, "/allowPrivilegeEscalation") != FALSE
+    });
+    let detail = || {
+        format!("{} must set securityContext.allowPrivilegeEscalation=false", describe_containers(&forbidden))
+    };
     let broken = !forbidden.is_empty() && !is_windows(pod, minor);
     broken.then(|| Violation::new("allowPrivilegeEscalation != false", detail()))
 }
@@ -58,13 +65,15 @@ fn capabilities(pod: &Value, minor: u32) -> Option<Violation> {
     if is_windows(pod, minor) {
         return None;
     }
-    let not_dropping = which(pod, |container| {
-        let dropped = security(container, "/capabilities/drop").and_then(Value::as_array);
+    let not_dropping = container_names_where(pod, |container| {
+        let dropped = security_context_field(container, "/capabilities/drop").and_then(Value::as_array);
         !dropped.into_iter().flatten().any(|name| name == "ALL")
     });
-    let not_dropping = (!not_dropping.is_empty())
-        .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", named(&not_dropping)));
-    let details: Vec<String> = not_dropping.into_iter().chain(added(pod, &["NET_BIND_SERVICE"])).collect();
+    let not_dropping = (!not_dropping.is_empty()).then(|| {
+        format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", describe_containers(&not_dropping))
+    });
+    let details: Vec<String> =
+        not_dropping.into_iter().chain(describe_added_capabilities(pod, &["NET_BIND_SERVICE"])).collect();
     (!details.is_empty()).then(|| Violation::new("unrestricted capabilities", details.join("; ")))
 }
 
@@ -81,37 +90,43 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
         return None;
     }
     let kinds: BTreeSet<String> = forbidden.iter().map(|volume| kind(volume)).collect_btree();
-    let noun = plural(forbidden.len(), "volume", "volumes");
-    let uses = plural(forbidden.len(), "uses", "use");
-    let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
-    let names = quoted(forbidden.iter().map(|volume| volume.str_field("name")));
-    let kinds = quoted(kinds.iter().map(String::as_str));
+    let noun = pluralize(forbidden.len(), "volume", "volumes");
+    let uses = pluralize(forbidden.len(), "uses", "use");
+    let types = pluralize(kinds.len(), "restricted volume type", "restricted volume types");
+    let names = join_quoted(forbidden.iter().map(|volume| volume.str_field("name")));
+    let kinds = join_quoted(kinds.iter().map(String::as_str));
     Some(Violation::new("restricted volume types", format!("{noun} {names} {uses} {types} {kinds}")))
 }
 
-fn non_root(pod: &Value, minor: u32) -> Option<Violation> {
-    if minor >= 35 && has_own_users(pod) {
+fn run_as_non_root(pod: &Value, minor: u32) -> Option<Violation> {
+    if minor >= 35 && uses_user_namespace(pod) {
         return None;
     }
     let field = "/runAsNonRoot";
     let reason = "runAsNonRoot != true";
-    if let Some(offenders) = setters(pod, |holder| security(holder, field) == FALSE) {
+    if let Some(offenders) = describe_offenders(pod, |holder| security_context_field(holder, field) == FALSE)
+    {
         return Some(Violation::new(
             reason,
             format!("{offenders} must not set securityContext.runAsNonRoot=false"),
         ));
     }
-    let is_set_for_pod = security(spec(pod), field) == TRUE;
-    let unset = which(pod, |container| security(container, field).is_none() && !is_set_for_pod);
-    let detail = || format!("pod or {} must set securityContext.runAsNonRoot=true", named(&unset));
+    let is_set_for_pod = security_context_field(spec(pod), field) == TRUE;
+    let unset = container_names_where(pod, |container| {
+        security_context_field(container, field).is_none() && !is_set_for_pod
+    });
+    let detail =
+        || format!("pod or {} must set securityContext.runAsNonRoot=true", describe_containers(&unset));
     (!unset.is_empty()).then(|| Violation::new(reason, detail()))
 }
 
-fn user(pod: &Value, minor: u32) -> Option<Violation> {
-    if minor >= 35 && has_own_users(pod) {
+fn run_as_user(pod: &Value, minor: u32) -> Option<Violation> {
+    if minor >= 35 && uses_user_namespace(pod) {
         return None;
     }
-    let offenders = setters(pod, |holder| security(holder, "/runAsUser").and_then(Value::as_i64) == Some(0))?;
+    let offenders = describe_offenders(pod, |holder| {
+        security_context_field(holder, "/runAsUser").and_then(Value::as_i64) == Some(0)
+    })?;
     Some(Violation::new("runAsUser=0", format!("{offenders} must not set runAsUser=0")))
 }
 
@@ -123,9 +138,11 @@ fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
         return Some(forbidden);
     }
     let field = "/seccompProfile";
-    let is_set_for_pod = security(spec(pod), field).is_some();
-    let unset = which(pod, |container| security(container, field).is_none() && !is_set_for_pod);
+    let is_set_for_pod = security_context_field(spec(pod), field).is_some();
+    let unset = container_names_where(pod, |container| {
+        security_context_field(container, field).is_none() && !is_set_for_pod
+    });
     let wanted = "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
     (!unset.is_empty())
-        .then(|| Violation::new("seccompProfile", format!("pod or {} {wanted}", named(&unset))))
+        .then(|| Violation::new("seccompProfile", format!("pod or {} {wanted}", describe_containers(&unset))))
 }

@@ -10,7 +10,7 @@ use super::*;
 
 /// The checks that a pod with this spec violates, with upstream's messages.
 fn broken(level: Level, minor: u32, pod: &Value) -> String {
-    violation::details(&violations(&Standard { level, minor }, pod))
+    violation::join_details(&find_violations(&Standard { level, minor }, pod))
 }
 
 const LATEST: u32 = u32::MAX;
@@ -335,7 +335,7 @@ fn kind(group: &'static str, kind: &'static str, plural: &'static str) -> api_ma
 
 async fn outcome(namespace: Value, write: &mut Write) -> Result<Vec<String>, String> {
     let lookup: Arc<Objects> = Objects::of(&[("", "namespaces", namespace)]);
-    check(&*lookup, &PodSecuritySettings::default(), &write.request())
+    validate(&*lookup, &PodSecuritySettings::default(), &write.request())
         .await
         .map_err(|error| error.message().to_owned())
 }
@@ -412,14 +412,14 @@ async fn labels_of_namespaces() {
         (namespace(&[("warn", "restricted")]), namespace(&[]), vec![]),
     ];
     for (new, old, want) in table {
-        let found = check(&*lookup, &PodSecuritySettings::default(), &update(new.clone(), old).request())
+        let found = validate(&*lookup, &PodSecuritySettings::default(), &update(new.clone(), old).request())
             .await
             .expect("admitted");
         assert_eq!(found, want, "{new}");
     }
     let wrong = namespace(&[("enforce", "strict"), ("warn-version", "v1.01")]);
     let error =
-        check(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), namespace(&[])).request())
+        validate(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), namespace(&[])).request())
             .await
             .expect_err("refused");
     let message = "Namespace \"a\" is invalid: [metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \
@@ -428,10 +428,10 @@ async fn labels_of_namespaces() {
     assert_eq!(error.message(), message);
     // An existing violation does not block unrelated updates.
     assert!(
-        check(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), wrong.clone()).request())
+        validate(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), wrong.clone()).request())
             .await
             .is_ok()
     );
     let mut made = Write::new(Operation::Create, kind(), "", Some(wrong), None);
-    assert!(check(&*lookup, &PodSecuritySettings::default(), &made.request()).await.is_err());
+    assert!(validate(&*lookup, &PodSecuritySettings::default(), &made.request()).await.is_err());
 }

@@ -31,11 +31,11 @@ impl Violation {
     }
 }
 
-pub(super) fn reasons(violations: &[Violation]) -> String {
+pub(super) fn join_reasons(violations: &[Violation]) -> String {
     violations.iter().map(|violation| violation.reason.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn details(violations: &[Violation]) -> String {
+pub(super) fn join_details(violations: &[Violation]) -> String {
     let shown = violations.iter().map(|violation| match violation.detail.as_str() {
         "" => violation.reason.clone(),
         detail => format!("{} ({detail})", violation.reason),
@@ -44,21 +44,21 @@ pub(super) fn details(violations: &[Violation]) -> String {
 }
 
 /// `"a", "b"`.
-pub(super) fn quoted<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(super) fn join_quoted<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.into_iter().collect();
     if names.is_empty() { String::new() } else { format!("\"{}\"", names.join("\", \"")) }
 }
 
-pub(super) fn plural<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
+pub(super) fn pluralize<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
     if count == 1 { one } else { several }
 }
 
 /// `container "a"` or `containers "a", "b"`.
-pub(super) fn named(names: &[&str]) -> String {
-    format!("{} {}", plural(names.len(), "container", "containers"), quoted(names.iter().copied()))
+pub(super) fn describe_containers(names: &[&str]) -> String {
+    format!("{} {}", pluralize(names.len(), "container", "containers"), join_quoted(names.iter().copied()))
 }
 
-pub(super) fn which(pod: &Value, holds: impl Fn(&Value) -> bool) -> Vec<&str> {
+pub(super) fn container_names_where(pod: &Value, holds: impl Fn(&Value) -> bool) -> Vec<&str> {
     containers(pod)
         .filter(|container| holds(container))
         .map(|container| container.str_field("name"))
@@ -66,23 +66,23 @@ pub(super) fn which(pod: &Value, holds: impl Fn(&Value) -> bool) -> Vec<&str> {
 }
 
 /// A field of the security context of a pod or a container, if it is set.
-pub(super) fn security<'a>(holder: &'a Value, field: &str) -> Option<&'a Value> {
+pub(super) fn security_context_field<'a>(holder: &'a Value, field: &str) -> Option<&'a Value> {
     holder.get("securityContext")?.pointer(field).filter(|value| !value.is_null())
 }
 
 /// Names where a bad value is set: the pod, containers, or both. `None` if nowhere.
-pub(super) fn setters(pod: &Value, bad: impl Fn(&Value) -> bool) -> Option<String> {
+pub(super) fn describe_offenders(pod: &Value, bad: impl Fn(&Value) -> bool) -> Option<String> {
     let own = pod.get("spec").is_some_and(&bad).then(|| "pod".to_owned());
-    let containers = which(pod, &bad);
-    let of_containers = (!containers.is_empty()).then(|| named(&containers));
+    let containers = container_names_where(pod, &bad);
+    let of_containers = (!containers.is_empty()).then(|| describe_containers(&containers));
     let all: Vec<String> = own.into_iter().chain(of_containers).collect();
     (!all.is_empty()).then(|| all.join(" and "))
 }
 
 /// Values that are not allowed, in order, each once, at a field of the security context of the pod and its containers.
-pub(super) fn values<'a>(pod: &'a Value, field: &str, allowed: &[&str]) -> Vec<&'a str> {
+pub(super) fn forbidden_values<'a>(pod: &'a Value, field: &str, allowed: &[&str]) -> Vec<&'a str> {
     let holders = pod.get("spec").into_iter().chain(containers(pod));
-    let found = holders.filter_map(|holder| security(holder, field)).filter_map(Value::as_str);
+    let found = holders.filter_map(|holder| security_context_field(holder, field)).filter_map(Value::as_str);
     let mut bad: Vec<&str> = found.filter(|value| !allowed.contains(value)).collect();
     bad.stable_sort();
     bad.dedup();
@@ -90,6 +90,6 @@ pub(super) fn values<'a>(pod: &'a Value, field: &str, allowed: &[&str]) -> Vec<&
 }
 
 /// Whether the pod uses a user namespace, which relaxes some checks.
-pub(super) fn has_own_users(pod: &Value) -> bool {
+pub(super) fn uses_user_namespace(pod: &Value) -> bool {
     pod.pointer("/spec/hostUsers") == Some(&Value::Bool(false))
 }

@@ -25,7 +25,7 @@ fn metadata(name: &str) -> Value {
     })
 }
 
-fn bound(name: &str, role: &str, subject: Subject) -> Value {
+fn cluster_role_binding(name: &str, role: &str, subject: Subject) -> Value {
     json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRoleBinding", "metadata": metadata(name),
         "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": role},
@@ -83,13 +83,21 @@ pub fn objects() -> Vec<Value> {
         binding,
         nodes,
         // Whether the name is taken.
-        bound("kubeadm:get-nodes", "kubeadm:get-nodes", BOOTSTRAPPERS),
-        bound("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", BOOTSTRAPPERS),
-        bound("kubeadm:node-autoapprove-bootstrap", &format!("{SIGNING}:nodeclient"), BOOTSTRAPPERS),
-        bound("kubeadm:node-autoapprove-certificate-rotation", &format!("{SIGNING}:selfnodeclient"), NODES),
+        cluster_role_binding("kubeadm:get-nodes", "kubeadm:get-nodes", BOOTSTRAPPERS),
+        cluster_role_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", BOOTSTRAPPERS),
+        cluster_role_binding(
+            "kubeadm:node-autoapprove-bootstrap",
+            &format!("{SIGNING}:nodeclient"),
+            BOOTSTRAPPERS,
+        ),
+        cluster_role_binding(
+            "kubeadm:node-autoapprove-certificate-rotation",
+            &format!("{SIGNING}:selfnodeclient"),
+            NODES,
+        ),
         network,
-        bound("skiff:node-network", "skiff:node-network", NETWORK),
+        cluster_role_binding("skiff:node-network", "skiff:node-network", NETWORK),
         approver,
-        bound("skiff:node-approver", "skiff:node-approver", CONTROLLER_MANAGER),
+        cluster_role_binding("skiff:node-approver", "skiff:node-approver", CONTROLLER_MANAGER),
     ]
 }

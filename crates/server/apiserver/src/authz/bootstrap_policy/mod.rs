@@ -10,7 +10,7 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use self::table::{Entry, Subject};
+use self::table::{RoleEntry, Subject};
 use super::rbac::GROUP;
 use super::rules::Rule;
 
@@ -31,17 +31,17 @@ pub fn node_rules() -> Vec<Rule> {
 pub fn objects() -> Vec<Value> {
     let mut objects = Vec::new();
     let mut entries = table::cluster_roles();
-    aggregate(&mut entries);
+    fill_aggregated_roles(&mut entries);
     let controllers = table::controller_roles();
-    let all = Entry {
+    let all = RoleEntry {
         name: ALL_CONTROLLERS.to_owned(),
         subjects: Some(vec![Subject::User(CONTROLLER_MANAGER.to_owned())]),
         rules: union(controllers.iter().flat_map(|entry| &entry.rules)),
-        ..Entry::default()
+        ..RoleEntry::default()
     };
     for entry in entries.iter().chain(&controllers).chain([&all]).chain(&table::namespace_roles()) {
-        objects.push(role(entry));
-        objects.extend(entry.subjects.as_ref().map(|subjects| binding(entry, subjects)));
+        objects.push(build_role(entry));
+        objects.extend(entry.subjects.as_ref().map(|subjects| build_binding(entry, subjects)));
     }
     objects.extend(join::objects());
     objects.extend(priority_classes());
@@ -59,7 +59,7 @@ fn union<'a>(rules: impl Iterator<Item = &'a Rule>) -> Vec<Rule> {
 }
 
 /// Fills aggregated roles with the rules of their parts, innermost first.
-fn aggregate(entries: &mut [Entry]) {
+fn fill_aggregated_roles(entries: &mut [RoleEntry]) {
     for aggregated_role in ["view", "edit", "admin"] {
         let parts = entries.iter().filter(|entry| entry.aggregates_to.as_deref() == Some(aggregated_role));
         let rules = union(parts.flat_map(|entry| &entry.rules));
@@ -71,11 +71,11 @@ fn aggregate(entries: &mut [Entry]) {
     }
 }
 
-fn label(aggregated_role: &str) -> String {
+fn aggregate_to_label(aggregated_role: &str) -> String {
     format!("rbac.authorization.k8s.io/aggregate-to-{aggregated_role}")
 }
 
-fn metadata(entry: &Entry, name: &str) -> Value {
+fn metadata(entry: &RoleEntry, name: &str) -> Value {
     let mut metadata = json!({
         "name": name,
         "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
@@ -87,7 +87,7 @@ fn metadata(entry: &Entry, name: &str) -> Value {
     metadata
 }
 
-fn role(entry: &Entry) -> Value {
+fn build_role(entry: &RoleEntry) -> Value {
     let kind = if entry.namespace.is_some() { "Role" } else { "ClusterRole" };
     let rules: Vec<Value> = entry.rules.iter().map(Rule::to_value).collect();
     let mut role = json!({
@@ -95,15 +95,15 @@ fn role(entry: &Entry) -> Value {
     });
     if let Some(aggregated_role) = &entry.aggregation_label {
         role["aggregationRule"] =
-            json!({"clusterRoleSelectors": [{"matchLabels": {label(aggregated_role): "true"}}]});
+            json!({"clusterRoleSelectors": [{"matchLabels": {aggregate_to_label(aggregated_role): "true"}}]});
     }
     if let Some(aggregated_role) = &entry.aggregates_to {
-        role["metadata"]["labels"][label(aggregated_role)] = "true".into();
+        role["metadata"]["labels"][aggregate_to_label(aggregated_role)] = "true".into();
     }
     role
 }
 
-fn binding(entry: &Entry, subjects: &[Subject]) -> Value {
+fn build_binding(entry: &RoleEntry, subjects: &[Subject]) -> Value {
     let prefix = if entry.namespace.is_some() { "" } else { "Cluster" };
     let subjects: Vec<Value> = subjects.iter().map(Subject::to_value).collect();
     let name = entry.binding.as_ref().unwrap_or(&entry.name);
@@ -158,7 +158,7 @@ pub fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
     } else {
         let held = Rule::of_role(existing);
         add_missing(&mut updated, desired, "rules", |_, want| {
-            crate::authz::rules::missing(held.iter(), &[Rule::from_value(want)]).is_empty()
+            crate::authz::rules::missing_permissions(held.iter(), &[Rule::from_value(want)]).is_empty()
         });
     }
     (updated != *existing).then_some(updated)

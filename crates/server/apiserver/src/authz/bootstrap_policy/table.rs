@@ -11,7 +11,7 @@ const EVENTS: &str = "create,patch,update core,events.k8s.io events";
 
 /// A role and its binding.
 #[derive(Clone, Debug, Default)]
-pub struct Entry {
+pub struct RoleEntry {
     pub namespace: Option<String>,
     pub name: String,
     /// The binding's name, where it differs.
@@ -58,25 +58,25 @@ impl Subject {
     }
 }
 
-pub fn cluster_roles() -> Vec<Entry> {
+pub fn cluster_roles() -> Vec<RoleEntry> {
     parse(include_str!("cluster_roles.txt"))
 }
 
-pub fn controller_roles() -> Vec<Entry> {
+pub fn controller_roles() -> Vec<RoleEntry> {
     parse(include_str!("controller_roles.txt"))
 }
 
-pub fn namespace_roles() -> Vec<Entry> {
+pub fn namespace_roles() -> Vec<RoleEntry> {
     parse(include_str!("namespace_roles.txt"))
 }
 
-fn parse(text: &str) -> Vec<Entry> {
-    let mut entries: Vec<Entry> = Vec::new();
+fn parse(text: &str) -> Vec<RoleEntry> {
+    let mut entries: Vec<RoleEntry> = Vec::new();
     for line in text.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let Some(first) = words.first().filter(|word| !word.starts_with('#')) else { continue };
         if !line.starts_with(' ') {
-            entries.push(entry(line, &words));
+            entries.push(parse_entry(line, &words));
             continue;
         }
         let last = entries.last_mut().unwrap_or_else(|| panic!("a rule before the first role: {line}"));
@@ -87,18 +87,18 @@ fn parse(text: &str) -> Vec<Entry> {
                 let subjects: Option<Vec<Subject>> = subjects.collect();
                 last.subjects = Some(subjects.unwrap_or_else(|| panic!("not a subject: {line}")));
             }
-            _ => last.rules.push(rule(line)),
+            _ => last.rules.push(parse_rule(line)),
         }
     }
     entries
 }
 
-fn entry(line: &str, words: &[&str]) -> Entry {
+fn parse_entry(line: &str, words: &[&str]) -> RoleEntry {
     let (kind, name) = match words {
         [kind, name, ..] => (*kind, *name),
         _ => panic!("a role without a name: {line}"),
     };
-    let mut entry = Entry { name: name.to_owned(), ..Entry::default() };
+    let mut entry = RoleEntry { name: name.to_owned(), ..RoleEntry::default() };
     if kind == "controller" {
         entry.name = format!("system:controller:{name}");
         entry.subjects = Some(vec![Subject::ServiceAccount {
@@ -106,7 +106,7 @@ fn entry(line: &str, words: &[&str]) -> Entry {
             name: name.to_owned(),
         }]);
         if words.get(2) == Some(&"events") {
-            entry.rules.push(rule(EVENTS));
+            entry.rules.push(parse_rule(EVENTS));
         }
         return entry;
     }
@@ -125,7 +125,7 @@ fn entry(line: &str, words: &[&str]) -> Entry {
     entry
 }
 
-fn rule(line: &str) -> Rule {
+fn parse_rule(line: &str) -> Rule {
     let words: Vec<&str> = line.split_whitespace().collect();
     let list = |word: &str| -> Vec<String> {
         word.split(',').map(|item| if item == "core" { String::new() } else { item.to_owned() }).collect()

@@ -59,10 +59,10 @@ impl CrdSummary {
 
     /// Whether a requested name conflicts with another CRD.
     pub fn lacks_names(&self) -> bool {
-        !self.holds("NamesAccepted")
+        !self.is_condition_true("NamesAccepted")
     }
 
-    fn holds(&self, kind: &str) -> bool {
+    fn is_condition_true(&self, kind: &str) -> bool {
         let conditions = self.conditions.array_or_empty().iter();
         conditions
             .filter(|condition| condition["type"] == kind)
@@ -76,13 +76,13 @@ pub fn desired_status<'a>(
     others: impl Iterator<Item = &'a CrdSummary>,
     now: &str,
 ) -> Option<CrdStatus> {
-    let (accepted_names, conflict) = names(summary, others);
+    let (accepted_names, conflict) = accept_names(summary, others);
     let mut conditions = Conditions { all: summary.conditions.array_or_empty().to_vec(), now };
     match &conflict {
         None => conditions.set("NamesAccepted", true, "NoConflicts", "no conflicts found"),
         Some((reason, message)) => conditions.set("NamesAccepted", false, reason, message),
     }
-    match (conflict.is_none(), summary.holds("Established")) {
+    match (conflict.is_none(), summary.is_condition_true("Established")) {
         (true, false) if !summary.valid_ca_bundle => {
             conditions.set(
                 "Established",
@@ -104,7 +104,7 @@ pub fn desired_status<'a>(
         (_, true) => {}
     }
     if let Some(approval) = &summary.approval {
-        let Approval { is_approved, reason, message } = approved(approval);
+        let Approval { is_approved, reason, message } = evaluate_approval(approval);
         conditions.set("KubernetesAPIApprovalPolicyConformant", is_approved, reason, &message);
     }
     if summary.needs_cleanup {
@@ -117,14 +117,14 @@ pub fn desired_status<'a>(
 }
 
 /// The accepted names of a CRD, and the conflict if there is one.
-fn names<'a>(
+fn accept_names<'a>(
     summary: &CrdSummary,
     others: impl Iterator<Item = &'a CrdSummary>,
 ) -> (Value, Option<(&'static str, String)>) {
-    let resources_of = |names: &'a Value| texts(names, &["plural", "singular", "shortNames"]);
-    let kinds_of = |names: &'a Value| texts(names, &["kind", "listKind"]);
+    let resources_of = |names: &'a Value| names_in(names, &["plural", "singular", "shortNames"]);
+    let kinds_of = |names: &'a Value| names_in(names, &["kind", "listKind"]);
     let requested: BTreeSet<&str> =
-        texts(&summary.requested_names, &["plural", "singular", "shortNames", "kind", "listKind"])
+        names_in(&summary.requested_names, &["plural", "singular", "shortNames", "kind", "listKind"])
             .collect_btree();
     let mut resources = BTreeSet::new();
     let mut kinds = BTreeSet::new();
@@ -157,7 +157,7 @@ fn names<'a>(
             .filter(|name| !was_accepted(name) && taken.contains(name))
             .collect();
         if conflicting.is_empty() {
-            set(&mut accepted_names, field, requested_names);
+            set_or_remove(&mut accepted_names, field, requested_names);
             continue;
         }
         let message = match requested_names {
@@ -169,19 +169,19 @@ fn names<'a>(
         };
         conflict = Some((reason, message));
     }
-    set(&mut accepted_names, "categories", &summary.requested_names["categories"]);
+    set_or_remove(&mut accepted_names, "categories", &summary.requested_names["categories"]);
     (accepted_names, conflict)
 }
 
 /// The texts of these fields, each of which is one or a list of them.
-fn texts<'a>(names: &'a Value, fields: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
+fn names_in<'a>(names: &'a Value, fields: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
     let all = fields.iter().map(|field| &names[field]);
     all.flat_map(|field| {
         field.as_str().into_iter().chain(field.array_or_empty().iter().filter_map(Value::as_str))
     })
 }
 
-fn set(names: &mut Value, field: &str, requested_names: &Value) {
+fn set_or_remove(names: &mut Value, field: &str, requested_names: &Value) {
     if requested_names.is_null() {
         if let Some(names) = names.as_object_mut() {
             names.remove(field);
@@ -198,7 +198,7 @@ struct Approval {
     message: String,
 }
 
-fn approved(annotation: &str) -> Approval {
+fn evaluate_approval(annotation: &str) -> Approval {
     let unapproved = |reason, message| Approval { is_approved: false, reason, message };
     let requested_names = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     let review = "see https://github.com/kubernetes/enhancements/pull/1111";

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use small_code::CollectBTree;
 
 use super::conditions::{self, CrdStatus, CrdSummary};
-use crate::watch::Cached;
+use crate::watch::CachedObject;
 
 /// A CRD as last seen.
 struct ObservedCrd {
@@ -23,7 +23,7 @@ struct ObservedCrd {
 pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
 
 impl CrdIndex {
-    pub fn read(&mut self, all: &[Arc<Cached>]) {
+    pub fn observe(&mut self, all: &[Arc<CachedObject>]) {
         let names: BTreeSet<&str> = all.iter().map(|cached| cached.name()).collect_btree();
         let mut groups = BTreeSet::new();
         self.0.retain(|name, known| {
@@ -35,7 +35,7 @@ impl CrdIndex {
         });
         for cached in all {
             let is_known = self.0.get(cached.name()).is_some_and(|known| known.revision == cached.revision);
-            if !is_known && let Some(crd) = cached.content() {
+            if !is_known && let Some(crd) = cached.shared_value() {
                 let summary = CrdSummary::of(&crd);
                 groups.insert(summary.group.clone());
                 let known = ObservedCrd { revision: cached.revision, summary, is_reconciled: false };
@@ -56,7 +56,7 @@ impl CrdIndex {
     }
 
     /// The CRDs whose status needs recomputing.
-    pub fn open(&self) -> Vec<String> {
+    pub fn unreconciled(&self) -> Vec<String> {
         self.0.iter().filter(|(_, known)| !known.is_reconciled).map(|(name, _)| name.clone()).collect()
     }
 
@@ -68,7 +68,7 @@ impl CrdIndex {
     }
 
     /// Records a written status, which affects the CRDs evaluated next. After a conflict a newer revision will arrive.
-    pub fn settle(&mut self, name: &str, status: Option<CrdStatus>) {
+    pub fn mark_reconciled(&mut self, name: &str, status: Option<CrdStatus>) {
         let Some(known) = self.0.get_mut(name) else { return };
         known.is_reconciled = true;
         if let Some(status) = status {
@@ -83,21 +83,21 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn definition(at: usize, short: &str, revision: u64) -> Arc<Cached> {
+    fn definition(at: usize, short: &str, revision: u64) -> Arc<CachedObject> {
         let name = format!("kinds{at}.example.com");
         let names =
             json!({"plural": format!("kinds{at}"), "kind": format!("Kind{at}"), "shortNames": [short]});
         let object = json!({"metadata": {"name": name}, "spec": {"group": "example.com", "names": names}});
-        Arc::new(Cached::new(&name, object.to_string().into(), revision))
+        Arc::new(CachedObject::new(&name, object.to_string().into(), revision))
     }
 
     /// Recomputes all unsettled CRDs and returns their names.
-    fn evaluated(crds: &mut CrdIndex, all: &[Arc<Cached>]) -> Vec<String> {
-        crds.read(all);
-        let open = crds.open();
+    fn evaluated(crds: &mut CrdIndex, all: &[Arc<CachedObject>]) -> Vec<String> {
+        crds.observe(all);
+        let open = crds.unreconciled();
         for name in &open {
             let verdict = crds.desired_status(name, "2026-01-01T00:00:00Z");
-            crds.settle(name, verdict);
+            crds.mark_reconciled(name, verdict);
         }
         open
     }

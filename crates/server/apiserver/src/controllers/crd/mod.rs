@@ -28,7 +28,7 @@ use crate::crd::Crd;
 use crate::loopback::{self, ControllerContext};
 use crate::registry::{DeleteOptions, Registry, delete_object};
 use crate::types::RequestInfo;
-use crate::watch::{Cached, ResourceCache, Selection};
+use crate::watch::{CachedObject, ResourceCache, Selection};
 
 const GROUP: &str = "apiextensions.k8s.io";
 const PLURAL: &str = "customresourcedefinitions";
@@ -74,8 +74,8 @@ impl Controller {
         let mut backoff = RETRY_BACKOFF;
         loop {
             let (all, mut changes) = self.cache.list_and_subscribe(&Selection::all(""));
-            self.crds.read(&all);
-            match self.step(&all).await {
+            self.crds.observe(&all);
+            match self.reconcile(&all).await {
                 // Wait until the cache has the writes before reconciling again.
                 Ok(true) => {
                     if let Err(error) = self.context.cache.catch_up().await {
@@ -92,18 +92,18 @@ impl Controller {
     }
 
     /// Writes every outdated status. Returns whether anything was written.
-    async fn step(&mut self, all: &[Arc<Cached>]) -> Result<bool, SyncError> {
+    async fn reconcile(&mut self, all: &[Arc<CachedObject>]) -> Result<bool, SyncError> {
         let now = rfc3339(self.context.clock.now());
-        let by_name: BTreeMap<&str, &Arc<Cached>> =
+        let by_name: BTreeMap<&str, &Arc<CachedObject>> =
             all.iter().map(|cached| (cached.name(), cached)).collect_btree();
         for cached in all {
             if self.crds.needs_cleanup(cached.name()) {
-                self.clear(cached);
+                self.start_finalizer(cached);
             }
         }
         let mut written = false;
         let mut failed = None;
-        for name in self.crds.open() {
+        for name in self.crds.unreconciled() {
             let status = self.crds.desired_status(&name, &now);
             let definition = by_name.get(name.as_str()).and_then(|cached| cached.value());
             if let Some((status, definition)) = status.as_ref().zip(definition) {
@@ -117,22 +117,22 @@ impl Controller {
                 }
                 written = true;
             }
-            self.crds.settle(&name, status);
+            self.crds.mark_reconciled(&name, status);
         }
         failed.map_or(Ok(written), |error| Err(error.into()))
     }
 
     /// Replaces a CRD, ignoring conflicts.
     async fn put(&self, path: &str, definition: &Value) -> Result<(), kube::Error> {
-        match self.context.client.request::<Value>(loopback::send("PUT", path, definition)).await {
+        match self.context.client.request::<Value>(loopback::json_request("PUT", path, definition)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             reply => reply.map(drop),
         }
     }
 
     /// Starts the finalizer of a CRD, once.
-    fn clear(&mut self, definition: &Cached) {
-        let Some(value) = definition.content() else { return };
+    fn start_finalizer(&mut self, definition: &CachedObject) {
+        let Some(value) = definition.shared_value() else { return };
         if !self.finalizing.insert(meta::uid(&value).to_owned()) {
             return;
         }
@@ -161,14 +161,14 @@ struct CrdFinalizer {
 impl CrdFinalizer {
     async fn run(self) {
         let mut backoff = RETRY_BACKOFF;
-        while let Err(error) = self.clear().await {
+        while let Err(error) = self.finalize().await {
             tracing::warn!(definition = self.name, %error, "failed to delete the custom resources of a terminating CRD; retrying");
             backoff.wait().await;
         }
     }
 
-    async fn clear(&self) -> Result<(), SyncError> {
-        self.empty().await?;
+    async fn finalize(&self) -> Result<(), SyncError> {
+        self.delete_custom_resources().await?;
         loop {
             let Some(definition) = self.crd_cache.get(&self.name).and_then(|found| found.value()) else {
                 return Ok(());
@@ -184,7 +184,12 @@ impl CrdFinalizer {
             }
             meta::set_finalizers(&mut definition, remaining);
             let path = format!("{PATH}/{}", self.name);
-            match self.context.client.request::<Value>(loopback::send("PUT", &path, &definition)).await {
+            match self
+                .context
+                .client
+                .request::<Value>(loopback::json_request("PUT", &path, &definition))
+                .await
+            {
                 Err(kube::Error::Api(status)) if status.code == 409 => self.context.cache.catch_up().await?,
                 Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
                 reply => return Ok(reply.map(drop)?),
@@ -193,18 +198,18 @@ impl CrdFinalizer {
     }
 
     /// Deletes all custom resources and waits until they are gone. A CRD that was never established has none.
-    async fn empty(&self) -> Result<(), SyncError> {
+    async fn delete_custom_resources(&self) -> Result<(), SyncError> {
         let Some((plural, group)) = self.name.split_once('.') else { return Ok(()) };
-        let Some(custom) = self.context.cache.catalog().custom(group, plural).cloned() else { return Ok(()) };
+        let Some(custom) = self.context.cache.catalog().crd(group, plural).cloned() else { return Ok(()) };
         let Some(cache) = self.context.cache.resource(&custom.cached) else { return Ok(()) };
-        let call = self.call(&custom);
+        let call = self.delete_call(&custom);
         loop {
             let (remaining, mut changes) = cache.list_and_subscribe(&Selection::all(""));
             if remaining.is_empty() {
                 return Ok(());
             }
             for object in &remaining {
-                let cached = call.about(object.namespace(), object.name());
+                let cached = call.for_object(object.namespace(), object.name());
                 match delete_object(&self.registry, &cached, &DeleteOptions::default(), &mut Vec::new()).await
                 {
                     Ok(_) => {}
@@ -216,7 +221,7 @@ impl CrdFinalizer {
         }
     }
 
-    fn call(&self, custom: &Crd) -> ResourceCall {
+    fn delete_call(&self, custom: &Crd) -> ResourceCall {
         let resource = custom.cached.clone();
         let info = RequestInfo {
             verb: "delete".to_owned(),

@@ -82,7 +82,7 @@ impl Cost {
     }
 
     /// The quota's usage after the write; `None` if the quota does not apply.
-    pub(super) fn used(&self, quota: &Quota) -> Result<Option<Amounts>, QuotaError> {
+    pub(super) fn usage_after(&self, quota: &Quota) -> Result<Option<Amounts>, QuotaError> {
         let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts(name));
         if counted().next().is_none() || !quota.has(&self.kind, &self.object) {
             return Ok(None);
@@ -142,7 +142,7 @@ mod tests {
 
     fn outcome(kind: (&str, &str), object: &Value, old: Option<&Value>, quota: &Quota) -> Value {
         let kind = Kind::of(kind.0, kind.1).expect("counted");
-        match Cost::of(kind, object, old, Timestamp::UNIX_EPOCH).used(quota) {
+        match Cost::of(kind, object, old, Timestamp::UNIX_EPOCH).usage_after(quota) {
             Ok(used) => used.map_or(Value::Null, |used| amounts::write(&used)),
             Err(error) => error.to_string().into(),
         }

@@ -18,12 +18,12 @@ use store::{Compare, Outcome, Txn};
 use tokio::sync::MutexGuard;
 
 use self::evaluate::{Cost, QuotaError, Uncovered};
-use super::context::{Registry, SERVER_FIELD_MANAGER, status_of};
+use super::context::{Registry, SERVER_FIELD_MANAGER, status_call};
 use super::field_manager::FieldManager;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::storage::{self, Committed, StorageBackend, store_error};
 use crate::types::Operation;
-use crate::watch::{Cached, Selection};
+use crate::watch::{CachedObject, Selection};
 
 /// Attempts while other servers or the controller update the same quotas.
 const MAX_ATTEMPTS: usize = 64;
@@ -48,7 +48,7 @@ struct ChargedQuota {
 }
 
 /// Whether a write is of a kind that quotas look at.
-fn kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
+fn counted_kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
     let call = admission.call;
     let operation = admission.operation;
     if call.namespace.is_empty() {
@@ -77,7 +77,7 @@ pub async fn charge<'a>(
     object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
     let no_charge = Ok(Charge::nothing());
-    let Some(kind) = kind(admission, object) else { return no_charge };
+    let Some(kind) = counted_kind(admission, object) else { return no_charge };
     let cache = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0);
     let found = cache.map(|cache| cache.list(&Selection::all(&call.namespace))).unwrap_or_default();
     let has_rules = !found.is_empty() || !registry.gate.limited_resources().is_empty();
@@ -94,7 +94,7 @@ pub async fn charge<'a>(
         cost,
         quotas: found.iter().map(|quota| quota.name().into()).collect(),
         charged: Vec::new(),
-        _namespace_lock: registry.quota_locks.take(&call.namespace).await,
+        _namespace_lock: registry.quota_locks.lock(&call.namespace).await,
     };
     pending.evaluate().await?;
     Ok(Charge(Some(pending)))
@@ -107,7 +107,7 @@ fn check_coverage(
     cost: &Cost,
     quotas: &[Quota],
 ) -> Result<(), ApiError> {
-    let (group, plural) = call.names();
+    let (group, plural) = call.group_and_plural();
     cost.check_coverage(registry.gate.limited_resources(), quotas).map_err(|uncovered| match uncovered {
         Uncovered::Resources(_) => ApiError::forbidden(group, plural, meta::name(&cost.object), uncovered),
         // Upstream returns this one as a plain error.
@@ -130,7 +130,7 @@ impl Charge<'_> {
                     .when(quota.key.clone(), Compare::ModRevision(quota.revision))
                     .put(quota.key.clone(), quota.bytes.clone());
             }
-            match backend.attempt(with_quotas).await? {
+            match backend.commit_with_outcome(with_quotas).await? {
                 Outcome::Committed { revision } => return Ok(Committed::Done(revision)),
                 // A quota has changed, which calls for a new evaluation but not for another round of admission.
                 Outcome::Conflict { key, .. } if pending.charged.iter().any(|quota| quota.key == key) => {
@@ -145,7 +145,7 @@ impl Charge<'_> {
 
 impl PendingCharge<'_> {
     fn forbidden(&self, error: QuotaError) -> ApiError {
-        let (group, plural) = self.call.names();
+        let (group, plural) = self.call.group_and_plural();
         ApiError::forbidden(group, plural, meta::name(&self.cost.object), error)
     }
 
@@ -155,15 +155,15 @@ impl PendingCharge<'_> {
         let mut charged = Vec::new();
         let mut quotas = Vec::new();
         for name in &self.quotas {
-            let target = status_of(&self.registry.cache, self.call, "", "v1", "resourcequotas", name)?;
+            let target = status_call(&self.registry.cache, self.call, "", "v1", "resourcequotas", name)?;
             let key: Arc<str> = target.store_key().into();
             let found = self.registry.backend.store.get(&key).await.map_err(store_error)?;
             // Deleted meanwhile.
             let Some(item) = found else { continue };
-            let stored = Cached::new(&target.key(), item.value, item.mod_revision);
+            let stored = CachedObject::new(&target.key(), item.value, item.mod_revision);
             let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
             let quota = Quota::of(&old);
-            if let Some(used) = self.cost.used(&quota).map_err(|error| self.forbidden(error))? {
+            if let Some(used) = self.cost.usage_after(&quota).map_err(|error| self.forbidden(error))? {
                 let bytes = self.charged_bytes(&target, &old, &used)?;
                 charged.push(ChargedQuota { key, revision: item.mod_revision, bytes });
             }
@@ -180,7 +180,7 @@ impl PendingCharge<'_> {
             new["status"] = json!({});
         }
         new["status"]["used"] = amounts::write(used);
-        let field_manager = FieldManager::of(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
+        let field_manager = FieldManager::new(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
         let managed_fields = field_manager.track(Some(old), &new);
         meta::metadata_mut(&mut new).remove("managedFields");
         storage::encode_with(&new, &managed_fields)

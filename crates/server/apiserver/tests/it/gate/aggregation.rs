@@ -540,7 +540,7 @@ async fn a_front_proxys_authority_that_signs_clients_needs_names() {
     let machine = Machine::start(local()).await;
     let pki = &machine.cluster.pki;
     let tls = || apiserver::tls::Tls::from_pki(pki).expect("TLS");
-    let both = |names: &[&str]| Arc::new(RequestHeader::usual(pki.ca_certificate(), names));
+    let both = |names: &[&str]| Arc::new(RequestHeader::with_default_headers(pki.ca_certificate(), names));
     assert!(matches!(tls().with_front_proxies(both(&[])), Err(TlsError::EveryClientAProxy)));
     tls().with_front_proxies(both(&["front"])).expect("with names");
     machine.stop().await;

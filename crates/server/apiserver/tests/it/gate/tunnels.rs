@@ -121,12 +121,12 @@ impl Machine {
     /// Waits until node `a` has this many tunnels.
     pub(super) async fn tunnels(&self, count: usize) {
         let there = async {
-            while self.cluster.server.routes().tunnels("a") != count {
+            while self.cluster.server.routes().tunnel_count("a") != count {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let waited = tokio::time::timeout(2 * WAIT_TIMEOUT, there).await;
-        let now = self.cluster.server.routes().tunnels("a");
+        let now = self.cluster.server.routes().tunnel_count("a");
         waited.unwrap_or_else(|_| panic!("{now} tunnels and not {count}"));
     }
 

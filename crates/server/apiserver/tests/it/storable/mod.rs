@@ -25,7 +25,7 @@ pub async fn define_things(fixture: &Fixture) {
             "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
     let mut events = fixture.watch(&format!("{CRDS}?watch=1")).await;
     fixture.must("POST", CRDS, Some(&crd)).await;
-    while fixture.server.catalog().custom("example.com", "things").is_none() {
+    while fixture.server.catalog().crd("example.com", "things").is_none() {
         events.next().await.expect("the watch goes on");
     }
 }

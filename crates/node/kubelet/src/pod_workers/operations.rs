@@ -159,10 +159,8 @@ impl PodWorker {
                 let start = start_request(&pod, runtime, name, sandbox, restart_count, ips);
                 self.operations.start_guards.insert(op.clone(), start.guard.clone());
                 self.operations.start(op.clone(), async move {
-                    Outcome::Started {
-                        restart_backoff,
-                        result: deps.runtime_manager.start_container(&pod, &start).await,
-                    }
+                    let result = deps.runtime_manager.start_container(&pod, &start).await;
+Outcome::Started { restart_backoff, result }
                 });
             }
             Action::Kill { name, id, grace, message, replace } => {
@@ -200,10 +198,8 @@ impl PodWorker {
             Action::Delete => {
                 // The final status is written before the pod is deleted.
                 let final_patch = self.status_writer.pending_patch(&pod);
-                self.start_plain_operation(
-                    op.clone(),
-                    async move { deps.status.delete(&pod, final_patch).await },
-                );
+                let deletion = async move { deps.status.delete(&pod, final_patch).await };
+self.start_plain_operation(op.clone(), deletion);
             }
             Action::Cancel(_) | Action::Finish => {}
         }

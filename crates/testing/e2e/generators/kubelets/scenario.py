@@ -45,7 +45,10 @@ class Outcome:
 
 
 class Scenario:
-    def __init__(self, outcome: Outcome, nodes: list[Node], known: KnownDifferences, patience: float) -> None:
+    def __init__(
+        self, outcome: Outcome, nodes: list[Node], known: KnownDifferences, restarted_programs: tuple[str, ...], patience: float
+    ) -> None:
+        self._restarted_programs = restarted_programs
         self._outcome = outcome
         self._known = known
         self._patience = patience
@@ -108,8 +111,8 @@ class Scenario:
                 situations.append("deleted while pending")
                 if "initContainers" in stock.record.pod["spec"]:
                     situations.append("deleted while initializing")
-        if step.situation == "call has returned" and "RunPodSandbox" in step.description:
-            situations.append("deleted before its sandbox ran")
+        if step.during_restart and stock.is_deleted and "kubelet" not in self._restarted_programs:
+            situations.append("deleted while the runtime was down")
         if self._has_restarted and {"Succeeded", "Failed"} & set(stock.record.phases):
             situations.append("finished and restarted")
         if any(fault.operation == "NodeUnpublishVolume" for fault in list(stock.record.faults_hit)):

@@ -93,7 +93,7 @@ class Wave:
             self._restarted.wait()
 
         try:
-            Scenario(outcome, self._nodes, self._known, patience=1 + 1.5 * outcome.repetition).run(restart)
+            Scenario(outcome, self._nodes, self._known, self._programs, patience=1 + 1.5 * outcome.repetition).run(restart)
             report(outcome)
         finally:
             arrive()

@@ -28,7 +28,7 @@ pub struct AddonFlags {
     #[arg(long, value_enum, value_delimiter = ',')]
     pub enable: Vec<OptionalAddon>,
     /// Image for --enable traefik; defaults to traefik:v3.7.1
-    #[arg(long, value_name = "IMAGE", value_parser = image)]
+    #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     pub traefik_image: Option<String>,
 }
 

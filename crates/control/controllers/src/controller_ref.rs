@@ -181,7 +181,7 @@ where
     let live = owners.get_opt(owner.name.as_deref().unwrap_or_default()).await?;
     match live {
         Some(live) if live.meta().uid == owner.uid && live.meta().deletion_timestamp.is_none() => Ok(()),
-        _ => Err(CannotAdopt::OwnerChanged),
+        _ => Err(AdoptionError::OwnerChanged),
     }
 }
 

@@ -75,14 +75,14 @@ pub(crate) fn plan_newest(
     };
     let next = revisions.last().map_or(1, |last| last.revision.unwrap_or(0).saturating_add(1));
     match revisions.iter().rposition(equal) {
-        Some(at) if at + 1 == revisions.len() => Newest::UpToDate(revisions[at].clone()),
-        Some(at) => Newest::Renumber { revision: revisions[at].clone(), number: next },
+        Some(at) if at + 1 == revisions.len() => RevisionWrite::UpToDate(revisions[at].clone()),
+        Some(at) => RevisionWrite::Renumber { revision: revisions[at].clone(), number: next },
         None => {
             let hash = deployment::template_hash(template, (collisions > 0).then_some(collisions));
             let mut labels =
                 template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default();
             labels.insert(hash_label.to_owned(), hash.clone());
-            Newest::Create(Box::new(ControllerRevision {
+            RevisionWrite::Create(Box::new(ControllerRevision {
                 metadata: ObjectMeta {
                     name: Some(format!("{}-{hash}", owner.name.as_deref().unwrap_or_default())),
                     namespace: owner.namespace.clone(),
@@ -167,8 +167,8 @@ impl RevisionStore {
         sort(&mut all);
         let reference = controller_ref::owner_reference(owner);
         let newest = match plan_newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
-            Newest::UpToDate(newest) => newest,
-            Newest::Renumber { revision, number } => {
+            RevisionWrite::UpToDate(newest) => newest,
+            RevisionWrite::Renumber { revision, number } => {
                 let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
                 let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
                 self.writes.expect_write(key, &written);
@@ -177,9 +177,9 @@ impl RevisionStore {
                 all.push(written.clone());
                 written
             }
-            Newest::Create(revision) => return Ok(self.create(key, &api, &revision, all).await?),
+            RevisionWrite::Create(revision) => return Ok(self.create(key, &api, &revision, all).await?),
         };
-        Ok(Synced::History(History { all, newest }))
+        Ok(SyncOutcome::History(History { all, newest }))
     }
 
     /// Creates the newest revision, or finds that it exists.
@@ -193,14 +193,14 @@ impl RevisionStore {
         let stored = match api.create(&PostParams::default(), revision).await {
             Ok(created) => created,
             Err(error) if api_errors::is_namespace_terminating(&error) => {
-                return Ok(Synced::NamespaceTerminating);
+                return Ok(SyncOutcome::NamespaceTerminating);
             }
             Err(error) if api_errors::is_already_exists(&error) => {
                 let Some(live) = api.get_opt(name(revision)).await? else { return Err(error) };
                 // Its owner does not matter: it may still be a deleted one of the same name, whose pods are about to be
                 // adopted. A revision of another name would restart them.
                 if template(&live) != template(revision) {
-                    return Ok(Synced::Collision);
+                    return Ok(SyncOutcome::Collision);
                 }
                 live
             }
@@ -209,7 +209,7 @@ impl RevisionStore {
         self.writes.expect_write(key, &stored);
         let newest = Arc::new(stored);
         all.push(newest.clone());
-        Ok(Synced::History(History { all, newest }))
+        Ok(SyncOutcome::History(History { all, newest }))
     }
 
     pub(crate) async fn delete(
@@ -257,7 +257,7 @@ mod tests {
     }
 
     fn created(image: &str, known: &[Arc<ControllerRevision>]) -> Arc<ControllerRevision> {
-        let Newest::Create(made) = find(image, known) else { panic!("{image} is known") };
+        let RevisionWrite::Create(made) = find(image, known) else { panic!("{image} is known") };
         Arc::new(*made)
     }
 
@@ -268,8 +268,8 @@ mod tests {
         assert_eq!((one.revision, two.revision), (Some(1), Some(2)));
         assert_ne!(one.metadata.name, two.metadata.name);
         let known = [one.clone(), two.clone()];
-        assert_eq!(find("x:2", &known), Newest::UpToDate(two));
-        assert_eq!(find("x:1", &known), Newest::Renumber { revision: one.clone(), number: 3 });
+        assert_eq!(find("x:2", &known), RevisionWrite::UpToDate(two));
+        assert_eq!(find("x:1", &known), RevisionWrite::Renumber { revision: one.clone(), number: 3 });
         assert_eq!(template(&one), Some(template_of("x:1")));
     }
 
@@ -288,7 +288,7 @@ Arc::new(serde_json::from_value(revision).expect("a revision"))
         let annotations = Some([("kubernetes.io/change-cause".to_owned(), "first".to_owned())].into());
         let owner = ObjectMeta { annotations, ..ObjectMeta::default() };
         let found = plan_newest(&owner, OwnerReference::default(), &template_of("x:1"), &[], 0, "hash");
-        let Newest::Create(revision) = found else { panic!("there is no revision yet") };
+        let RevisionWrite::Create(revision) = found else { panic!("there is no revision yet") };
         assert_eq!(revision.metadata.annotations, owner.annotations);
     }
 

@@ -463,10 +463,10 @@ impl Runner {
         self.requests.spawn_boxed(async move {
             let all = async {
                 let outcome = match written {
-                    None => Reported::Unchanged,
+                    None => ReportOutcome::Unchanged,
                     Some((condition, write)) => {
                         let version = write_condition(client.clone(), &report, &write, &condition).await?;
-                        Reported::Written { condition, version }
+                        ReportOutcome::Written { condition, version }
                     }
                 };
                 for victim in &victims {
@@ -478,9 +478,9 @@ impl Runner {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(error)) => {
                     tracing::debug!(pod = %report.key, %error, "failed to write the PodScheduled condition; retrying");
-                    Reported::Failed
+                    ReportOutcome::Failed
                 }
-                Err(_) => Reported::Failed,
+                Err(_) => ReportOutcome::Failed,
             };
             Outcome::Report { report: Box::new(report), outcome }
         });

@@ -581,7 +581,7 @@ impl Scheduler {
             return;
         }
         match outcome {
-            Reported::Written { condition, version } => {
+            ReportOutcome::Written { condition, version } => {
                 self.written
                     .insert(key.clone(), WrittenCondition { uid: uid.to_owned(), version, condition });
                 if report.reason == "Unschedulable" {
@@ -590,8 +590,8 @@ impl Scheduler {
                     self.queue.retry_after_backoff(key, now);
                 }
             }
-            Reported::Unchanged => self.queue.mark_unschedulable(key, now),
-            Reported::Failed => self.queue.retry_after_backoff(key, now),
+            ReportOutcome::Unchanged => self.queue.mark_unschedulable(key, now),
+            ReportOutcome::Failed => self.queue.retry_after_backoff(key, now),
         }
     }
 }

@@ -145,8 +145,8 @@ async fn relist_until_error(
         let next = pending_exits.next_relist_delay().unwrap_or(interval).min(interval);
         tokio::select! {
             changed = next_event(&mut events) => match changed {
-                Some(Changed::Exited(id)) => pending_exits.add(id),
-                Some(Changed::Other) => {}
+                Some(RuntimeEvent::Exited(id)) => pending_exits.add(id),
+                Some(RuntimeEvent::Other) => {}
                 None => {
                     events = None;
                     subscribe_at = Instant::now() + resubscribe.next_delay();
@@ -156,7 +156,7 @@ async fn relist_until_error(
         }
         // One relist serves all events that have arrived.
         while let Some(changed) = events.as_mut().and_then(|events| events.try_recv().ok()) {
-            if let Changed::Exited(id) = changed {
+            if let RuntimeEvent::Exited(id) = changed {
                 pending_exits.add(id);
             }
         }

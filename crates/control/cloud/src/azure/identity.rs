@@ -74,7 +74,7 @@ impl AzureIdentity {
             url: format!("{authority}/{}/oauth2/v2.0/token", escape(&tenant?)),
             client_id: client_id?,
             scope: format!("{audience}/.default"),
-            proof: if is_federated { Proof::FederatedToken(token_file?) } else { Proof::Secret(secret?) },
+            proof: if is_federated { ClientCredential::FederatedToken(token_file?) } else { ClientCredential::Secret(secret?) },
         })
     }
 }
@@ -94,8 +94,8 @@ impl Identity for AzureIdentity {
             vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", scope)];
         let assertion;
         match proof {
-            Proof::Secret(secret) => fields.push(("client_secret", secret)),
-            Proof::FederatedToken(path) => {
+            ClientCredential::Secret(secret) => fields.push(("client_secret", secret)),
+            ClientCredential::FederatedToken(path) => {
                 assertion = read_secret(path)?;
                 fields.push((
                     "client_assertion_type",

@@ -116,12 +116,12 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
     let mut claims = PortsInUse::default();
     for reserved in cluster.reserved {
         let port = (reserved.protocol.to_owned(), reserved.port.into());
-        claims.add(port, Owner::Skiff(reserved.user), None);
+        claims.add(port, PortOwner::Skiff(reserved.user), None);
     }
     for request in &mut requests {
         for port in granted_ports(request.service).intersection(&request.wanted) {
             if claims.conflict(port, request).is_none() {
-                claims.add(port.clone(), Owner::Service(request.key.clone()), Some(request.node_names()));
+                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(request.node_names()));
                 request.granted.insert(port.clone());
             }
         }
@@ -135,7 +135,7 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
         let conflict = missing.iter().find_map(|port| claims.conflict(port, &request));
         if conflict.is_none() {
             for port in missing {
-                claims.add(port.clone(), Owner::Service(request.key.clone()), Some(request.node_names()));
+                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(request.node_names()));
                 request.granted.insert(port);
             }
         }
@@ -266,7 +266,7 @@ impl<'a> PortsInUse<'a> {
     /// Adds a Service's node ports, and its ports on external IPs that are node addresses.
     fn add_other_uses(&mut self, service: &Service, nodes: &'a [NodeFacts]) {
         let Some(spec) = &service.spec else { return };
-        let owner = || Owner::Service(ObjectKey::of(service));
+        let owner = || PortOwner::Service(ObjectKey::of(service));
         let is_external =
             |node: &&NodeFacts| spec.external_ips.iter().flatten().any(|address| node.has_address(address));
         let external_ip_nodes: BTreeSet<&str> =
@@ -295,8 +295,8 @@ impl<'a> PortsInUse<'a> {
                 |names: &BTreeSet<&str>| request.nodes.iter().any(|node| names.contains(node.name.as_str()));
             match owner {
                 _ if !nodes.as_ref().is_none_or(is_shared) => None,
-                Owner::Skiff(user) => Some((*user).to_owned()),
-                Owner::Service(key) => (*key != request.key).then(|| format!("Service {key}")),
+                PortOwner::Skiff(user) => Some((*user).to_owned()),
+                PortOwner::Service(key) => (*key != request.key).then(|| format!("Service {key}")),
             }
         })?;
         let (protocol, number) = port;

@@ -210,9 +210,9 @@ impl Controller {
         let reported = set.status.clone().unwrap_or_default();
         let collisions = reported.collision_count.unwrap_or(0);
         match self.revisions.sync(key, set, selector, &set.spec.template, collisions).await? {
-            Synced::History(history) => Ok(Some(history)),
-            Synced::NamespaceTerminating => Ok(None),
-            Synced::Collision => {
+            SyncOutcome::History(history) => Ok(Some(history)),
+            SyncOutcome::NamespaceTerminating => Ok(None),
+            SyncOutcome::Collision => {
                 let status = DaemonSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
                 Ok(None)

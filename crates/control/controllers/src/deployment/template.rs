@@ -52,7 +52,7 @@ fn normal_form(template: &PodTemplateSpec) -> Value {
 fn drop_empty_values(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            fields.values_mut().for_each(prune);
+            fields.values_mut().for_each(drop_empty_values);
             fields.retain(|name, field| match field {
                 Value::Null => false,
                 Value::Array(items) => !items.is_empty(),
@@ -73,7 +73,7 @@ fn drop_empty_values(value: &mut Value) {
                 _ => true,
             });
         }
-        Value::Array(items) => items.iter_mut().for_each(prune),
+        Value::Array(items) => items.iter_mut().for_each(drop_empty_values),
         _ => {}
     }
 }
@@ -245,9 +245,9 @@ mod tests {
                 "hash",
             )
         };
-        let Newest::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
+        let RevisionWrite::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
         let stored = [Arc::new(*stored)];
-        assert_eq!(newest(&rewritten(), &stored), Newest::UpToDate(stored[0].clone()));
+        assert_eq!(newest(&rewritten(), &stored), RevisionWrite::UpToDate(stored[0].clone()));
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Collector {
         let action = plan::decide(&object, &owners, &states);
         self.apply_action(&api, &object, action, &dependents).await?;
         // An owner that exists but is not cached is unreadable or not watched, and its deletion would queue nothing.
-        let is_owned = !owners.is_empty() && owners.iter().all(|owner| *owner == Owner::Present);
+        let is_owned = !owners.is_empty() && owners.iter().all(|owner| *owner == OwnerState::Present);
         if is_owned && self.needs_live_read(item, &object) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }

@@ -32,7 +32,7 @@ impl Collector {
     ) -> Result<OwnerState, Error> {
         match self.read_owner(dependent_kind, dependent, reference).await {
             // Deleting a CRD deletes its objects and then the resource, often before their dependents are reconciled.
-            Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => Ok(Owner::Absent),
+            Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => Ok(OwnerState::Absent),
             state => state,
         }
     }
@@ -51,16 +51,16 @@ impl Collector {
             self.resources.served_kind(&reference.api_version, &reference.kind).ok_or_else(unknown_kind)?;
         if kind.namespaced && !dependent_kind.namespaced {
             self.report_invalid_namespace(dependent_kind, dependent, reference);
-            return Ok(Owner::Unresolvable);
+            return Ok(OwnerState::Unresolvable);
         }
         let namespace = dependent.namespace.as_deref().filter(|_| kind.namespaced).unwrap_or_default();
         let owner = Item { kind: kind.name().into(), key: ObjectKey::new(namespace, &reference.name) };
         if self.is_cached_as_present(&owner, reference) {
-            return Ok(Owner::Present);
+            return Ok(OwnerState::Present);
         }
         let identity = (owner.clone(), reference.uid.clone());
         if self.absent_owners().contains(&identity) {
-            return Ok(Owner::Absent);
+            return Ok(OwnerState::Absent);
         }
         let api = kind.metadata_api(&self.client, namespace);
         let current = match live::get_metadata(&api, &reference.name).await {
@@ -68,10 +68,10 @@ impl Collector {
             current => current?,
         };
         match current.filter(|current| current.uid.as_deref() == Some(&reference.uid)) {
-            Some(current) if plan::is_waiting(&current) => Ok(Owner::Waiting),
+            Some(current) if plan::is_waiting(&current) => Ok(OwnerState::Waiting),
             Some(current) => {
                 self.wait_until_cached(&owner, &current).await?;
-                Ok(Owner::Present)
+                Ok(OwnerState::Present)
             }
             // Upstream cannot resolve a reference in a version that is not served, and so keeps the dependent.
             None if !kind.api_versions.contains(&reference.api_version) => Err(unknown_kind()),
@@ -85,7 +85,7 @@ impl Collector {
                     absent.clear();
                 }
                 absent.insert(identity);
-                Ok(Owner::Absent)
+                Ok(OwnerState::Absent)
             }
         }
     }

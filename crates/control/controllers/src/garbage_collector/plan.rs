@@ -92,19 +92,19 @@ pub fn decide(object: &ObjectMeta, owner_states: &[OwnerState], dependents: &[De
     }
     let refs = owners(object);
     debug_assert_eq!(refs.len(), owner_states.len());
-    if refs.is_empty() || owner_states.contains(&Owner::Unresolvable) {
+    if refs.is_empty() || owner_states.contains(&OwnerState::Unresolvable) {
         return Action::Nothing;
     }
-    if owner_states.contains(&Owner::Present) {
+    if owner_states.contains(&OwnerState::Present) {
         let kept: Vec<OwnerReference> = refs
             .iter()
             .zip(owner_states)
-            .filter(|(_, state)| **state == Owner::Present)
+            .filter(|(_, state)| **state == OwnerState::Present)
             .map(|(reference, _)| reference.clone())
             .collect();
         return if kept.len() == refs.len() { Action::Nothing } else { Action::KeepOwners(kept) };
     }
-    if owner_states.contains(&Owner::Waiting) && !dependents.is_empty() {
+    if owner_states.contains(&OwnerState::Waiting) && !dependents.is_empty() {
         // A dependent that is itself waiting indicates an ownership cycle.
         let unblock = dependents.iter().any(|dependent| dependent.waiting);
         return Action::Delete { propagation: Some(Propagation::Foreground), unblock };

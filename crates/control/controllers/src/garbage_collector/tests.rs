@@ -36,7 +36,7 @@ fn item(name: &str) -> Item {
 
 #[test]
 fn decisions() {
-    use Owner::{Absent, Present, Unresolvable, Waiting};
+    use OwnerState::{Absent, Present, Unresolvable, Waiting};
     let keep = |uids: &[&str]| {
         let words: Vec<String> = uids.iter().map(|uid| format!("owner:{uid}")).collect();
         Action::KeepOwners(plan::owners(&object(&format!("x {}", words.join(" ")))).to_vec())
@@ -141,7 +141,7 @@ fn an_ownership_cycle_terminates() {
     let x = object("x blocking:y deleting foreground");
     let y = object("y blocking:x");
     // y's owner waits, and y's dependent x waits: y is unblocked and deleted.
-    let action = plan::decide(&y, &[Owner::Waiting], &[plan::as_dependent(&x, "y")]);
+    let action = plan::decide(&y, &[OwnerState::Waiting], &[plan::as_dependent(&x, "y")]);
     assert_eq!(action, Action::Delete { propagation: Some(Propagation::Foreground), unblock: true });
     let y = ObjectMeta {
         owner_references: Some(plan::unblocked_references(&y)),

@@ -131,15 +131,15 @@ impl Evaluation<'_> {
 
     fn readings(&self) -> Result<&Readings> {
         match self.value()? {
-            Measured::Pods(readings) => Ok(readings),
-            Measured::Total(_) => bail!("expected per-pod metric values"),
+            Measurement::Pods(readings) => Ok(readings),
+            Measurement::Total(_) => bail!("expected per-pod metric values"),
         }
     }
 
     fn total(&self) -> Result<i64> {
         match self.value()? {
-            Measured::Total(total) => Ok(*total),
-            Measured::Pods(_) => bail!("expected a single metric value"),
+            Measurement::Total(total) => Ok(*total),
+            Measurement::Pods(_) => bail!("expected a single metric value"),
         }
     }
 

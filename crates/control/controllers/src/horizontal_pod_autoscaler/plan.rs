@@ -120,21 +120,21 @@ fn classify_replicas(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Rep
     if current == 0 {
         let may_scale_from_zero =
             scaled_to_zero(autoscaler) && (bounds.min_replicas != 0 || knows_without_pods(autoscaler));
-        return if may_scale_from_zero { Case::Measured } else { Case::Disabled };
+        return if may_scale_from_zero { ReplicaCase::Measured } else { ReplicaCase::Disabled };
     }
     if current > bounds.max_replicas {
-        return Case::OutOfBounds { nearest_bound: bounds.max_replicas, message: ABOVE };
+        return ReplicaCase::OutOfBounds { nearest_bound: bounds.max_replicas, message: ABOVE };
     }
     if current < bounds.min_replicas {
-        Case::OutOfBounds { nearest_bound: bounds.min_replicas, message: BELOW }
+        ReplicaCase::OutOfBounds { nearest_bound: bounds.min_replicas, message: BELOW }
     } else {
-        Case::Measured
+        ReplicaCase::Measured
     }
 }
 
 /// The selector of the pods to measure; `None` if metrics are not needed or the selector is invalid.
 pub(crate) fn measured_pods(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Option<LabelSelector> {
-    selector(scale).ok().filter(|_| classify_replicas(autoscaler, scale) == Case::Measured)
+    selector(scale).ok().filter(|_| classify_replicas(autoscaler, scale) == ReplicaCase::Measured)
 }
 
 /// Why the target's pods cannot be selected. The messages are those of events.
@@ -189,13 +189,13 @@ impl<'a> Reconciliation<'a> {
         history.begin(from, self.now);
         let case = classify_replicas(self.autoscaler, view.scale);
         let (to, message) = match case {
-            Case::Disabled => {
+            ReplicaCase::Disabled => {
                 let message = "scaling is disabled since the replica count of the target is zero";
                 self.set_condition("ScalingActive", false, "ScalingDisabled", message);
                 (from, String::new())
             }
-            Case::OutOfBounds { nearest_bound, message } => (nearest_bound, message.to_owned()),
-            Case::Measured => {
+            ReplicaCase::OutOfBounds { nearest_bound, message } => (nearest_bound, message.to_owned()),
+            ReplicaCase::Measured => {
                 let (wanted, metric) = self.largest_proposal(view)?;
                 let limited = self.apply_limits(view, history, wanted, bounds);
                 let needs_minimum = from == 0 && limited < bounds.min_replicas;
@@ -209,7 +209,7 @@ impl<'a> Reconciliation<'a> {
             }
         };
         self.status.current_replicas = Some(from).filter(|replicas| *replicas != 0);
-        if case != Case::Measured {
+        if case != ReplicaCase::Measured {
             self.status.current_metrics = None;
         }
         self.status.observed_generation = self.autoscaler.metadata.generation;

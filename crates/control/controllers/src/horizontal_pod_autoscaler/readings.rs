@@ -124,23 +124,23 @@ impl MetricsClient {
         pods: &LabelSelector,
     ) -> Result<Measurement> {
         if let Some(source) = &spec.resource {
-            return self.read_resource(namespace, pods, &source.name, "").await.map(Measured::Pods);
+            return self.read_resource(namespace, pods, &source.name, "").await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.container_resource {
             return self
                 .read_resource(namespace, pods, &source.name, &source.container)
                 .await
-                .map(Measured::Pods);
+                .map(Measurement::Pods);
         }
         if let Some(source) = &spec.pods {
-            return self.of_pods(namespace, pods, &source.metric).await.map(Measured::Pods);
+            return self.of_pods(namespace, pods, &source.metric).await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.object {
             let total = self.of_object(namespace, &source.described_object, &source.metric);
-            return total.await.map(Measured::Total);
+            return total.await.map(Measurement::Total);
         }
         match &spec.external {
-            Some(source) => self.read_external(namespace, &source.metric).await.map(Measured::Total),
+            Some(source) => self.read_external(namespace, &source.metric).await.map(Measurement::Total),
             None => Err(anyhow!("unknown metric source type {:?}", spec.type_)),
         }
     }

@@ -279,13 +279,13 @@ impl Monitor {
         let permission = {
             let mut zones = self.zones();
             match zones.mode(name) {
-                Mode::Lifted => Permission::Revoked,
-                _ if !plan::begins_eviction(node) => Permission::Granted,
+                Mode::Lifted => EvictionPermission::Revoked,
+                _ if !plan::begins_eviction(node) => EvictionPermission::Granted,
                 _ => match zones.take_eviction_token(name, &self.silent_nodes(), Instant::now()) {
-                    Ok(()) => Permission::Granted,
+                    Ok(()) => EvictionPermission::Granted,
                     Err(wait) => {
                         next = wait.map_or(Next::Done, Next::After);
-                        Permission::Withheld
+                        EvictionPermission::Withheld
                     }
                 },
             }

@@ -128,9 +128,9 @@ pub fn wanted_taints(node: &Node, permission: EvictionPermission, now: Timestamp
     let mut wanted: Vec<(&str, &str)> =
         scheduling_keys(node).into_iter().map(|key| (key, NO_SCHEDULE)).collect();
     let evicting = evicting_key(node).filter(|_| match permission {
-        Permission::Granted => true,
-        Permission::Withheld => !begins_eviction(node),
-        Permission::Revoked => false,
+        EvictionPermission::Granted => true,
+        EvictionPermission::Withheld => !begins_eviction(node),
+        EvictionPermission::Revoked => false,
     });
     wanted.extend(evicting.map(|key| (key, NO_EXECUTE)));
     // A node that was not ready and now is silent has been in trouble since it was not ready.

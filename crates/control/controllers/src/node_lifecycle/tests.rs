@@ -102,7 +102,7 @@ fn silence_becomes_unknown_after_the_grace() {
 
 #[test]
 fn taints_follow_conditions() {
-    use Permission::{Granted, Revoked, Withheld};
+    use EvictionPermission::{Granted, Revoked, Withheld};
     // The node, and its desired taints if they differ from the current ones.
     let cases = [
         ("Ready=True", Granted, None),
@@ -161,7 +161,7 @@ fn a_worsening_condition_keeps_its_start_time() {
     silent.spec.as_mut().unwrap().taints.as_mut().unwrap()[0].time_added =
         Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(3)));
     assert!(!plan::begins_eviction(&silent));
-    let taints = plan::wanted_taints(&silent, Permission::Granted, at(5)).unwrap();
+    let taints = plan::wanted_taints(&silent, EvictionPermission::Granted, at(5)).unwrap();
     let added: Vec<Timestamp> = taints.iter().map(|taint| taint.time_added.as_ref().unwrap().0).collect();
     assert_eq!(
         (words(&taints).as_str(), added),

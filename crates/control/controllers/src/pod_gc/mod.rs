@@ -196,7 +196,7 @@ impl Collector {
         let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
         match plan::force_delete_reason(&pod, node.as_deref()) {
             None => Ok(Next::Done),
-            Some(plan::Forced::OutOfService) => {
+            Some(plan::ForceDeleteReason::OutOfService) => {
                 let nodes: Api<Node> = Api::all(self.context.client.clone());
                 let live = nodes.get_opt(node_name(&pod)).await?;
                 if plan::force_delete_reason(&pod, live.as_ref()).is_some() {
@@ -204,7 +204,7 @@ impl Collector {
                 }
                 Ok(Next::Done)
             }
-            Some(plan::Forced::Unscheduled) => {
+            Some(plan::ForceDeleteReason::Unscheduled) => {
                 self.remove(key, &pod, None).await?;
                 Ok(Next::Done)
             }

@@ -49,9 +49,9 @@ pub fn force_delete_reason(pod: &PartialPod, node: Option<&Node>) -> Option<Forc
         return None;
     }
     if node_name(pod).is_empty() {
-        return Some(Forced::Unscheduled);
+        return Some(ForceDeleteReason::Unscheduled);
     }
-    node.filter(|node| is_out_of_service(node)).map(|_| Forced::OutOfService)
+    node.filter(|node| is_out_of_service(node)).map(|_| ForceDeleteReason::OutOfService)
 }
 
 /// Whether a node has the out-of-service taint and is not ready.

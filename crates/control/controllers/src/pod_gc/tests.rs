@@ -60,11 +60,11 @@ fn pods_are_force_deleted_only_without_a_working_kubelet() {
     // Metadata, spec, node; what happens.
     let cases = [
         (json!({}), json!({}), None, None),
-        (deleted.clone(), json!({}), None, Some(Forced::Unscheduled)),
+        (deleted.clone(), json!({}), None, Some(ForceDeleteReason::Unscheduled)),
         (deleted.clone(), bound.clone(), None, None),
         (deleted.clone(), bound.clone(), Some(node("Unknown", "other")), None),
-        (deleted.clone(), bound.clone(), Some(node("Unknown", out)), Some(Forced::OutOfService)),
-        (deleted.clone(), bound.clone(), Some(node("False", out)), Some(Forced::OutOfService)),
+        (deleted.clone(), bound.clone(), Some(node("Unknown", out)), Some(ForceDeleteReason::OutOfService)),
+        (deleted.clone(), bound.clone(), Some(node("False", out)), Some(ForceDeleteReason::OutOfService)),
         (deleted, bound.clone(), Some(node("True", out)), None),
         (json!({}), bound, Some(node("Unknown", out)), None),
     ];

@@ -250,9 +250,9 @@ impl Controller {
         let reported = set.status.clone().unwrap_or_default();
         let collisions = reported.collision_count.unwrap_or(0);
         let history = match self.revisions.sync(key, set, selector, &set.spec.template, collisions).await? {
-            Synced::History(history) => history,
-            Synced::NamespaceTerminating => return Ok(None),
-            Synced::Collision => {
+            SyncOutcome::History(history) => history,
+            SyncOutcome::NamespaceTerminating => return Ok(None),
+            SyncOutcome::Collision => {
                 let status = StatefulSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
                 return Ok(None);

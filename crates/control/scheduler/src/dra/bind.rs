@@ -91,9 +91,9 @@ impl Watches {
         let on_claim = mark.clone();
         let on_class = mark.clone();
         let on_slice = mark.clone();
-        claims.on_change(move |change| on_claim(Changed::Claim(ObjectKey::of(&**change.latest()))));
-        classes.on_change(move |change| on_class(Changed::Class(ObjectKey::of(&**change.latest()))));
-        slices.on_change(move |change| on_slice(Changed::Slice(ObjectKey::of(&**change.latest()))));
+        claims.on_change(move |change| on_claim(ChangedObject::Claim(ObjectKey::of(&**change.latest()))));
+        classes.on_change(move |change| on_class(ChangedObject::Class(ObjectKey::of(&**change.latest()))));
+        slices.on_change(move |change| on_slice(ChangedObject::Slice(ObjectKey::of(&**change.latest()))));
         let listed = {
             let claims = claims.clone();
             let classes = classes.clone();
@@ -113,11 +113,11 @@ impl Watches {
                     Informer::start(&own.tasks, own.shutdown, Api::all(own.client), Selection::default())
                 });
                 let on_rule = mark.clone();
-                rules.on_change(move |change| on_rule(Changed::TaintRule(ObjectKey::of(&**change.latest()))));
+                rules.on_change(move |change| on_rule(ChangedObject::TaintRule(ObjectKey::of(&**change.latest()))));
                 rules.synced().await;
             }
             listed.await;
-            mark(Changed::Synced);
+            mark(ChangedObject::Synced);
         }));
         Self { claims, classes, slices, taint_rules, synced: false }
     }
@@ -136,13 +136,13 @@ impl Watches {
     pub fn apply_changes(&mut self, changed: &BTreeSet<ChangedObject>, state: &mut DynamicResources) {
         for changed in changed {
             match changed {
-                Changed::Claim(key) => state.set_claim(key, self.claims.get(key)),
-                Changed::Class(key) => state.set_class(&key.name, self.classes.get(key)),
-                Changed::Slice(key) => state.set_slice(&key.name, self.slices.get(key)),
-                Changed::TaintRule(key) => {
+                ChangedObject::Claim(key) => state.set_claim(key, self.claims.get(key)),
+                ChangedObject::Class(key) => state.set_class(&key.name, self.classes.get(key)),
+                ChangedObject::Slice(key) => state.set_slice(&key.name, self.slices.get(key)),
+                ChangedObject::TaintRule(key) => {
                     state.set_taint_rule(&key.name, self.taint_rules.get().and_then(|rules| rules.get(key)))
                 }
-                Changed::Synced => self.synced = true,
+                ChangedObject::Synced => self.synced = true,
             }
         }
         state.set_incomplete(if self.synced {

@@ -115,9 +115,9 @@ pub(crate) struct Storage {
 impl Storage {
     /// Starts the informers; `mark` is called for every change.
     pub fn start(context: &Context, mark: impl Fn(ChangedObject) + Clone + Send + Sync + 'static) -> Self {
-        let claims: Informer<PersistentVolumeClaim> = start_informer(context, &mark, Changed::Claim);
+        let claims: Informer<PersistentVolumeClaim> = start_informer(context, &mark, ChangedObject::Claim);
         let volumes: Informer<PersistentVolume> =
-            start_informer(context, &mark, |key| Changed::Volume(key.name));
+            start_informer(context, &mark, |key| ChangedObject::Volume(key.name));
         let (on_claim, changed) = watch::channel(());
         let on_volume = on_claim.clone();
         claims.on_change(move |_| on_claim.send_replace(()));
@@ -126,11 +126,11 @@ impl Storage {
             client: context.client.clone(),
             claims,
             volumes,
-            classes: start_informer(context, &mark, |key| Changed::Class(key.name)),
-            drivers: start_informer(context, &mark, Changed::Driver),
-            csi_nodes: start_informer(context, &mark, Changed::CsiNode),
-            attachments: start_informer(context, &mark, Changed::Attachment),
-            capacities: start_informer(context, &mark, Changed::Capacity),
+            classes: start_informer(context, &mark, |key| ChangedObject::Class(key.name)),
+            drivers: start_informer(context, &mark, ChangedObject::Driver),
+            csi_nodes: start_informer(context, &mark, ChangedObject::CsiNode),
+            attachments: start_informer(context, &mark, ChangedObject::Attachment),
+            capacities: start_informer(context, &mark, ChangedObject::Capacity),
             changed,
         }
     }
@@ -150,19 +150,19 @@ impl Storage {
     pub fn apply_changes(&self, changed: &BTreeSet<ChangedObject>, known: &mut Volumes) {
         for changed in changed {
             match changed {
-                Changed::Claim(key) => known.set_claim(key, self.claims.get(key)),
-                Changed::Volume(name) => {
+                ChangedObject::Claim(key) => known.set_claim(key, self.claims.get(key)),
+                ChangedObject::Volume(name) => {
                     known.set_volume(name, self.volumes.get(&ObjectKey::new("", name.as_str())));
                 }
-                Changed::Class(name) => {
+                ChangedObject::Class(name) => {
                     known.set_class(name, self.classes.get(&ObjectKey::new("", name.as_str())))
                 }
-                Changed::Driver(key) => known.set_driver(&key.name, self.drivers.get(key).as_deref()),
-                Changed::CsiNode(key) => known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref()),
-                Changed::Attachment(key) => {
+                ChangedObject::Driver(key) => known.set_driver(&key.name, self.drivers.get(key).as_deref()),
+                ChangedObject::CsiNode(key) => known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref()),
+                ChangedObject::Attachment(key) => {
                     known.set_attachment(&key.name, self.attachments.get(key).as_deref())
                 }
-                Changed::Capacity(key) => known.set_capacity(key, self.capacities.get(key).as_deref()),
+                ChangedObject::Capacity(key) => known.set_capacity(key, self.capacities.get(key).as_deref()),
             }
         }
     }

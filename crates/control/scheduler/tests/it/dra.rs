@@ -74,7 +74,7 @@ impl Cluster {
         match self.next() {
             Some(Action::Bind { node, claims, .. }) => Ok((node, claims)),
             Some(Action::Report(report)) => {
-                self.scheduler.report_finished(&report, Reported::Unchanged, self.now);
+                self.scheduler.report_finished(&report, ReportOutcome::Unchanged, self.now);
                 Err(Box::new(report))
             }
             other => panic!("unexpected {other:?}"),

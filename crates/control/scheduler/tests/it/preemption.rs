@@ -170,7 +170,7 @@ fn anti_affinity_victims_are_preempted() {
 fn written(scheduler: &mut Scheduler, action: Option<Action>) -> (Vec<String>, String) {
     let Some(Action::Preempt { report, victims, node }) = action else { panic!("{action:?}") };
     assert_eq!(report.write.as_ref().and_then(|write| write.nominated.as_deref()), Some(&*node));
-    scheduler.report_finished(&report, Reported::Unchanged, Instant::now());
+    scheduler.report_finished(&report, ReportOutcome::Unchanged, Instant::now());
     (victims.into_iter().map(|victim| victim.key.name).collect(), node)
 }
 
@@ -198,7 +198,7 @@ async fn freed_capacity_is_reserved_for_the_preemptor() {
     while let Some(action) = scheduler.next(Instant::now(), |_| 0) {
         match action {
             Action::Bind { key, .. } => bound.push(key.name),
-            Action::Report(report) => scheduler.report_finished(&report, Reported::Unchanged, Instant::now()),
+            Action::Report(report) => scheduler.report_finished(&report, ReportOutcome::Unchanged, Instant::now()),
             Action::Preempt { victims, .. } => panic!("{victims:?}"),
         }
     }

@@ -111,7 +111,7 @@ async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
     scheduler.pod_changed(&key("new"), Some(pod("new", &app("web"))), now);
     scheduler.requeue_pods(now);
     let Some(Action::Report(report)) = scheduler.next(now, |_| 0) else { panic!("its sibling is there") };
-    scheduler.report_finished(&report, Reported::Unchanged, now);
+    scheduler.report_finished(&report, ReportOutcome::Unchanged, now);
     for (gone, unschedulable) in [("stranger", 1), ("web", 0)] {
         scheduler.pod_changed(&key(gone), None, now);
         scheduler.requeue_pods(now);

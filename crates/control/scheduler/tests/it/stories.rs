@@ -46,7 +46,7 @@ impl World {
                     let condition = condition(&report);
                     self.0.report_finished(
                         &report,
-                        Reported::Written { condition, version: Some("2".to_owned()) },
+                        ReportOutcome::Written { condition, version: Some("2".to_owned()) },
                         Instant::now(),
                     );
                 }
@@ -107,7 +107,7 @@ async fn a_failed_binding_frees_the_node_and_backs_off() {
     assert_eq!(report.reason, "SchedulerError");
     world.0.report_finished(
         &report,
-        Reported::Written { condition: condition(&report), version: Some("2".to_owned()) },
+        ReportOutcome::Written { condition: condition(&report), version: Some("2".to_owned()) },
         Instant::now(),
     );
     world.pod("b", &three);
@@ -207,7 +207,7 @@ async fn a_failed_condition_write_is_retried() {
     let mut world = World::default();
     world.pod("a", &json!({}));
     let Some(Action::Report(report)) = world.next() else { panic!("no report") };
-    world.0.report_finished(&report, Reported::Failed, Instant::now());
+    world.0.report_finished(&report, ReportOutcome::Failed, Instant::now());
     advance(Duration::from_secs(1)).await;
     assert!(world.refuse().write.is_some());
 }

@@ -64,7 +64,7 @@ impl World {
                     report
                 }
             };
-            self.0.report_finished(&report, Reported::Unchanged, now);
+            self.0.report_finished(&report, ReportOutcome::Unchanged, now);
         }
         attempts
     }

@@ -61,7 +61,7 @@ pub(crate) fn evaluate(
     devices: &BTreeSet<String>,
 ) -> AdmissionVerdict {
     let reject =
-        |reason: &str, message: &str| Verdict::Reject { reason: reason.into(), message: message.into() };
+        |reason: &str, message: &str| AdmissionVerdict::Reject { reason: reason.into(), message: message.into() };
     let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if os_label.is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
@@ -83,9 +83,9 @@ pub(crate) fn evaluate(
         return reject(predicate, &format!("Predicate {predicate} failed: {explanation}"));
     }
     if shortages.is_empty() {
-        return Verdict::Admit;
+        return AdmissionVerdict::Admit;
     }
-    preempt::select_victims(pod, others, &shortages).map(Verdict::Preempt).unwrap_or_else(|error| {
+    preempt::select_victims(pod, others, &shortages).map(AdmissionVerdict::Preempt).unwrap_or_else(|error| {
         let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
         reject("UnexpectedAdmissionError", &message)
     })

@@ -24,9 +24,9 @@ fn verdict(pod: &Pod, others: &[Pod], taint: &str) -> String {
     let admitted = |pod: &Pod| AdmittedPod { pod: Arc::new(pod.clone()), requests: spec_requests(spec(pod)) };
     let others: Vec<_> = others.iter().map(admitted).collect();
     match evaluate(pod, &node, &others, &["x.io/device".to_owned()].into()) {
-        Verdict::Admit => "admit".to_owned(),
-        Verdict::Preempt(victims) => victims.iter().map(|victim| name(victim)).collect::<Vec<_>>().join(" "),
-        Verdict::Reject { reason, message } => format!("{reason}: {message}"),
+        AdmissionVerdict::Admit => "admit".to_owned(),
+        AdmissionVerdict::Preempt(victims) => victims.iter().map(|victim| name(victim)).collect::<Vec<_>>().join(" "),
+        AdmissionVerdict::Reject { reason, message } => format!("{reason}: {message}"),
     }
 }
 

@@ -80,17 +80,17 @@ fn plan_expansion(
     let reported = reported_capacity(claim)?;
     let allocated = allocated_storage(claim);
     match resize_status(claim) {
-        Some(PENDING | IN_PROGRESS) => return Some((Cause::Status, allocated.or(volume_capacity)?)),
+        Some(PENDING | IN_PROGRESS) => return Some((ExpansionCause::Status, allocated.or(volume_capacity)?)),
         // It is the resizer's turn, or the expansion is infeasible.
         Some(_) => return None,
         None => {}
     }
     if let Some(size) = volume_capacity.filter(|size| allocated.is_none() && *size > reported) {
-        return Some((Cause::LargerVolume, size));
+        return Some((ExpansionCause::LargerVolume, size));
     }
     let required = volumes::annotation(&claim.metadata, NOT_REQUIRED_ANNOTATION).is_none();
     (is_shared(claim) && required && expanded_bytes < reported.units())
-        .then_some((Cause::OtherNode, reported))
+        .then_some((ExpansionCause::OtherNode, reported))
 }
 
 /// The size to which the node must expand a volume that only it has.
@@ -212,13 +212,13 @@ impl CsiManager {
         };
         let driver = self.driver(&volume.record.driver_name)?;
         if !driver.capabilities.contains(&EXPAND_VOLUME) {
-            if cause == Cause::Status {
+            if cause == ExpansionCause::Status {
                 bail!("NodeExpand is not supported by the CSI driver {}", driver.name);
             }
             return Ok(false);
         }
         if source.read_only {
-            if cause != Cause::OtherNode {
+            if cause != ExpansionCause::OtherNode {
                 bail!("requested read-only file system");
             }
             return Ok(false);
@@ -243,7 +243,7 @@ impl CsiManager {
             self.call_locked::<_, NodeExpandVolumeResponse>(&lock, &driver, method, request).await
         {
             let status = failure_patch(&claim, &error, &self.context.clock.now_rfc3339());
-            if let Some(status) = status.filter(|_| cause == Cause::Status) {
+            if let Some(status) = status.filter(|_| cause == ExpansionCause::Status) {
                 self.patch_claim_status(&claim, &status)
                     .await
                     .map_err(|patch_error| anyhow!("{error}; {patch_error}"))?;
@@ -252,7 +252,7 @@ impl CsiManager {
         }
         volume.record.capacity_bytes = Some(size.units());
         volume.write(&self.paths)?;
-        if cause == Cause::OtherNode {
+        if cause == ExpansionCause::OtherNode {
             return Ok(true);
         }
         Ok(self.patch_claim_status(&claim, &completion_patch(&claim, size)).await?.is_some())
@@ -299,14 +299,14 @@ mod tests {
         // The access mode, the PVC's status, the PV's capacity, the size on this node, and the result.
         let cases = [
             ("ReadWriteOnce", json!({}), "2", 2, None),
-            ("ReadWriteOnce", json!({}), "4", 2, Some((Cause::LargerVolume, 4))),
+            ("ReadWriteOnce", json!({}), "4", 2, Some((ExpansionCause::LargerVolume, 4))),
             ("ReadWriteOnce", allocated.clone(), "4", 2, None),
             ("ReadWriteOnce", with_status("ControllerResizeInProgress"), "4", 2, None),
-            ("ReadWriteOnce", with_status(PENDING), "4", 2, Some((Cause::Status, 3))),
-            ("ReadWriteOnce", with_status(IN_PROGRESS), "4", 2, Some((Cause::Status, 3))),
+            ("ReadWriteOnce", with_status(PENDING), "4", 2, Some((ExpansionCause::Status, 3))),
+            ("ReadWriteOnce", with_status(IN_PROGRESS), "4", 2, Some((ExpansionCause::Status, 3))),
             ("ReadWriteOnce", with_status(INFEASIBLE), "4", 2, None),
             ("ReadWriteOnce", allocated.clone(), "2", 1, None),
-            ("ReadWriteMany", allocated.clone(), "2", 1, Some((Cause::OtherNode, 2))),
+            ("ReadWriteMany", allocated.clone(), "2", 1, Some((ExpansionCause::OtherNode, 2))),
             ("ReadWriteMany", allocated, "2", 2, None),
         ];
         for (mode, status, capacity, expanded_bytes, expected) in cases {

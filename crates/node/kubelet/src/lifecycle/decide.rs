@@ -51,7 +51,7 @@ pub fn has_finished(inputs: &Inputs<'_>) -> bool {
 /// As upstream, containers start in the order of the spec, each after the postStart hook of the one before, and after those
 /// that are replaced have stopped. Service meshes rely on that. A start that fails lets the next one go ahead.
 fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
-    let is_busy = inputs.worker_state.in_flight.keys().any(|op| matches!(op, Op::Start(_) | Op::Kill(_)))
+    let is_busy = inputs.worker_state.in_flight.keys().any(|op| matches!(op, Operation::Start(_) | Operation::Kill(_)))
         || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
     let mut may_start = !is_busy;
     decision.actions.retain(|action| match action {
@@ -64,7 +64,7 @@ fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
 /// being removed is then deleted from the API, and last from the runtime.
 fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Decision) {
     for op in inputs.worker_state.in_flight.keys() {
-        if matches!(op, Op::Admit | Op::Start(_) | Op::Volumes) {
+        if matches!(op, Operation::Admit | Operation::Start(_) | Operation::Volumes) {
             decision.actions.push(Action::Cancel(op.clone()));
         }
     }
@@ -72,7 +72,7 @@ fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Dec
         inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
     kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
     let is_blocking =
-        |op: &Operation| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
+        |op: &Operation| matches!(op, Operation::Admit | Operation::Start(_) | Operation::Kill(_) | Operation::Volumes | Operation::Sandbox);
     if !running_container_names(inputs.runtime).is_empty()
         || inputs.worker_state.in_flight.keys().any(is_blocking)
     {
@@ -211,7 +211,7 @@ fn kill_container(
     reason: KillReason,
     decision: &mut Decision,
 ) {
-    let op = Op::Kill(container.name.clone());
+    let op = Operation::Kill(container.name.clone());
     let kill_deadline = kill_deadline.max(inputs.now + MIN_GRACE);
     if let Some(earlier) = inputs.worker_state.in_flight.get(&op)
         && earlier.is_none_or(|earlier| earlier <= kill_deadline)
@@ -270,14 +270,14 @@ fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
 
 /// Without a usable sandbox nothing can run: stop what is left, then create a new one.
 fn recreate_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
-    if inputs.worker_state.in_flight.contains_key(&Op::Sandbox) {
+    if inputs.worker_state.in_flight.contains_key(&Operation::Sandbox) {
         return;
     }
     if !running_container_names(inputs.runtime).is_empty() {
         let kill_deadline = inputs.now + grace_period(inputs.pod);
         return kill_all(inputs, kill_deadline, StopCause::SandboxDied, decision);
     }
-    let is_blocking = |op: &Operation| matches!(op, Op::Start(_) | Op::Kill(_));
+    let is_blocking = |op: &Operation| matches!(op, Operation::Start(_) | Operation::Kill(_));
     if inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
@@ -306,7 +306,7 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
             restarts(inputs.pod, container, newest.exit_code) || inputs.worker_state.is_replaced(newest)
         }
         // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
-        None => RestartPolicy::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
+        None => RestartPolicy::of_pod(inputs.pod) != RestartPolicy::Never || inputs.runtime.containers.is_empty(),
         Some(_) => true,
     }
 }
@@ -390,7 +390,7 @@ fn sync_container(
     decision: &mut Decision,
 ) {
     let name = &container.name;
-    let busy = [Op::Start(name.clone()), Op::Kill(name.clone())];
+    let busy = [Operation::Start(name.clone()), Operation::Kill(name.clone())];
     if busy.iter().any(|op| inputs.worker_state.in_flight.contains_key(op)) {
         return;
     }
@@ -513,7 +513,7 @@ fn kill_if_outdated_or_unhealthy(
             decision,
         );
     }
-    if required_resize(inputs.worker_state, container, instance) == Some(Change::Restart) {
+    if required_resize(inputs.worker_state, container, instance) == Some(ResizeMethod::Restart) {
         let message = format!("Container {name} resize requires restart");
         return kill_container(
             inputs,
@@ -527,9 +527,9 @@ fn kill_if_outdated_or_unhealthy(
         return;
     };
     let (probe_type, probe) = match failed {
-        Probe::Liveness => ("liveness", &container.liveness_probe),
-        Probe::Startup => ("startup", &container.startup_probe),
-        Probe::Readiness => return,
+        ProbeKind::Liveness => ("liveness", &container.liveness_probe),
+        ProbeKind::Startup => ("startup", &container.startup_probe),
+        ProbeKind::Readiness => return,
     };
     let probe_grace = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
     let kill_deadline =

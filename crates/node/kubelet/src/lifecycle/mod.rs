@@ -254,7 +254,7 @@ impl WorkerState {
 
     /// Whether the container's start, which includes its postStart hook, is still in progress.
     pub fn is_starting(&self, name: &str) -> bool {
-        self.in_flight.keys().any(|op| matches!(op, Op::Start(starting) if starting == name))
+        self.in_flight.keys().any(|op| matches!(op, Operation::Start(starting) if starting == name))
     }
 
     /// The probe results of this container instance.
@@ -280,7 +280,7 @@ impl Inputs<'_> {
     /// Whether a container runs, or the runtime may be starting one.
     pub fn may_have_running_containers(&self) -> bool {
         self.runtime.has_running_containers()
-            || self.worker_state.in_flight.keys().any(|op| matches!(op, Op::Start(_)))
+            || self.worker_state.in_flight.keys().any(|op| matches!(op, Operation::Start(_)))
     }
 }
 
@@ -357,15 +357,15 @@ impl Action {
     /// The operation that it runs as; `None` if it completes immediately.
     pub fn op(&self) -> Option<Operation> {
         Some(match self {
-            Self::Admit => Op::Admit,
-            Self::PrepareVolumes => Op::Volumes,
-            Self::CreateSandbox { .. } | Self::StopSandboxes { .. } => Op::Sandbox,
-            Self::Start { name, .. } => Op::Start(name.clone()),
-            Self::Kill { name, .. } | Self::PreStop { name, .. } => Op::Kill(name.clone()),
-            Self::Resize { .. } => Op::Resize,
-            Self::RemoveDead { .. } => Op::RemoveDead,
-            Self::Teardown => Op::Teardown,
-            Self::Delete => Op::Delete,
+            Self::Admit => Operation::Admit,
+            Self::PrepareVolumes => Operation::Volumes,
+            Self::CreateSandbox { .. } | Self::StopSandboxes { .. } => Operation::Sandbox,
+            Self::Start { name, .. } => Operation::Start(name.clone()),
+            Self::Kill { name, .. } | Self::PreStop { name, .. } => Operation::Kill(name.clone()),
+            Self::Resize { .. } => Operation::Resize,
+            Self::RemoveDead { .. } => Operation::RemoveDead,
+            Self::Teardown => Operation::Teardown,
+            Self::Delete => Operation::Delete,
             Self::Cancel(_) | Self::Finish => return None,
         })
     }

@@ -121,8 +121,8 @@ pub(super) fn required_resize(
     };
     match changed.as_slice() {
         [] => None,
-        changed if changed.iter().any(requires_restart) => Some(Change::Restart),
-        _ => Some(Change::InPlace),
+        changed if changed.iter().any(requires_restart) => Some(ResizeMethod::Restart),
+        _ => Some(ResizeMethod::InPlace),
     }
 }
 
@@ -139,7 +139,7 @@ fn required_resizes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Runtim
 
 /// Whether any container does not have its granted resources yet.
 pub fn is_resize_in_progress(inputs: &Inputs<'_>) -> bool {
-    inputs.worker_state.in_flight.contains_key(&Op::Resize)
+    inputs.worker_state.in_flight.contains_key(&Operation::Resize)
         || inputs.worker_state.limits.is_some_and(|limits| limits != pod_limits(inputs.pod))
         || required_resizes(inputs).next().is_some()
 }
@@ -149,8 +149,8 @@ pub(super) fn propose_resize(inputs: &Inputs<'_>, decision: &mut Decision) {
     let mut ids = Vec::new();
     for (instance, change) in required_resizes(inputs) {
         match change {
-            Change::InPlace => ids.push(instance.id.clone()),
-            Change::Restart => return,
+            ResizeMethod::InPlace => ids.push(instance.id.clone()),
+            ResizeMethod::Restart => return,
         }
     }
     let Some(before) = inputs.worker_state.limits else { return };

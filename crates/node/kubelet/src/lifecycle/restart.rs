@@ -38,16 +38,16 @@ pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool
     match RestartPolicy::parse(container.restart_policy.as_deref())
         .unwrap_or_else(|| RestartPolicy::of_pod(pod))
     {
-        Restart::Always => true,
-        Restart::OnFailure => exit_code != 0,
-        Restart::Never => false,
+        RestartPolicy::Always => true,
+        RestartPolicy::OnFailure => exit_code != 0,
+        RestartPolicy::Never => false,
     }
 }
 
 /// Whether a container that failed its probes is restarted.
 pub(super) fn restarts_after_kill(pod: &Pod, container: &Container) -> bool {
     let own = RestartPolicy::parse(container.restart_policy.as_deref());
-    own.unwrap_or_else(|| RestartPolicy::of_pod(pod)) != Restart::Never
+    own.unwrap_or_else(|| RestartPolicy::of_pod(pod)) != RestartPolicy::Never
 }
 
 /// Whether an init container that exited with `exit_code` is restarted. Only a sidecar is after it succeeded.

@@ -178,10 +178,10 @@ fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
     };
     let ephemeral = ephemeral_containers(inputs.pod).iter();
     let ephemeral =
-        ephemeral.map(|ephemeral| container_status(inputs, &as_container(ephemeral), Kind::Ephemeral));
+        ephemeral.map(|ephemeral| container_status(inputs, &as_container(ephemeral), ContainerKind::Ephemeral));
     Statuses {
-        init: statuses_of(init_containers(inputs.pod), Kind::Init),
-        regular: statuses_of(&spec(inputs.pod).containers, Kind::Regular),
+        init: statuses_of(init_containers(inputs.pod), ContainerKind::Init),
+        regular: statuses_of(&spec(inputs.pod).containers, ContainerKind::Regular),
         ephemeral: ephemeral.collect(),
     }
 }
@@ -208,15 +208,15 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
     }
     let running = newest.state == State::Running && !inputs.worker_state.is_starting(&container.name);
     let results = inputs.worker_state.probe_results(newest);
-    let is_long_running = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
+    let is_long_running = kind == ContainerKind::Regular || (kind == ContainerKind::Init && is_sidecar(container));
     let started =
         running && (container.startup_probe.is_none() || results.is_some_and(|results| results.started));
     let ready = if is_long_running {
         started && (container.readiness_probe.is_none() || results.is_some_and(|results| results.ready))
     } else {
-        kind == Kind::Init && newest.state == State::Exited && newest.exit_code == 0
+        kind == ContainerKind::Init && newest.state == State::Exited && newest.exit_code == 0
     };
-    let is_resizable = kind != Kind::Ephemeral;
+    let is_resizable = kind != ContainerKind::Ephemeral;
     let granted = container.resources.as_ref().filter(|_| is_resizable);
     ContainerStatus {
         name: container.name.clone(),
@@ -225,7 +225,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
         container_id: Some(api_container_id(inputs, &newest.id)),
         restart_count: i32::try_from(newest.restart_count).unwrap_or(i32::MAX),
         ready,
-        started: (kind != Kind::Ephemeral).then_some(started),
+        started: (kind != ContainerKind::Ephemeral).then_some(started),
         state: Some(state),
         last_state: Some(last_state),
         // Reporting resources tells the API server that this node supports in-place resize.
@@ -283,7 +283,7 @@ fn missing_container_status(
     let has_begun = old.is_some_and(|old| old.container_id.is_some());
     let is_finished = is_terminal(inputs.pod)
         || is_torn_down(inputs)
-        || (kind == Kind::Ephemeral && has_begun)
+        || (kind == ContainerKind::Ephemeral && has_begun)
         || lost.as_ref().is_some_and(|lost| !kind.restarts(inputs.pod, container, lost.exit_code));
     if let Some(old) =
         old.filter(|old| is_finished && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
@@ -307,7 +307,7 @@ fn missing_container_status(
         last_state: Some(ContainerState { terminated: lost, ..ContainerState::default() }),
         restart_count: old.map_or(0, |old| old.restart_count),
         ready: false,
-        started: (kind != Kind::Ephemeral).then_some(false),
+        started: (kind != ContainerKind::Ephemeral).then_some(false),
         state: Some(state),
         volume_mounts: volume_mounts(container, &[]),
         ..ContainerStatus::default()
@@ -349,7 +349,7 @@ fn restart_waiting_state(
     {
         return None;
     }
-    let is_replaced = kind != Kind::Ephemeral && inputs.worker_state.is_replaced(newest);
+    let is_replaced = kind != ContainerKind::Ephemeral && inputs.worker_state.is_replaced(newest);
     let restarts_by_policy = kind.restarts(inputs.pod, container, newest.exit_code);
     if !restarts_by_policy && !is_replaced {
         return None;

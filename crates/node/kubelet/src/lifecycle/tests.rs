@@ -74,13 +74,13 @@ fn runtime(text: &str) -> RuntimePod {
 
 fn op(detail: &[&str]) -> Operation {
     match detail {
-        ["admit", ..] => Op::Admit,
-        ["volumes", ..] => Op::Volumes,
-        ["sandbox", ..] => Op::Sandbox,
-        ["start", name, ..] => Op::Start((*name).to_owned()),
-        ["kill", name, ..] => Op::Kill((*name).to_owned()),
-        ["delete", ..] => Op::Delete,
-        ["resize", ..] => Op::Resize,
+        ["admit", ..] => Operation::Admit,
+        ["volumes", ..] => Operation::Volumes,
+        ["sandbox", ..] => Operation::Sandbox,
+        ["start", name, ..] => Operation::Start((*name).to_owned()),
+        ["kill", name, ..] => Operation::Kill((*name).to_owned()),
+        ["delete", ..] => Operation::Delete,
+        ["resize", ..] => Operation::Resize,
         _ => panic!("no op: {detail:?}"),
     }
 }
@@ -133,7 +133,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
             "probed" => {
                 let id = seen.newest_instance(rest[0]).expect("it is there").id.clone();
                 let has = |what: &str| rest.contains(&what);
-                let failed = has("failed").then_some(Probe::Liveness);
+                let failed = has("failed").then_some(ProbeKind::Liveness);
                 let results = ProbeResults { id, started: has("started"), ready: has("ready"), failed };
                 worker_state.containers.entry(rest[0].to_owned()).or_default().probe_results = Some(results);
             }

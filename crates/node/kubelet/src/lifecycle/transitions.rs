@@ -17,7 +17,7 @@ pub(crate) fn keep_terminated_states(reported: &Pod, status: &mut PodStatus) {
         named_restarts(&spec(reported).containers, name, exit_code)
     });
     keep_in_list(&old.init_container_statuses, &mut status.init_container_statuses, &|name, exit_code| {
-        RestartPolicy::of_pod(reported) == Restart::Always
+        RestartPolicy::of_pod(reported) == RestartPolicy::Always
             || named_restarts(init_containers(reported), name, exit_code)
     });
 }

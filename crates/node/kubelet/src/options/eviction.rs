@@ -20,16 +20,16 @@ type Pair = (String, String);
 #[derive(Args, Clone, Debug, Default)]
 pub struct EvictionFlags {
     /// Thresholds that evict pods at once, such as memory.available<100Mi,nodefs.available<10%
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = below)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_threshold)]
     pub eviction_hard: Option<Vec<Pair>>,
     /// Thresholds that evict pods after a grace period
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = below)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_threshold)]
     pub eviction_soft: Option<Vec<Pair>>,
     /// Grace periods of the soft thresholds, such as memory.available=1m30s
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_assignment)]
     pub eviction_soft_grace_period: Option<Vec<Pair>>,
     /// Amounts to reclaim beyond a threshold once it is met, such as nodefs.available=500Mi
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_assignment)]
     pub eviction_minimum_reclaim: Option<Vec<Pair>>,
     /// How long a pressure condition stays after its threshold is no longer met
     #[arg(long, value_parser = parse_setting)]
@@ -50,10 +50,10 @@ pub struct EvictionFlags {
     #[arg(long)]
     pub pod_infra_container_image: Option<String>,
     /// Resources reserved for the kubelet and the runtime, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi,pid=1000
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_assignment)]
     pub kube_reserved: Option<Vec<Pair>>,
     /// Resources reserved for the rest of the system
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_assignment)]
     pub system_reserved: Option<Vec<Pair>>,
 }
 

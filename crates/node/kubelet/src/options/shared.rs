@@ -30,10 +30,10 @@ pub(super) struct SharedFlags {
     #[arg(long)]
     config_dir: Option<PathBuf>,
     /// Taints to register the node with, such as key=value:NoSchedule
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = taint)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_taint)]
     pub register_with_taints: Option<Vec<Taint>>,
     /// Labels to register the node with, such as key=value
-    #[arg(long, value_delimiter = ',', value_parser = label)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_label)]
     node_labels: Vec<(String, String)>,
     /// Maximum number of pods on the node
     #[arg(long)]
@@ -42,7 +42,7 @@ pub(super) struct SharedFlags {
     #[arg(long)]
     pod_manifest_path: Option<PathBuf>,
     /// Size at which a container's log is rotated, such as 10Mi
-    #[arg(long, value_parser = size)]
+    #[arg(long, value_parser = parse_size)]
     container_log_max_size: Option<u64>,
     /// Maximum number of log files of a container; at least 2
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
@@ -51,7 +51,7 @@ pub(super) struct SharedFlags {
     #[arg(long, value_delimiter = ',', num_args = 0..=1)]
     allowed_unsafe_sysctls: Option<Vec<String>>,
     /// Options of the static CPU manager policy, such as full-pcpus-only=true
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = parse_assignment)]
     cpu_manager_policy_options: Option<Vec<(String, String)>>,
     #[command(flatten)]
     eviction: EvictionFlags,

@@ -210,7 +210,7 @@ self.start_plain_operation(op.clone(), deletion);
         let deps = self.deps.clone();
         let pod = self.granted_pod.clone();
         self.worker_state.containers.entry(name.clone()).or_default().pre_stopped_id = Some(id.clone());
-        let op = Op::Kill(name.clone());
+        let op = Operation::Kill(name.clone());
         let kill = KillRequest {
             message: format!("Stopping container {name}"),
             name,
@@ -227,7 +227,7 @@ self.start_plain_operation(op.clone(), deletion);
 
     fn start_stopping_sandboxes(&mut self, ids: Vec<String>) {
         let deps = self.deps.clone();
-        self.operations.start(Op::Sandbox, async move {
+        self.operations.start(Operation::Sandbox, async move {
             let result = deps.runtime_manager.stop_sandboxes(&ids).await;
             Outcome::SandboxesStopped { ids, result }
         });
@@ -255,7 +255,7 @@ self.start_plain_operation(op.clone(), deletion);
     fn create_sandbox(&mut self, attempt: u32) {
         let deps = self.deps.clone();
         let pod = self.granted_pod.clone();
-        self.operations.start(Op::Sandbox, async move {
+        self.operations.start(Operation::Sandbox, async move {
             if let Err(error) = deps.dra.prepare(&pod).await {
                 return Outcome::ClaimsFailed(error);
             }
@@ -276,9 +276,9 @@ self.start_plain_operation(op.clone(), deletion);
         let limits = *self.worker_state.limits.get_or_insert_with(|| pod_limits(&pod));
         // A refresh, which every resize causes, would race with it and could restore the old limits.
         let sets_up_cgroup =
-            !self.worker_state.volumes_ready && !self.worker_state.in_flight.contains_key(&Op::Resize);
+            !self.worker_state.volumes_ready && !self.worker_state.in_flight.contains_key(&Operation::Resize);
         let limits = sets_up_cgroup.then_some(limits);
-        self.operations.start(Op::Volumes, async move {
+        self.operations.start(Operation::Volumes, async move {
             Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await)
         });
     }
@@ -291,7 +291,7 @@ self.start_plain_operation(op.clone(), deletion);
     ) -> Option<Timestamp> {
         let due = self.refresh_volumes_at?;
         // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
-        let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.worker_state.in_flight.contains_key(op));
+        let busy = [Operation::Volumes, Operation::Teardown].iter().any(|op| self.worker_state.in_flight.contains_key(op));
         if !self.worker_state.volumes_ready || self.worker_state.torn_down || busy {
             return None;
         }
@@ -301,7 +301,7 @@ self.start_plain_operation(op.clone(), deletion);
 
         let ips = self.deps.node.pod_ips(&self.pod, runtime);
         self.start_volume_setup(ips);
-        self.worker_state.in_flight.insert(Op::Volumes, None);
+        self.worker_state.in_flight.insert(Operation::Volumes, None);
         None
     }
 
@@ -311,7 +311,7 @@ self.start_plain_operation(op.clone(), deletion);
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.worker_state.in_flight.remove(&op);
         // Setting up and refreshing volumes changes nothing in the runtime.
-        self.is_runtime_stale |= op != Op::Volumes;
+        self.is_runtime_stale |= op != Operation::Volumes;
         let now = self.now();
         match outcome {
             Outcome::DevicesAllocated(result) => self.handle_device_allocation(result),
@@ -331,7 +331,7 @@ self.start_plain_operation(op.clone(), deletion);
                 }
             }
             Outcome::Started { restart_backoff, result } => {
-                if let Op::Start(name) = &op {
+                if let Operation::Start(name) = &op {
                     self.worker_state.containers.entry(name.clone()).or_default().restart_backoff =
                         restart_backoff;
                     self.handle_start_result(name, result, now);
@@ -368,14 +368,14 @@ self.start_plain_operation(op.clone(), deletion);
         self.operations.failures.remove(op);
         self.worker_state.retry_at.remove(op);
         match op {
-            Op::Teardown => {
+            Operation::Teardown => {
                 self.worker_state.torn_down = true;
                 self.deps.allocations.release(uid(&self.pod));
                 self.deps.devices.release(uid(&self.pod));
                 self.deps.cpus.release(uid(&self.pod));
                 self.torn_down.send_replace(true);
             }
-            Op::Delete => self.worker_state.deleted = true,
+            Operation::Delete => self.worker_state.deleted = true,
             _ => {}
         }
     }
@@ -384,11 +384,11 @@ self.start_plain_operation(op.clone(), deletion);
         let deps = &self.deps;
         let pod = &self.pod;
         match &op {
-            Op::Sandbox => {
+            Operation::Sandbox => {
                 let note = format!("Failed to create pod sandbox: {error}");
                 deps.events.pod_event(pod, EventType::Warning, "FailedCreatePodSandBox", note);
             }
-            Op::Kill(name) => {
+            Operation::Kill(name) => {
                 let note = format!("error killing pod: failed to \"KillContainer\" for {name:?}: {error}");
                 deps.events.pod_event(pod, EventType::Warning, "FailedKillPod", note);
             }

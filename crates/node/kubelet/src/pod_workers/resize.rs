@@ -82,7 +82,7 @@ impl PodWorker {
                 // Downward API volumes show requests and limits.
                 self.refresh_volumes_at = Some(self.now());
                 // Retry a failed resize at once.
-                self.worker_state.retry_at.remove(&crate::lifecycle::Op::Resize);
+                self.worker_state.retry_at.remove(&crate::lifecycle::Operation::Resize);
                 let note = resize_event_message(&self.pod, "started", "");
                 return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
             }

@@ -211,7 +211,7 @@ impl SyncLoop {
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
                     let node = self.admission.cached_node().filter(|_| has_synced);
-                    let verdict = node.map_or(Verdict::Admit, |node| self.evaluate_admission(&pod, &node));
+                    let verdict = node.map_or(AdmissionVerdict::Admit, |node| self.evaluate_admission(&pod, &node));
                     self.conclude_admission(pod, verdict);
                     if let Some(pod) = api_pod {
                         self.dispatch_update(PodUpdate { pod, gone: false });
@@ -284,12 +284,12 @@ impl SyncLoop {
             let has_sandbox = recheck.as_ref().and_then(|recheck| recheck.has_sandbox.get(uid(&pod)));
             let verdict = if let Some((recheck, has_sandbox)) = recheck.as_ref().zip(has_sandbox) {
                 // A sandbox shows that an earlier kubelet has admitted the pod.
-                if *has_sandbox { Verdict::Admit } else { self.evaluate_admission(&pod, &recheck.node) }
+                if *has_sandbox { AdmissionVerdict::Admit } else { self.evaluate_admission(&pod, &recheck.node) }
             } else if cached_node
                 .as_ref()
-                .is_some_and(|node| self.evaluate_admission(&pod, node) == Verdict::Admit)
+                .is_some_and(|node| self.evaluate_admission(&pod, node) == AdmissionVerdict::Admit)
             {
-                Verdict::Admit
+                AdmissionVerdict::Admit
             } else {
                 // Younger pods wait too: they must not take what this one may turn out to be entitled to.
                 break;
@@ -338,14 +338,14 @@ impl SyncLoop {
     fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: AdmissionVerdict) {
         let update = PodUpdate { pod, gone: false };
         match verdict {
-            Verdict::Admit => self.start_worker(update, None),
-            Verdict::Preempt(victims) => {
+            AdmissionVerdict::Admit => self.start_worker(update, None),
+            AdmissionVerdict::Preempt(victims) => {
                 for victim in &victims {
                     self.preempt(victim);
                 }
                 self.start_worker_after(victims, update, None);
             }
-            Verdict::Reject { reason, message } => {
+            AdmissionVerdict::Reject { reason, message } => {
                 self.start_worker(update, Some(Eviction::rejection(&reason, &message)))
             }
         }

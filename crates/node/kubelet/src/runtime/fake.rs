@@ -121,7 +121,7 @@ impl FakeRuntime {
     /// While away, calls fail and the event stream ends.
     pub fn set_away(&self, away: bool) {
         self.lock().away = away;
-        if away && self.changes.send(Changed::Exited(String::new())).is_err() {
+        if away && self.changes.send(RuntimeEvent::Exited(String::new())).is_err() {
             tracing::debug!("nobody follows");
         }
     }
@@ -203,7 +203,7 @@ fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<RuntimeE
     status.set_state(ContainerState::ContainerExited);
     status.exit_code = code;
     status.finished_at = nanos(clock);
-    if changes.send(Changed::Exited(id.to_owned())).is_err() {
+    if changes.send(RuntimeEvent::Exited(id.to_owned())).is_err() {
         tracing::debug!("nobody follows");
     }
 }

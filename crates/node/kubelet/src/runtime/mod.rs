@@ -312,13 +312,13 @@ impl Runtime for cri::Client {
         match fail_if_rejected(async move { client.subscribe_containerd(request).await }.boxed()).await {
             // The exit of an exec process, such as a probe's, changes nothing.
             Ok(stream) => {
-                forward_events(tasks, stop, stream, sender, |event| event.ended().map(Changed::Exited))
+                forward_events(tasks, stop, stream, sender, |event| event.ended().map(RuntimeEvent::Exited))
             }
             Err(error) if error.is_unimplemented() => {
                 let client = self.clone();
                 let stream =
                     fail_if_rejected(async move { client.get_container_events().await }.boxed()).await?;
-                forward_events(tasks, stop, stream, sender, |_| Some(Changed::Other));
+                forward_events(tasks, stop, stream, sender, |_| Some(RuntimeEvent::Other));
             }
             Err(error) => return Err(error),
         }

@@ -107,13 +107,13 @@ impl Repair {
                 () = deletions.wait() => {}
             }
             match deletions.take(BATCH_EVENTS, BATCH_BYTES) {
-                Next::Events(events) => {
+                NextEvents::Events(events) => {
                     for event in events.iter().filter(|event| event.deleted) {
                         self.handle_deletion(event, &services).await?;
                     }
                 }
                 // Too many events to handle singly: compare everything again.
-                Next::Lost(_) | Next::Ended => return Ok(Revisions::default()),
+                NextEvents::Lost(_) | NextEvents::Ended => return Ok(Revisions::default()),
             }
         }
     }

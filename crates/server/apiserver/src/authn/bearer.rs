@@ -90,9 +90,9 @@ pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> 
     match result {
         Ok((user, origin)) => {
             let audiences = match origin {
-                Origin::ServiceAccount(claims) => intersection(wanted, &claims.aud),
-                Origin::Bootstrap | Origin::Known => intersection(wanted, server_audiences),
-                Origin::Verified(audiences) => audiences,
+                TokenOrigin::ServiceAccount(claims) => intersection(wanted, &claims.aud),
+                TokenOrigin::Bootstrap | TokenOrigin::Known => intersection(wanted, server_audiences),
+                TokenOrigin::Verified(audiences) => audiences,
             };
             status.insert("authenticated".to_owned(), true.into());
             status.insert("user".to_owned(), user_value(&user));
@@ -140,12 +140,12 @@ async fn verify_token(
         TokenFailure::rejected(aggregate(&all_reasons))
     };
     if let Some(user) = configured.known_user(token, now).filter(|_| is_for_server()) {
-        return Ok((user_info(&user), Origin::Known));
+        return Ok((user_info(&user), TokenOrigin::Known));
     }
     match authenticator.tokens.verify(token, wanted, now) {
         Ok(claims) => {
             return match service_account::authenticate(authenticator, token, &claims, now).await {
-                Ok(user) => Ok((user, Origin::ServiceAccount(claims))),
+                Ok(user) => Ok((user, TokenOrigin::ServiceAccount(claims))),
                 Err(TokenFailure::Rejected { reason }) => Err(rejected(&[reason])),
                 Err(internal) => Err(internal),
             };
@@ -159,10 +159,10 @@ async fn verify_token(
         && is_for_server()
         && let Some(user) = Box::pin(bootstrap_token::authenticate(authenticator, id, secret)).await?
     {
-        return Ok((user, Origin::Bootstrap));
+        return Ok((user, TokenOrigin::Bootstrap));
     }
     match configured.verify(token, server_audiences, wanted, now).await {
-        Ok(identity) => Ok((user_info(&identity.user), Origin::Verified(identity.audiences))),
+        Ok(identity) => Ok((user_info(&identity.user), TokenOrigin::Verified(identity.audiences))),
         Err(reasons) => Err(rejected(&reasons)),
     }
 }

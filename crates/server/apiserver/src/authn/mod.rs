@@ -138,7 +138,7 @@ impl Authenticator {
             };
         };
         let (mut user, origin) = bearer::authenticate(self, &token).await?;
-        if matches!(origin, Origin::Bootstrap)
+        if matches!(origin, TokenOrigin::Bootstrap)
             && request.uri.path().ends_with("/certificatesigningrequests")
             && request.extensions.get::<LocalConnection>().is_some()
         {

@@ -200,12 +200,12 @@ fn parse_version_match(
         }
     }
     let parsed = match text {
-        "" => Match::Default,
-        "Exact" => Match::Exact,
-        "NotOlderThan" => Match::NotOlderThan,
+        "" => ResourceVersionMatch::Default,
+        "Exact" => ResourceVersionMatch::Exact,
+        "NotOlderThan" => ResourceVersionMatch::NotOlderThan,
         other => {
             errors.not_supported(&field, other, &["Exact", "NotOlderThan", ""]);
-            Match::Default
+            ResourceVersionMatch::Default
         }
     };
     if errors.is_empty() {

@@ -124,10 +124,10 @@ async fn serve_tunnel(
 async fn wait_for_deletion(changes: &mut Subscription) {
     loop {
         match changes.take(16, usize::MAX) {
-            Next::Lost(_) | Next::Ended => return,
-            Next::Events(events) if events.iter().any(|event| event.deleted) => return,
-            Next::Events(events) if events.is_empty() => changes.wait().await,
-            Next::Events(_) => {}
+            NextEvents::Lost(_) | NextEvents::Ended => return,
+            NextEvents::Events(events) if events.iter().any(|event| event.deleted) => return,
+            NextEvents::Events(events) if events.is_empty() => changes.wait().await,
+            NextEvents::Events(_) => {}
         }
     }
 }

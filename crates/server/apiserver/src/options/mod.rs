@@ -85,7 +85,7 @@ pub struct KubeApiserverFlags {
     #[arg(long, default_value = "10.0.0.0/24", value_delimiter = ',')]
     pub service_cluster_ip_range: Vec<Range>,
     /// Port range of NodePort Services
-    #[arg(long, default_value = "30000-32767", value_parser = ports)]
+    #[arg(long, default_value = "30000-32767", value_parser = parse_port_range)]
     pub service_node_port_range: RangeInclusive<u16>,
     /// Private key file for signing service account tokens: RSA of at least 2048 bits, or ECDSA P-256 or P-384
     #[arg(long)]

@@ -33,7 +33,7 @@ pub struct ApiserverSettings {
     #[arg(long)]
     pub etcd_prefix: Option<String>,
     /// Timeout of requests other than watches and streams
-    #[arg(long, default_value = "1m0s", value_parser = up_to_a_day)]
+    #[arg(long, default_value = "1m0s", value_parser = parse_request_timeout)]
     pub request_timeout: Duration,
     /// A watch without timeoutSeconds lasts between this many seconds and twice as long
     #[arg(long, default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
@@ -87,7 +87,7 @@ pub struct ApiserverSettings {
     #[arg(long, value_delimiter = ',')]
     pub api_audiences: Vec<String>,
     /// Further admission plugins to run: AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit, ExtendedResourceToleration, PodNodeSelector
-    #[arg(long, value_delimiter = ',', value_parser = plugin)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_plugin_name)]
     pub enable_admission_plugins: Vec<String>,
     /// Admission plugins not to run
     #[arg(long, value_delimiter = ',')]
@@ -102,7 +102,7 @@ pub struct ApiserverSettings {
     #[arg(long, default_value_t = 300)]
     pub default_unreachable_toleration_seconds: i64,
     /// Allow privileged containers; always true, so use Pod Security admission to forbid them
-    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = privileged)]
+    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_allow_privileged)]
     pub allow_privileged: String,
     /// Node address types to use for connections to kubelets, in order of preference; names are not resolved
     #[arg(long, value_delimiter = ',', default_value = "Hostname,InternalDNS,InternalIP,ExternalDNS,ExternalIP",

@@ -135,11 +135,11 @@ async fn try_delete(
         registry.admission.validate(&admission, None, warnings).await?;
     }
     let (new, is_removed) = match plan_deletion(call, &old, options, registry.clock.now()) {
-        Step::Nothing => {
+        DeletionStep::Nothing => {
             return Ok(Some(Deletion { is_removed: false, object: stored.at_revision(stored.revision) }));
         }
-        Step::Mark(new) => (new, false),
-        Step::Remove(last) => (last, true),
+        DeletionStep::Mark(new) => (new, false),
+        DeletionStep::Remove(last) => (last, true),
     };
     let bytes = match &outline {
         _ if is_removed && new == *old => stored.bytes(),
@@ -189,7 +189,7 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
             // A grace period can only be shortened, and only explicitly.
             let is_shortened = options.grace.is_some() && grace < old_grace;
             if (old_grace > 0 && !is_shortened) || has_spec_finalizers(old) {
-                return Step::Nothing;
+                return DeletionStep::Nothing;
             }
             if is_shortened {
                 let shortened_by = SignedDuration::from_secs(old_grace - grace);
@@ -199,11 +199,11 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
             }
             let remaining_grace = if is_shortened { grace } else { old_grace };
             if remaining_grace == 0 && !has_finalizers {
-                Step::Remove(if is_shortened { new } else { old.clone() })
+                DeletionStep::Remove(if is_shortened { new } else { old.clone() })
             } else if new == *old {
-                Step::Nothing
+                DeletionStep::Nothing
             } else {
-                Step::Mark(new)
+                DeletionStep::Mark(new)
             }
         }
         // The first deletion of a CRD or a namespace sets neither a grace period nor a new generation.
@@ -215,13 +215,13 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
                 new["status"]["phase"] = "Terminating".into();
                 // For a namespace, `orphanDependents: false` means foreground deletion.
                 if options.cascades {
-                    set_propagation(&mut new, Some(Policy::Foreground), rules.propagation);
+                    set_propagation(&mut new, Some(PropagationPolicy::Foreground), rules.propagation);
                 }
             }
             meta::set_text(&mut new, "deletionTimestamp", &rfc3339(now));
-            Step::Mark(new)
+            DeletionStep::Mark(new)
         }
-        None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => Step::Remove(old.clone()),
+        None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => DeletionStep::Remove(old.clone()),
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark_terminating(&mut new, deadline, grace);
@@ -229,7 +229,7 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
                 meta::set_generation(&mut new, meta::generation(old) + 1);
             }
             // The last state of a pod records its deletion time, even with no grace period.
-            if grace == 0 && !has_finalizers { Step::Remove(new) } else { Step::Mark(new) }
+            if grace == 0 && !has_finalizers { DeletionStep::Remove(new) } else { DeletionStep::Mark(new) }
         }
     }
 }
@@ -257,15 +257,15 @@ fn set_propagation(object: &mut Value, requested: Option<PropagationPolicy>, def
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
     let has = |finalizers: &[String], name: &str| finalizers.iter().any(|finalizer| finalizer == name);
     let policy = requested.unwrap_or_else(|| match default {
-        _ if has(&finalizers, ORPHAN) => Policy::Orphan,
-        _ if has(&finalizers, FOREGROUND) => Policy::Foreground,
-        Propagation::Orphan => Policy::Orphan,
-        Propagation::Background | Propagation::Unsupported => Policy::Background,
+        _ if has(&finalizers, ORPHAN) => PropagationPolicy::Orphan,
+        _ if has(&finalizers, FOREGROUND) => PropagationPolicy::Foreground,
+        Propagation::Orphan => PropagationPolicy::Orphan,
+        Propagation::Background | Propagation::Unsupported => PropagationPolicy::Background,
     });
     let required = match policy {
-        Policy::Orphan => Some(ORPHAN),
-        Policy::Foreground => Some(FOREGROUND),
-        Policy::Background => None,
+        PropagationPolicy::Orphan => Some(ORPHAN),
+        PropagationPolicy::Foreground => Some(FOREGROUND),
+        PropagationPolicy::Background => None,
     };
     let earlier_warnings = finalizers.clone();
     finalizers.retain(|finalizer| {

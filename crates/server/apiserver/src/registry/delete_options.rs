@@ -122,10 +122,10 @@ fn parse_propagation_policy(
         errors.invalid(&path, text.clone(), "orphanDependents and deletionPropagation cannot be both set");
     }
     match text.as_deref() {
-        None => orphan.map(|orphan| if orphan { Policy::Orphan } else { Policy::Background }),
-        Some("Orphan") => Some(Policy::Orphan),
-        Some("Background") => Some(Policy::Background),
-        Some("Foreground") => Some(Policy::Foreground),
+        None => orphan.map(|orphan| if orphan { PropagationPolicy::Orphan } else { PropagationPolicy::Background }),
+        Some("Orphan") => Some(PropagationPolicy::Orphan),
+        Some("Background") => Some(PropagationPolicy::Background),
+        Some("Foreground") => Some(PropagationPolicy::Foreground),
         Some(other) => {
             errors.not_supported(&path, other, &["Foreground", "Background", "Orphan", "nil"]);
             None

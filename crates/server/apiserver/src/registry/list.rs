@@ -104,9 +104,9 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
     } else {
         match (options.resource_version, options.version_match) {
-            (Some(revision), Match::Exact) => list.read_store(revision, None).await?,
+            (Some(revision), ResourceVersionMatch::Exact) => list.read_store(revision, None).await?,
             // With a limit, an unset `resourceVersionMatch` means `Exact`, as upstream.
-            (Some(revision), Match::Default) if revision > 0 && options.limit.is_some() => {
+            (Some(revision), ResourceVersionMatch::Default) if revision > 0 && options.limit.is_some() => {
                 list.read_store(revision, None).await?
             }
             (Some(revision), _) => {

@@ -123,13 +123,13 @@ pub enum Updated {
 impl Updated {
     fn revision(&self) -> u64 {
         match self {
-            Changed::Stored(object) | Changed::Removed(object) => object.revision,
+            Updated::Stored(object) | Updated::Removed(object) => object.revision,
         }
     }
 
     pub fn into_object(self) -> CachedObject {
         match self {
-            Changed::Stored(object) | Changed::Removed(object) => object,
+            Updated::Stored(object) | Updated::Removed(object) => object,
         }
     }
 }
@@ -525,10 +525,10 @@ impl Update<'_> {
         let is_unchanged = !managed_fields.changed && is_same(&new, old) && is_in_storage_version;
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
-            return Ok(Attempt::Done(Changed::Stored(stored.at_revision(stored.revision))));
+            return Ok(Attempt::Done(Updated::Stored(stored.at_revision(stored.revision))));
         }
         if self.dry_run {
-            return Ok(Attempt::Done(Changed::Stored(CachedObject::new(&key, bytes, stored.revision))));
+            return Ok(Attempt::Done(Updated::Stored(CachedObject::new(&key, bytes, stored.revision))));
         }
         let is_removed = super::delete::is_ready_for_removal(&new);
         let (allocations, txn) = if is_removed {
@@ -550,7 +550,7 @@ impl Update<'_> {
             changes::record(registry, call, &store_key, revision, Some(stored), after);
         }
         let object = CachedObject::new(&key, bytes, revision);
-        Ok(Attempt::Done(if is_removed { Changed::Removed(object) } else { Changed::Stored(object) }))
+        Ok(Attempt::Done(if is_removed { Updated::Removed(object) } else { Updated::Stored(object) }))
     }
 }
 

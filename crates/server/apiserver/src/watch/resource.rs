@@ -516,19 +516,19 @@ impl Subscription {
             let max_count =
                 max_count.min(usize::try_from(self.missed.end - self.missed.start).unwrap_or(usize::MAX));
             let Some(events) = inner.history.read(self.missed.start, max_count, bytes) else {
-                return Next::Lost(TooOld { requested: self.changed, oldest: inner.oldest });
+                return NextEvents::Lost(TooOld { requested: self.changed, oldest: inner.oldest });
             };
             self.missed.start += events.len() as u64;
             self.changed = events.last().map_or(self.changed, |last| last.revision);
-            return Next::Events(events);
+            return NextEvents::Events(events);
         }
-        let Some(channel) = inner.channels.get_mut(&self.interest) else { return Next::Events(Vec::new()) };
+        let Some(channel) = inner.channels.get_mut(&self.interest) else { return NextEvents::Events(Vec::new()) };
         if inner.ended && self.next >= channel.ring.next_sequence() {
-            return Next::Ended;
+            return NextEvents::Ended;
         }
         let Some(events) = channel.ring.read(self.next, max_count, bytes) else {
             let oldest = channel.ring.events.front().map_or(inner.changed, |event| event.revision);
-            return Next::Lost(TooOld { requested: self.changed, oldest });
+            return NextEvents::Lost(TooOld { requested: self.changed, oldest });
         };
         self.next += events.len() as u64;
         if let Some(last) = events.last() {
@@ -537,7 +537,7 @@ impl Subscription {
                 channel.caught_up();
             }
         }
-        Next::Events(events)
+        NextEvents::Events(events)
     }
 
     /// Waits until `take` may find something.
@@ -584,7 +584,7 @@ mod tests {
 
     fn revisions(watcher: &mut Subscription) -> Vec<u64> {
         match watcher.take(usize::MAX, usize::MAX) {
-            Next::Events(events) => events.iter().map(|event| event.revision).collect(),
+            NextEvents::Events(events) => events.iter().map(|event| event.revision).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -669,7 +669,7 @@ mod tests {
         let put = |revision| cache.put(Arc::new(CachedObject::new("n/p", "{}".into(), revision)));
         let kept = || cache.lock().channels[&Interest::All].ring.events.len();
         let read = |watcher: &mut Subscription, most| match watcher.take(most, usize::MAX) {
-            Next::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),
+            NextEvents::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
         let mut quick = watcher();

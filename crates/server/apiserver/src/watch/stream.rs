@@ -282,17 +282,17 @@ impl Watcher {
         let mut batch = Batch { live: true, ..Batch::default() };
         while batch.objects.is_empty() && batch.error.is_none() {
             match self.subscription.take(BATCH, BATCH_BYTES) {
-                Next::Events(events) if events.is_empty() => break,
-                Next::Events(events) => {
+                NextEvents::Events(events) if events.is_empty() => break,
+                NextEvents::Events(events) => {
                     for event in &events {
                         self.push_event(&mut batch, event);
                     }
                 }
-                Next::Ended => {
+                NextEvents::Ended => {
                     self.ended = true;
                     break;
                 }
-                Next::Lost(too_old) => {
+                NextEvents::Lost(too_old) => {
                     self.ended = true;
                     batch.error = Some(too_old_event(too_old));
                     break;

@@ -93,6 +93,21 @@ impl PodStatusWriter {
         if same_as_written { None } else { status_patch(pod, desired) }
     }
 
+    /// The patch to write before the pod is deleted. It takes over the write in flight and waits for it: that one could otherwise
+    /// arrive last, or add a field that the patch does not know to remove.
+    pub fn final_patch(&mut self, pod: &Pod) -> impl Future<Output = Option<Value>> + use<> {
+        let from_known_status = self.pending_patch(pod);
+        let in_flight = self.in_flight.take();
+        let desired = self.desired.clone();
+        async move {
+            let Some(in_flight) = in_flight else { return from_known_status };
+            match in_flight.response.await {
+                WriteResult::Written(pod) => status_patch(&pod, &desired?),
+                WriteResult::Gone | WriteResult::Failed(_) => from_known_status,
+            }
+        }
+    }
+
     pub fn retry_at(&self) -> Option<Timestamp> {
         self.retry_at
     }
@@ -225,6 +240,27 @@ mod tests {
 
     fn status(value: Value) -> PodStatus {
         serde_json::from_value(value).expect("a status")
+    }
+
+    #[tokio::test]
+    async fn the_final_patch_removes_what_a_write_in_flight_adds() {
+        let ready = |condition: Value| status(json!({"conditions": [condition]}));
+        let metadata = serde_json::from_value(json!({"uid": "u"})).expect("metadata");
+        let known =
+            Pod { metadata, spec: None, status: Some(ready(json!({"type": "Ready", "status": "True"}))) };
+        let stopping = ready(json!({"type": "Ready", "status": "False", "message": "unready"}));
+        let written = Box::new(Pod { status: Some(stopping.clone()), ..known.clone() });
+        let response = Box::pin(std::future::ready(WriteResult::Written(written)));
+        let mut writer = PodStatusWriter {
+            desired: Some(ready(json!({"type": "Ready", "status": "False"}))),
+            in_flight: Some(WriteInFlight { status: stopping, response }),
+            ..PodStatusWriter::default()
+        };
+        let patch = writer.final_patch(&known).await.expect("a patch");
+        assert_eq!(
+            patch["status"]["conditions"],
+            json!([{"type": "Ready", "status": "False", "message": null}])
+        );
     }
 
     #[test]

@@ -160,7 +160,7 @@ impl PodWorker {
                 self.operations.start_guards.insert(op.clone(), start.guard.clone());
                 self.operations.start(op.clone(), async move {
                     let result = deps.runtime_manager.start_container(&pod, &start).await;
-Outcome::Started { restart_backoff, result }
+                    Outcome::Started { restart_backoff, result }
                 });
             }
             Action::Kill { name, id, grace, message, replace } => {
@@ -197,9 +197,9 @@ Outcome::Started { restart_backoff, result }
             }
             Action::Delete => {
                 // The final status is written before the pod is deleted.
-                let final_patch = self.status_writer.pending_patch(&pod);
-                let deletion = async move { deps.status.delete(&pod, final_patch).await };
-self.start_plain_operation(op.clone(), deletion);
+                let final_patch = self.status_writer.final_patch(&pod);
+                let deletion = async move { deps.status.delete(&pod, final_patch.await).await };
+                self.start_plain_operation(op.clone(), deletion);
             }
             Action::Cancel(_) | Action::Finish => {}
         }
@@ -291,7 +291,9 @@ self.start_plain_operation(op.clone(), deletion);
     ) -> Option<Timestamp> {
         let due = self.refresh_volumes_at?;
         // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
-        let busy = [Operation::Volumes, Operation::Teardown].iter().any(|op| self.worker_state.in_flight.contains_key(op));
+        let busy = [Operation::Volumes, Operation::Teardown]
+            .iter()
+            .any(|op| self.worker_state.in_flight.contains_key(op));
         if !self.worker_state.volumes_ready || self.worker_state.torn_down || busy {
             return None;
         }

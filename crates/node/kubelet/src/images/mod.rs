@@ -147,6 +147,22 @@ fn is_valid_reference(name: &str) -> bool {
         && path.split('/').all(is_valid_component)
 }
 
+/// As upstream, names the most common mistake, with the repository as Docker Hub would have it.
+fn invalid_reference_reason(name: &str) -> String {
+    let is_registry = |first: &str| {
+        first == "localhost" || first.contains(['.', ':']) || first.contains(char::is_uppercase)
+    };
+    let (registry, path) =
+        name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or(("docker.io", name));
+    let repository = path.split(':').next().unwrap_or(path);
+    if !repository.contains(char::is_uppercase) {
+        return "invalid reference format".to_owned();
+    }
+    let is_official = matches!(registry, "docker.io" | "index.docker.io") && !path.contains('/');
+    let namespace = if is_official { "library/" } else { "" };
+    format!("invalid reference format: repository name ({namespace}{repository}) must be lowercase")
+}
+
 impl ImageManager {
     /// Fails if the pull records of earlier kubelets cannot be read.
     pub fn new(
@@ -212,8 +228,9 @@ impl ImageManager {
             |kind, reason: &str, note: String| request.record_event(&self.events, pod, kind, reason, &note);
         // Under a mirror's alias, a pod could use an image that another pod's credentials are pulling.
         if !is_valid_reference(name) || Rewrites::is_alias(name) {
+            let reason = invalid_reference_reason(name);
             let message = format!(
-                "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: invalid reference format"
+                "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: {reason}"
             );
             event(EventType::Warning, "InspectFailed", message.clone());
             return Err(Waiting::new("InvalidImageName", message));
@@ -447,5 +464,12 @@ mod tests {
         for bad in bad {
             assert!(!is_valid_reference(bad), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_upper_case_repository_is_named() {
+        assert!(invalid_reference_reason("Web:1").ends_with("(library/Web) must be lowercase"));
+        assert!(invalid_reference_reason("r.example:5000/Web").ends_with("(Web) must be lowercase"));
+        assert_eq!(invalid_reference_reason("a b:Tag"), "invalid reference format");
     }
 }

@@ -60,8 +60,10 @@ pub(crate) fn evaluate(
     others: &[AdmittedPod],
     devices: &BTreeSet<String>,
 ) -> AdmissionVerdict {
-    let reject =
-        |reason: &str, message: &str| AdmissionVerdict::Reject { reason: reason.into(), message: message.into() };
+    let reject = |reason: &str, message: &str| AdmissionVerdict::Reject {
+        reason: reason.into(),
+        message: message.into(),
+    };
     let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if os_label.is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";

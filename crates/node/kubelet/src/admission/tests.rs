@@ -25,7 +25,9 @@ fn verdict(pod: &Pod, others: &[Pod], taint: &str) -> String {
     let others: Vec<_> = others.iter().map(admitted).collect();
     match evaluate(pod, &node, &others, &["x.io/device".to_owned()].into()) {
         AdmissionVerdict::Admit => "admit".to_owned(),
-        AdmissionVerdict::Preempt(victims) => victims.iter().map(|victim| name(victim)).collect::<Vec<_>>().join(" "),
+        AdmissionVerdict::Preempt(victims) => {
+            victims.iter().map(|victim| name(victim)).collect::<Vec<_>>().join(" ")
+        }
         AdmissionVerdict::Reject { reason, message } => format!("{reason}: {message}"),
     }
 }

@@ -51,8 +51,9 @@ pub fn has_finished(inputs: &Inputs<'_>) -> bool {
 /// As upstream, containers start in the order of the spec, each after the postStart hook of the one before, and after those
 /// that are replaced have stopped. Service meshes rely on that. A start that fails lets the next one go ahead.
 fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
-    let is_busy = inputs.worker_state.in_flight.keys().any(|op| matches!(op, Operation::Start(_) | Operation::Kill(_)))
-        || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
+    let is_busy =
+        inputs.worker_state.in_flight.keys().any(|op| matches!(op, Operation::Start(_) | Operation::Kill(_)))
+            || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
     let mut may_start = !is_busy;
     decision.actions.retain(|action| match action {
         Action::Start { .. } => std::mem::replace(&mut may_start, false),
@@ -71,8 +72,16 @@ fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Dec
     let kill_deadline =
         inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
     kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
-    let is_blocking =
-        |op: &Operation| matches!(op, Operation::Admit | Operation::Start(_) | Operation::Kill(_) | Operation::Volumes | Operation::Sandbox);
+    let is_blocking = |op: &Operation| {
+        matches!(
+            op,
+            Operation::Admit
+                | Operation::Start(_)
+                | Operation::Kill(_)
+                | Operation::Volumes
+                | Operation::Sandbox
+        )
+    };
     if !running_container_names(inputs.runtime).is_empty()
         || inputs.worker_state.in_flight.keys().any(is_blocking)
     {
@@ -306,7 +315,9 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
             restarts(inputs.pod, container, newest.exit_code) || inputs.worker_state.is_replaced(newest)
         }
         // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
-        None => RestartPolicy::of_pod(inputs.pod) != RestartPolicy::Never || inputs.runtime.containers.is_empty(),
+        None => {
+            RestartPolicy::of_pod(inputs.pod) != RestartPolicy::Never || inputs.runtime.containers.is_empty()
+        }
         Some(_) => true,
     }
 }

@@ -177,8 +177,8 @@ fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
         containers.iter().map(|container| container_status(inputs, container, kind)).collect()
     };
     let ephemeral = ephemeral_containers(inputs.pod).iter();
-    let ephemeral =
-        ephemeral.map(|ephemeral| container_status(inputs, &as_container(ephemeral), ContainerKind::Ephemeral));
+    let ephemeral = ephemeral
+        .map(|ephemeral| container_status(inputs, &as_container(ephemeral), ContainerKind::Ephemeral));
     Statuses {
         init: statuses_of(init_containers(inputs.pod), ContainerKind::Init),
         regular: statuses_of(&spec(inputs.pod).containers, ContainerKind::Regular),
@@ -208,7 +208,8 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
     }
     let running = newest.state == State::Running && !inputs.worker_state.is_starting(&container.name);
     let results = inputs.worker_state.probe_results(newest);
-    let is_long_running = kind == ContainerKind::Regular || (kind == ContainerKind::Init && is_sidecar(container));
+    let is_long_running =
+        kind == ContainerKind::Regular || (kind == ContainerKind::Init && is_sidecar(container));
     let started =
         running && (container.startup_probe.is_none() || results.is_some_and(|results| results.started));
     let ready = if is_long_running {

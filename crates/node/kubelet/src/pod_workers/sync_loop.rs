@@ -211,7 +211,8 @@ impl SyncLoop {
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
                     let node = self.admission.cached_node().filter(|_| has_synced);
-                    let verdict = node.map_or(AdmissionVerdict::Admit, |node| self.evaluate_admission(&pod, &node));
+                    let verdict =
+                        node.map_or(AdmissionVerdict::Admit, |node| self.evaluate_admission(&pod, &node));
                     self.conclude_admission(pod, verdict);
                     if let Some(pod) = api_pod {
                         self.dispatch_update(PodUpdate { pod, gone: false });
@@ -284,7 +285,11 @@ impl SyncLoop {
             let has_sandbox = recheck.as_ref().and_then(|recheck| recheck.has_sandbox.get(uid(&pod)));
             let verdict = if let Some((recheck, has_sandbox)) = recheck.as_ref().zip(has_sandbox) {
                 // A sandbox shows that an earlier kubelet has admitted the pod.
-                if *has_sandbox { AdmissionVerdict::Admit } else { self.evaluate_admission(&pod, &recheck.node) }
+                if *has_sandbox {
+                    AdmissionVerdict::Admit
+                } else {
+                    self.evaluate_admission(&pod, &recheck.node)
+                }
             } else if cached_node
                 .as_ref()
                 .is_some_and(|node| self.evaluate_admission(&pod, node) == AdmissionVerdict::Admit)

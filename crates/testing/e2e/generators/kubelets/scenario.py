@@ -119,6 +119,8 @@ class Scenario:
             situations.append("volume is stuck")
         if stock.record.pod["spec"]["terminationGracePeriodSeconds"] == 0:
             situations.append("no grace period")
+        if step.description == "the sandbox dies":
+            situations.append("dead sandbox")
         if "initContainers" in stock.record.pod["spec"] and Instance("", 1) in list(stock.record.instances.values()):
             situations.append("initialized twice")
         if step.during_restart and stock.was_deleted_at_once:

@@ -32,8 +32,27 @@ pub struct Calendar {
     any_weekday: bool,
 }
 
-/// The lowest and the highest number of each field.
-const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
+/// The values that a field of a schedule allows.
+struct FieldBounds {
+    low: u32,
+    high: u32,
+    /// Names for the numbers from `low` on.
+    names: &'static [&'static str],
+}
+
+/// The values that a field of a schedule matches.
+#[derive(Default)]
+struct FieldValues {
+    numbers: Set,
+    /// Whether the field is `*` or `?`, which differs from listing every number when days are matched.
+    is_wildcard: bool,
+}
+
+const MINUTE: FieldBounds = FieldBounds { low: 0, high: 59, names: &[] };
+const HOUR: FieldBounds = FieldBounds { low: 0, high: 23, names: &[] };
+const DAY: FieldBounds = FieldBounds { low: 1, high: 31, names: &[] };
+const MONTH: FieldBounds = FieldBounds { low: 1, high: 12, names: &MONTHS };
+const WEEKDAY: FieldBounds = FieldBounds { low: 0, high: 6, names: &WEEKDAYS };
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
@@ -66,16 +85,16 @@ impl Schedule {
         let [minutes, hours, days, months, weekdays] = fields[..] else {
             return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
         };
-        let (days, any_day) = field(days, RANGES[2], &[])?;
-        let (weekdays, any_weekday) = field(weekdays, RANGES[4], &WEEKDAYS)?;
+        let days = field(days, &DAY)?;
+        let weekdays = field(weekdays, &WEEKDAY)?;
         Ok(Self::Calendar(Calendar {
-            minutes: field(minutes, RANGES[0], &[])?.0,
-            hours: field(hours, RANGES[1], &[])?.0,
-            months: field(months, RANGES[3], &MONTHS)?.0,
-            days,
-            weekdays,
-            any_day,
-            any_weekday,
+            minutes: field(minutes, &MINUTE)?.numbers,
+            hours: field(hours, &HOUR)?.numbers,
+            months: field(months, &MONTH)?.numbers,
+            days: days.numbers,
+            weekdays: weekdays.numbers,
+            any_day: days.is_wildcard,
+            any_weekday: weekdays.is_wildcard,
         }))
     }
 
@@ -92,19 +111,20 @@ impl Schedule {
     }
 }
 
-/// The numbers of a field, and whether it is any number at all.
-fn field(text: &str, range: (u32, u32), names: &[&str]) -> Result<(Set, bool), String> {
-    let mut set = 0;
-    let mut any = false;
+/// Parses a comma-separated list of ranges.
+fn field(text: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
+    let mut values = FieldValues::default();
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (numbers, all) = part_of(part, range, names)?;
-        set |= numbers;
-        any |= all;
+        let range = part_of(part, bounds)?;
+        values.numbers |= range.numbers;
+        values.is_wildcard |= range.is_wildcard;
     }
-    Ok((set, any))
+    Ok(values)
 }
 
-fn part_of(part: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(Set, bool), String> {
+/// Parses `*`, `5` or `1-5`, each with an optional `/step`.
+fn part_of(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
+    let FieldBounds { low, high, names } = *bounds;
     let mut halves = part.split('/');
     let range = halves.next().unwrap_or_default();
     let step = halves.next();
@@ -139,7 +159,7 @@ fn part_of(part: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(Set, 
         return Err(format!("step of range should be a positive number: {part}"));
     }
     let numbers = (begin..=end).step_by(step as usize).fold(0, |set, number| set | 1 << number);
-    Ok((numbers, any && step == 1))
+    Ok(FieldValues { numbers, is_wildcard: any && step == 1 })
 }
 
 /// A number, or a name of which the first is `low`.

@@ -195,7 +195,7 @@ impl MemoryBudget {
 pub(crate) struct Findings {
     pub(crate) list: Vec<String>,
     seen: BTreeSet<String>,
-    held: MemoryBudget,
+    memory: MemoryBudget,
 }
 
 impl Findings {
@@ -294,7 +294,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
             else {
                 return Ok(Value::Array(list));
             };
-            self.findings.borrow_mut().held.item().map_err(de::Error::custom)?;
+            self.findings.borrow_mut().memory.item().map_err(de::Error::custom)?;
             list.push(item);
         }
     }
@@ -320,7 +320,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
             let seed = Seed { path, schema, findings: self.findings, depth };
             let value = entries.next_value_seed(seed)?;
             if !(value.is_null() && schema.is_some_and(null_is_absence)) {
-                self.findings.borrow_mut().held.field(entry.key(), others).map_err(de::Error::custom)?;
+                self.findings.borrow_mut().memory.field(entry.key(), others).map_err(de::Error::custom)?;
                 *entry.or_insert(Value::Null) = value;
             } else if let Entry::Occupied(earlier) = entry {
                 earlier.remove();

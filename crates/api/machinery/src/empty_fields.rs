@@ -107,12 +107,16 @@ impl EmptyFields {
 
     /// Sets the fields to what was sent, where their parents exist.
     pub fn restore(&self, object: &mut Value) {
-        self.visit(object, |parent, name, sent| drop(parent.insert(name.to_owned(), sent.clone())));
+        self.visit(object, |parent, name, sent| {
+            parent.insert(name.to_owned(), sent.clone());
+        });
     }
 
     /// Removes the fields.
     pub fn remove(&self, object: &mut Value) {
-        self.visit(object, |parent, name, _| drop(parent.remove(name)));
+        self.visit(object, |parent, name, _| {
+            parent.remove(name);
+        });
     }
 
     fn visit(&self, parent: &mut Value, change: Change) {

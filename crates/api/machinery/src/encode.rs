@@ -96,7 +96,9 @@ fn write_member(out: &mut Vec<u8>, key: &str, value: &Value, section: Option<Spl
         (Some(([first, rest @ ..], json)), Value::Object(fields)) if *first == key => {
             out.push(b'{');
             for (index, (key, value)) in fields.iter().enumerate() {
-                out.extend((index > 0).then_some(b','));
+                if index > 0 {
+                    out.push(b',');
+                }
                 write_member(out, key, value, Some((rest, json)));
             }
             out.push(b'}');
@@ -251,9 +253,11 @@ impl<'de> Visitor<'de> for SkipManaged {
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             match (self, key.as_str()) {
-                (SkipManaged::Metadata, "managedFields") => drop(entries.next_value::<IgnoredAny>()?),
+                (SkipManaged::Metadata, "managedFields") => {
+                    entries.next_value::<IgnoredAny>()?;
+                }
                 (SkipManaged::Object, "metadata") => {
-                    drop(fields.insert(key, entries.next_value_seed(SkipManaged::Metadata)?));
+                    fields.insert(key, entries.next_value_seed(SkipManaged::Metadata)?);
                 }
                 _ => {
                     fields.insert(key, entries.next_value()?);

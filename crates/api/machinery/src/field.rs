@@ -245,7 +245,10 @@ const MAX_COLLECTED_BYTES: usize = 1 << 20;
 /// A list of field errors, in the order found, and the memory that they take. A list that is cut short ends with an
 /// error of the kind `TooMany` without a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Errors(Vec<FieldError>, usize);
+pub struct Errors {
+    list: Vec<FieldError>,
+    collected_bytes: usize,
+}
 
 impl Errors {
     /// None yet.
@@ -255,21 +258,21 @@ impl Errors {
 
     /// Removes the errors that `keep` does not select.
     pub fn retain(&mut self, keep: impl FnMut(&FieldError) -> bool) {
-        self.0.retain(keep);
+        self.list.retain(keep);
     }
 
     /// Adds an error.
     pub fn push(&mut self, error: FieldError) {
-        if self.1 > MAX_COLLECTED_BYTES {
-            if self.0.last().is_none_or(|last| !last.is_omission()) {
+        if self.collected_bytes > MAX_COLLECTED_BYTES {
+            if self.list.last().is_none_or(|last| !last.is_omission()) {
                 let detail = "further errors are not reported";
-                self.0.push(FieldError::new(ErrorKind::TooMany, &Path::root(), None, detail));
+                self.list.push(FieldError::new(ErrorKind::TooMany, &Path::root(), None, detail));
             }
             return;
         }
         let value = error.value.as_ref().map_or(0, String::len);
-        self.1 += size_of::<FieldError>() + error.field.len() + value + error.detail.len();
-        self.0.push(error);
+        self.collected_bytes += size_of::<FieldError>() + error.field.len() + value + error.detail.len();
+        self.list.push(error);
     }
 
     /// `Required value`.
@@ -333,34 +336,36 @@ impl Errors {
 
     /// Whether nothing was found.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.list.is_empty()
     }
 
     /// How many were found.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.list.len()
     }
 
     /// In the order in which they were found.
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
-        self.0.iter()
+        self.list.iter()
     }
 
     /// The list itself.
     pub fn into_vec(self) -> Vec<FieldError> {
-        self.0
+        self.list
     }
 }
 
 impl Extend<FieldError> for Errors {
     fn extend<T: IntoIterator<Item = FieldError>>(&mut self, errors: T) {
-        errors.into_iter().for_each(|error| self.push(error));
+        for error in errors {
+            self.push(error);
+        }
     }
 }
 
 impl From<Errors> for Vec<FieldError> {
     fn from(errors: Errors) -> Vec<FieldError> {
-        errors.0
+        errors.list
     }
 }
 

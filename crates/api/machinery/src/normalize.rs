@@ -36,7 +36,7 @@ pub fn with_defaults(resource: &Resource, value: &mut Value) {
 /// in this form, so the sender of such a list owns it. Returns the fields of a built-in object that were empty.
 pub fn decoded(resource: &Resource, object: &mut Value) -> EmptyFields {
     let mut normalizer =
-        Normalizer { records: resource.defined.is_none(), ..Normalizer::new(Stage::Decoded) };
+        Normalizer { records_empty_fields: resource.defined.is_none(), ..Normalizer::new(Stage::Decoded) };
     normalizer.object(resource, object);
     normalizer.empty
 }
@@ -75,13 +75,13 @@ struct Normalizer {
     stage: Stage,
     changed: bool,
     /// Whether `empty` is filled in.
-    records: bool,
+    records_empty_fields: bool,
     empty: EmptyFields,
 }
 
 impl Normalizer {
     fn new(stage: Stage) -> Normalizer {
-        Normalizer { stage, changed: false, records: false, empty: EmptyFields::default() }
+        Normalizer { stage, changed: false, records_empty_fields: false, empty: EmptyFields::default() }
     }
 
     fn object(&mut self, resource: &Resource, object: &mut Value) {
@@ -98,7 +98,10 @@ impl Normalizer {
             (Kind::Object(fields), Value::Object(object)) => self.fields(object, fields, schema),
             (Kind::Map(inner), Value::Object(entries)) => {
                 for (key, entry) in entries {
-                    if self.records && entry.is_null() && schema.arena.view(*inner).format() == Format::Byte {
+                    if self.records_empty_fields
+                        && entry.is_null()
+                        && schema.arena.view(*inner).format() == Format::Byte
+                    {
                         self.empty.push(key, Value::Null);
                     }
                     let start = self.empty.count();
@@ -149,7 +152,9 @@ impl Normalizer {
             let keep = find_field(fields, name).is_some_and(|field| {
                 let inner = schema.arena.view(field.node);
                 written += u32::from(inner.presence().is_written());
-                if self.records && (is_empty_collection(value, inner) || has_fraction(value, inner)) {
+                if self.records_empty_fields
+                    && (is_empty_collection(value, inner) || has_fraction(value, inner))
+                {
                     self.empty.push(name, value.clone());
                 }
                 let start = self.empty.count();
@@ -221,7 +226,9 @@ impl Normalizer {
             }
             Value::Array(items) => {
                 if let Some(inner) = schema.items() {
-                    items.iter_mut().for_each(|item| self.metadata(item, inner, metadata));
+                    for item in items.iter_mut() {
+                        self.metadata(item, inner, metadata);
+                    }
                 }
             }
             _ => {}

@@ -150,7 +150,9 @@ impl Outline {
         for (gap, kept) in gaps {
             out.extend_from_slice(&self.json[copied..gap.start]);
             for (index, member) in kept.iter().enumerate() {
-                out.extend((index > 0).then_some(b','));
+                if index > 0 {
+                    out.push(b',');
+                }
                 out.extend_from_slice(&self.json[member.clone()]);
             }
             copied = gap.end;

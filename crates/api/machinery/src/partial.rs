@@ -91,7 +91,9 @@ fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Optio
     members.dedup_by(|(a, _), (b, _)| a == b);
     out.push(b'{');
     for (at, (key, text)) in members.iter().enumerate() {
-        out.extend((at > 0).then_some(b','));
+        if at > 0 {
+            out.push(b',');
+        }
         serde_json::to_writer(&mut *out, &**key).ok()?;
         out.push(b':');
         match changed.get(&**key) {

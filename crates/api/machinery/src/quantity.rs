@@ -193,21 +193,21 @@ impl Scale {
             Scale::Two(two) => digits = times(&digits, 1 << two),
         }
         // Digits below a nano only matter for rounding.
-        let mut rest = false;
+        let mut has_remainder = false;
         while power < 0 {
             let Some(digit) = digits.pop() else { break };
-            rest |= digit != 0;
+            has_remainder |= digit != 0;
             power += 1;
         }
         let value = digits.iter().try_fold(0u128, |sum, digit| {
             sum.checked_mul(10).and_then(|sum| sum.checked_add(u128::from(*digit)))
         });
         if value == Some(0) {
-            return i128::from(rest);
+            return i128::from(has_remainder);
         }
         let ten = u32::try_from(power).ok().and_then(|power| 10u128.checked_pow(power));
         let nanos = value.zip(ten).and_then(|(value, ten)| value.checked_mul(ten));
-        let nanos = nanos.and_then(|nanos| nanos.checked_add(u128::from(rest)));
+        let nanos = nanos.and_then(|nanos| nanos.checked_add(u128::from(has_remainder)));
         nanos.and_then(|nanos| i128::try_from(nanos).ok()).unwrap_or(MAX_NANOS)
     }
 }

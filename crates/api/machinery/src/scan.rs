@@ -82,7 +82,9 @@ impl<'a> Cursor<'a> {
     pub fn members(&mut self, mut visit: impl FnMut(&'a [u8], &mut Self) -> Option<()>) -> Option<()> {
         self.sequence(b'{', b'}', |cursor| {
             let key = cursor.skip().filter(|key| key.starts_with(b"\""))?;
-            cursor.take(b':').then_some(())?;
+            if !cursor.take(b':') {
+                return None;
+            }
             visit(key, cursor)
         })
     }
@@ -98,7 +100,9 @@ impl<'a> Cursor<'a> {
         close: u8,
         mut visit: impl FnMut(&mut Self) -> Option<()>,
     ) -> Option<()> {
-        self.take(open).then_some(())?;
+        if !self.take(open) {
+            return None;
+        }
         if self.take(close) {
             return Some(());
         }

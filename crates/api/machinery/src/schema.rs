@@ -56,13 +56,13 @@ impl Derived {
     fn find_defaulted(nodes: &[Node]) -> Box<[bool]> {
         let mut found = vec![false; nodes.len()];
         let mut changed = true;
-        // Schemas may hold themselves, so until nothing is new.
+        // Schemas can be recursive, so this repeats until it reaches a fixed point.
         while std::mem::take(&mut changed) {
             for (at, node) in nodes.iter().enumerate().rev() {
-                let is = |id: &NodeId| found[id.0 as usize];
+                let is_defaulted = |id: &NodeId| found[id.0 as usize];
                 let below = match &node.kind {
-                    Kind::Object(fields) => fields.iter().any(|field| is(&field.node)),
-                    Kind::Map(id) | Kind::Array(id) | Kind::Ref(id) => is(id),
+                    Kind::Object(fields) => fields.iter().any(|field| is_defaulted(&field.node)),
+                    Kind::Map(id) | Kind::Array(id) | Kind::Ref(id) => is_defaulted(id),
                     _ => false,
                 };
                 let own = node.extra.as_ref().is_some_and(|extra| extra.default.is_some());
@@ -518,21 +518,21 @@ type Build = Box<dyn FnOnce() -> Box<Arena> + Send>;
 enum MaybeLazy {
     Built(Arc<Arena>),
     /// Boxed, so that an arena that is never built takes little memory.
-    Later(Arc<LazyLock<Box<Arena>, Build>>),
+    Lazy(Arc<LazyLock<Box<Arena>, Build>>),
 }
 
 impl SharedArena {
     /// An arena that is built on first use.
     pub fn later(build: impl FnOnce() -> Arena + Send + 'static) -> SharedArena {
         let build: Build = Box::new(move || Box::new(build()));
-        SharedArena(MaybeLazy::Later(Arc::new(LazyLock::new(build))))
+        SharedArena(MaybeLazy::Lazy(Arc::new(LazyLock::new(build))))
     }
 
     /// Whether it is there already.
     pub fn is_built(&self) -> bool {
         match &self.0 {
             MaybeLazy::Built(_) => true,
-            MaybeLazy::Later(arena) => LazyLock::get(arena).is_some(),
+            MaybeLazy::Lazy(arena) => LazyLock::get(arena).is_some(),
         }
     }
 }
@@ -555,7 +555,7 @@ impl Deref for SharedArena {
     fn deref(&self) -> &Arena {
         match &self.0 {
             MaybeLazy::Built(arena) => arena,
-            MaybeLazy::Later(arena) => arena,
+            MaybeLazy::Lazy(arena) => arena,
         }
     }
 }

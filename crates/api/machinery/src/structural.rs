@@ -167,10 +167,14 @@ impl DefaultsCounter {
                 }
             }
             (Value::Object(entries), Kind::Map(inner)) => {
-                entries.values().for_each(|entry| self.add(entry, schema.arena.view(*inner)));
+                for entry in entries.values() {
+                    self.add(entry, schema.arena.view(*inner));
+                }
             }
             (Value::Array(items), Kind::Array(inner)) => {
-                items.iter().for_each(|item| self.add(item, schema.arena.view(*inner)));
+                for item in items {
+                    self.add(item, schema.arena.view(*inner));
+                }
             }
             _ => {}
         }
@@ -281,7 +285,7 @@ impl Validator<'_> {
     }
 
     fn text(&mut self, text: &str, schema: View<'_>, path: &Path<'_>) {
-        let (fine, expected) = match schema.format() {
+        let (is_valid, expected) = match schema.format() {
             Format::Byte => return self.base64(text, path),
             format @ (Format::DateTime | Format::MicroTime) if self.checks.stored => {
                 (timestamp::is_portable(text, format), "date-time")
@@ -289,7 +293,7 @@ impl Validator<'_> {
             Format::DateTime | Format::MicroTime => (crate::clock::parse(text).is_some(), "date-time"),
             _ => return,
         };
-        if !fine {
+        if !is_valid {
             self.wrong_format(text.into(), expected, path);
         }
     }
@@ -434,11 +438,11 @@ mod tests {
 
     #[test]
     fn types() {
-        let fine = json!({"spec": {
+        let valid = json!({"spec": {
             "count": -5, "data": "YWI=", "at": "2026-01-01T00:00:00Z",
             "items": [{"name": "a", "port": "http", "limits": {"cpu": 1, "memory": "1Gi"}}, {"port": 80}],
         }});
-        assert_eq!(errors(&fine, Checks::BUILT_IN), Vec::<String>::new());
+        assert_eq!(errors(&valid, Checks::BUILT_IN), Vec::<String>::new());
         let wrong = json!({"spec": {
             "count": "three", "one": 4294967296i64, "data": "*", "at": "noon", "strategy": [],
             "items": [{"name": 1, "port": 1.5, "policy": "Sometimes", "limits": {"cpu": "1 Gi", "memory": true}}],

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 pub use self::stored::RowWriter;
 use crate::meta;
+use crate::value_ext::ValueExt;
 
 /// One column of a table.
 #[derive(Clone, Debug)]
@@ -174,23 +175,33 @@ pub fn human_duration(seconds: i64) -> String {
     let hours = seconds / 3600;
     let days = hours / 24;
     let years = hours / 24 / 365;
-    let two = |large: i64, unit: &str, small: i64, smaller: &str| match small {
+    let two_units = |large: i64, unit: &str, small: i64, smaller: &str| match small {
         0 => format!("{large}{unit}"),
         _ => format!("{large}{unit}{small}{smaller}"),
     };
-    match () {
-        // Clocks of machines may be two seconds apart.
-        () if seconds < -1 => "<invalid>".to_owned(),
-        () if seconds < 0 => "0s".to_owned(),
-        () if seconds < 120 => format!("{seconds}s"),
-        () if minutes < 10 => two(minutes, "m", seconds % 60, "s"),
-        () if minutes < 180 => format!("{minutes}m"),
-        () if hours < 8 => two(hours, "h", minutes % 60, "m"),
-        () if hours < 48 => format!("{hours}h"),
-        () if hours < 24 * 8 => two(days, "d", hours % 24, "h"),
-        () if hours < 24 * 365 * 2 => format!("{days}d"),
-        () if hours < 24 * 365 * 8 => two(years, "y", days % 365, "d"),
-        () => format!("{years}y"),
+    if seconds < -1 {
+        "<invalid>".to_owned()
+    } else if seconds < 0 {
+        // The clocks of machines may be almost two seconds apart.
+        "0s".to_owned()
+    } else if seconds < 120 {
+        format!("{seconds}s")
+    } else if minutes < 10 {
+        two_units(minutes, "m", seconds % 60, "s")
+    } else if minutes < 180 {
+        format!("{minutes}m")
+    } else if hours < 8 {
+        two_units(hours, "h", minutes % 60, "m")
+    } else if hours < 48 {
+        format!("{hours}h")
+    } else if hours < 24 * 8 {
+        two_units(days, "d", hours % 24, "h")
+    } else if hours < 24 * 365 * 2 {
+        format!("{days}d")
+    } else if hours < 24 * 365 * 8 {
+        two_units(years, "y", days % 365, "d")
+    } else {
+        format!("{years}y")
     }
 }
 
@@ -259,7 +270,7 @@ impl<'a> Step<'a> {
         match self {
             Step::Field(name) => value.get(&**name).filter(|value| !value.is_null()).into_iter().collect(),
             Step::Index(index) => {
-                let items = value.as_array().map_or(&[][..], Vec::as_slice);
+                let items = value.array_or_empty();
                 let back = index.checked_neg().and_then(|back| usize::try_from(back).ok());
                 let at = usize::try_from(*index).ok().or_else(|| items.len().checked_sub(back?));
                 at.and_then(|at| items.get(at)).into_iter().collect()
@@ -270,7 +281,7 @@ impl<'a> Step<'a> {
                 _ => Vec::new(),
             },
             Step::Where { path, wanted, negated } => {
-                let items = value.as_array().into_iter().flatten();
+                let items = value.array_or_empty().iter();
                 let equal =
                     |item: &Value| find(item, path).first().is_some_and(|found| plain(found) == *wanted);
                 items.filter(|item| equal(item) != *negated).collect()

@@ -72,7 +72,11 @@ pub fn fill_required(value: &mut Value, schema: View<'_>) {
                 }
             }
         }
-        (Value::Array(items), Some(inner)) => items.iter_mut().for_each(|item| fill_required(item, inner)),
+        (Value::Array(items), Some(inner)) => {
+            for item in items.iter_mut() {
+                fill_required(item, inner);
+            }
+        }
         _ => {}
     }
 }

@@ -37,7 +37,7 @@ pub const TIMEOUT: &str = "i/o timeout";
 /// Whether an address is unicast, and neither loopback nor a cloud metadata service. Neither end of a tunnel dials any
 /// other address, whatever a Node, pod or EndpointSlice names.
 pub fn is_ordinary(address: IpAddr) -> bool {
-    let odd = match address {
+    let is_special = match address {
         IpAddr::V4(address) => {
             address.is_loopback()
                 || address.is_link_local()
@@ -53,7 +53,7 @@ pub fn is_ordinary(address: IpAddr) -> bool {
                 || address.to_ipv4_mapped().is_some()
         }
     };
-    !odd
+    !is_special
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn where_users_do_not_lead_a_server_or_a_node() {
-        let odd = [
+        let special = [
             "127.0.0.1",
             "127.9.9.9",
             "169.254.169.254",
@@ -78,7 +78,7 @@ mod tests {
             "::ffff:169.254.169.254",
             "::ffff:10.42.0.7",
         ];
-        for address in odd {
+        for address in special {
             assert!(!is_ordinary(address.parse().expect("an address")), "{address}");
         }
         for address in ["10.42.0.7", "192.0.2.1", "fd00::7", "2001:db8::1"] {

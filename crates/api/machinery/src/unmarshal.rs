@@ -108,15 +108,19 @@ fn go_type(schema: View<'_>) -> String {
 
 /// The error for a document that is not an object, where Go decodes into `go_type`.
 pub fn not_an_object(value: &Value, go_type: &str) -> String {
-    let found = match value {
+    format!("json: cannot unmarshal {} into Go value of type {go_type}", json_type_name(value))
+}
+
+/// The name of a value's type in the errors of Go's decoder.
+pub fn json_type_name(value: &Value) -> &'static str {
+    match value {
         Value::Array(_) => "array",
         Value::String(_) => "string",
         Value::Number(_) => "number",
         Value::Bool(_) => "bool",
         Value::Object(_) => "object",
         Value::Null => "null",
-    };
-    format!("json: cannot unmarshal {found} into Go value of type {go_type}")
+    }
 }
 
 /// The 400 for a JSON body whose kind cannot be read. `body` is `None` if it must not be quoted.

@@ -24,7 +24,7 @@ pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
 const MAX_ERRORS: usize = 100;
 
 fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
-    let here = path.len();
+    let parent_len = path.len();
     let add = |path: &str, text: String, errors: &mut Vec<String>| {
         if errors.len() < MAX_ERRORS {
             errors.push(if path.is_empty() { text } else { format!("{path}: {text}") });
@@ -43,7 +43,7 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                     }
                     None => {}
                 }
-                path.truncate(here);
+                path.truncate(parent_len);
             }
         }
         (Kind::Array(inner), Value::Array(items)) => {
@@ -56,7 +56,7 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                 } else {
                     match element_of(item, schema) {
                         // As upstream, the rest of the list is not checked.
-                        Err(why) => return add(path, format!("element {index}: {why}"), errors),
+                        Err(error) => return add(path, format!("element {index}: {error}"), errors),
                         Ok(element) => {
                             let text = element.to_string();
                             if !seen.insert(element) {
@@ -67,7 +67,7 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                     }
                 }
                 walk(item, inner, path, errors);
-                path.truncate(here);
+                path.truncate(parent_len);
             }
         }
         (kind, value) => {

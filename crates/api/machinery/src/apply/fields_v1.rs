@@ -29,15 +29,15 @@ pub enum FieldsError {
 /// Reads a field set. Steps of kinds that are not known here are left out, as upstream does.
 pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
     let Value::Object(steps) = value else { return Err(FieldsError::NoObject) };
-    let mut places = Vec::with_capacity(steps.len());
+    let mut children = Vec::with_capacity(steps.len());
     for (step, below) in steps.iter().filter(|(step, _)| *step != ".") {
         let Some(element) = element(step)? else { continue };
         let mut inner = decode(below)?;
         // An empty object marks a member.
-        inner.member |= inner.inner.is_empty();
-        places.push((element, inner));
+        inner.is_member |= inner.children.is_empty();
+        children.push((element, inner));
     }
-    Ok(FieldSet { member: steps.contains_key("."), inner: in_order(places) })
+    Ok(FieldSet { is_member: steps.contains_key("."), children: in_order(children) })
 }
 
 pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
@@ -69,18 +69,18 @@ pub fn encode(set: &FieldSet<'_>, out: &mut String) {
     write(set, false, &mut String::new(), out);
 }
 
-fn write(set: &FieldSet<'_>, itself: bool, scratch: &mut String, out: &mut String) {
+fn write(set: &FieldSet<'_>, with_dot: bool, scratch: &mut String, out: &mut String) {
     out.push('{');
-    if itself {
+    if with_dot {
         out.push_str("\".\":{}");
     }
-    for (at, (element, inner)) in set.inner.iter().enumerate() {
-        if at > 0 || itself {
+    for (at, (element, inner)) in set.children.iter().enumerate() {
+        if at > 0 || with_dot {
             out.push(',');
         }
         write_step(element, scratch, out);
         out.push(':');
-        write(inner, inner.member && !inner.inner.is_empty(), scratch, out);
+        write(inner, inner.is_member && !inner.children.is_empty(), scratch, out);
     }
     out.push('}');
 }

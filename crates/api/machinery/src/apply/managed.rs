@@ -10,6 +10,7 @@ use small_code::StableSort;
 use super::fields_v1::{self, FieldsError, push_quoted};
 use super::set::FieldSet;
 use crate::clock;
+use crate::value_ext::ValueExt;
 
 /// The limit on decoded entries, far above any real object's.
 const MAX_ENTRIES: usize = 1000;
@@ -91,7 +92,7 @@ impl Entry<'_> {
 /// Invalid `managedFields`, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManagedError {
-    /// Neither of the two words.
+    /// An unknown `operation`.
     #[error("operation must be `Apply` or `Update`")]
     Operation,
     /// An entry without `apiVersion`.
@@ -100,12 +101,17 @@ pub enum ManagedError {
     /// An entry without `fieldsType`.
     #[error("missing fieldsType in managed fields entry {0}")]
     NoType(usize),
-    /// Fields in a way that is not known.
-    #[error("invalid fieldsType {1:?} in managed fields entry {0}")]
-    BadType(usize, String),
+    /// A `fieldsType` other than `FieldsV1`.
+    #[error("invalid fieldsType {fields_type:?} in managed fields entry {index}")]
+    BadType {
+        /// The position of the entry.
+        index: usize,
+        /// Its `fieldsType`.
+        fields_type: String,
+    },
     /// Too many entries, or a manager name that is too long.
     #[error("too many managed fields entries, or the name of a manager is too long")]
-    TooMuch,
+    TooLarge,
     /// The fields themselves.
     #[error("error decoding set from raw json: {0}")]
     Fields(#[from] FieldsError),
@@ -124,17 +130,17 @@ impl<'a> Managed<'a> {
     pub fn decode(list: &'a [Value]) -> Result<Managed<'a>, ManagedError> {
         let mut managed = Managed::default();
         if list.len() > MAX_ENTRIES {
-            return Err(ManagedError::TooMuch);
+            return Err(ManagedError::TooLarge);
         }
         for (at, entry) in list.iter().enumerate() {
-            let text = |field: &str| entry.get(field).and_then(Value::as_str).unwrap_or_default();
+            let text = |field: &str| entry.str_field(field);
             let operation = match text("operation") {
                 "Apply" => Operation::Apply,
                 "Update" => Operation::Update,
                 _ => return Err(ManagedError::Operation),
             };
             if ["manager", "subresource"].iter().any(|field| text(field).len() > MAX_NAME_BYTES) {
-                return Err(ManagedError::TooMuch);
+                return Err(ManagedError::TooLarge);
             }
             if text("apiVersion").is_empty() {
                 return Err(ManagedError::NoVersion);
@@ -142,13 +148,13 @@ impl<'a> Managed<'a> {
             match text("fieldsType") {
                 "FieldsV1" => {}
                 "" => return Err(ManagedError::NoType(at)),
-                other => return Err(ManagedError::BadType(at, other.to_owned())),
+                other => return Err(ManagedError::BadType { index: at, fields_type: other.to_owned() }),
             }
             let mut fields = match entry.get("fieldsV1") {
                 None | Some(Value::Null) => FieldSet::default(),
                 Some(fields) => fields_v1::decode(fields)?,
             };
-            fields.member = false;
+            fields.is_member = false;
             let entry = Entry {
                 manager: Cow::Borrowed(text("manager")),
                 operation,
@@ -158,6 +164,7 @@ impl<'a> Managed<'a> {
                 fields,
                 unchanged_fields: None,
             };
+            // Of several entries of one manager, the last counts.
             managed.0.retain(|known| !known.is_same(&entry));
             managed.0.push(entry);
         }
@@ -215,17 +222,19 @@ impl<'a> Managed<'a> {
         let seconds = |at: &usize| self.0[*at].time.map_or(0, Timestamp::as_second);
         updaters
             .stable_sort_by(|a, b| seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].order(&self.0[*b])));
-        let mut left = updaters.len();
-        let mut firsts: Vec<usize> = Vec::new();
-        let mut gone: Vec<usize> = Vec::new();
+        let mut remaining = updaters.len();
+        let mut oldest_per_version: Vec<usize> = Vec::new();
+        let mut merged_away: Vec<usize> = Vec::new();
         for at in updaters {
-            if left <= MAX_UPDATERS {
+            if remaining <= MAX_UPDATERS {
                 break;
             }
-            let like = |first: &usize| *first != at && self.0[*first].api_version == self.0[at].api_version;
-            let bucket = (0..self.0.len()).filter(|other| self.0[*other].is_bucket()).find(like);
-            let Some(first) = bucket.or_else(|| firsts.iter().copied().find(like)) else {
-                firsts.push(at);
+            let has_same_version =
+                |first: &usize| *first != at && self.0[*first].api_version == self.0[at].api_version;
+            let bucket = (0..self.0.len()).filter(|other| self.0[*other].is_bucket()).find(has_same_version);
+            let Some(first) = bucket.or_else(|| oldest_per_version.iter().copied().find(has_same_version))
+            else {
+                oldest_per_version.push(at);
                 continue;
             };
             let fields = std::mem::take(&mut self.0[at].fields);
@@ -235,13 +244,13 @@ impl<'a> Managed<'a> {
             bucket.time = time;
             bucket.manager = Cow::Borrowed(MERGED_MANAGER);
             bucket.subresource = Cow::Borrowed("");
-            gone.push(at);
-            left -= 1;
+            merged_away.push(at);
+            remaining -= 1;
         }
         let mut at = 0;
         self.0.retain(|_| {
             at += 1;
-            !gone.contains(&(at - 1))
+            !merged_away.contains(&(at - 1))
         });
     }
 }

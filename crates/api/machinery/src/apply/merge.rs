@@ -12,7 +12,7 @@ use crate::schema::View;
 /// The live object with everything that the applied one states.
 pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> Value {
     if applied.is_null() {
-        // Nothing is stated about what is inside, only that the rest is none.
+        // A null clears only an atomic or empty value. The children of any other are left to pruning.
         return if is_empty(live) || matches!(shape(schema, live), Shape::Leaf) {
             Value::Null
         } else {
@@ -61,34 +61,34 @@ type Items<'a> = [(Element<'a>, &'a Value)];
 /// Items of the applied list in its order; what only the live list has stays where it was between them.
 fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) -> Vec<Value> {
     // An item that the live list has twice is replaced and not merged.
-    let mut known: BTreeMap<&Element<'_>, Option<&Value>> = BTreeMap::new();
+    let mut live_items: BTreeMap<&Element<'_>, Option<&Value>> = BTreeMap::new();
     for (element, item) in live {
-        known.entry(element).and_modify(|item| *item = None).or_insert(Some(item));
+        live_items.entry(element).and_modify(|item| *item = None).or_insert(Some(item));
     }
-    let stated: BTreeMap<&Element<'_>, usize> =
+    let applied_positions: BTreeMap<&Element<'_>, usize> =
         applied.iter().enumerate().map(|(at, (element, _))| (element, at)).collect_btree();
     let mut merged = Vec::with_capacity(live.len() + applied.len());
     let mut next = 0;
-    let take = |at: usize| {
+    let merged_item_at = |at: usize| {
         let (element, item) = &applied[at];
-        match known.get(element) {
+        match live_items.get(element) {
             Some(Some(live)) => merge(live, item, schema),
             _ => (*item).clone(),
         }
     };
     for (element, item) in live {
-        match stated.get(element) {
+        match applied_positions.get(element) {
             None => merged.push((*item).clone()),
             // All that is stated up to here; an item that was moved forward has been taken already.
             Some(at) => {
                 while next <= *at {
-                    merged.push(take(next));
+                    merged.push(merged_item_at(next));
                     next += 1;
                 }
             }
         }
     }
-    merged.extend((next..applied.len()).map(take));
+    merged.extend((next..applied.len()).map(merged_item_at));
     merged
 }
 
@@ -101,9 +101,9 @@ pub(super) fn prune(value: &mut Value, last: &FieldSet<'_>, owned: &FieldSet<'_>
 #[derive(Clone, Copy, Default)]
 struct Pruner {
     /// The field or an ancestor was in the last apply.
-    covered: bool,
+    in_last_apply: bool,
     /// The field or an ancestor has lost its last manager.
-    dropped: bool,
+    is_unowned: bool,
 }
 
 impl Pruner {
@@ -120,17 +120,22 @@ impl Pruner {
                 let mut owned = owned.map(FieldSet::fields_in_order);
                 fields.retain(|name, value| {
                     let Some(last) = last(name) else { return true };
-                    let (inner, named) = child(schema, name);
-                    self.keeps(value, last, owned.as_mut().and_then(|owned| owned(name)), named, inner)
+                    let (inner, is_struct_field) = child(schema, name);
+                    self.keeps(
+                        value,
+                        last,
+                        owned.as_mut().and_then(|owned| owned(name)),
+                        is_struct_field,
+                        inner,
+                    )
                 });
             }
             (Shape::Items, Value::Array(items), Some(view)) => {
                 items.retain_mut(|item| {
-                    let inner = view.items();
-                    let place = element_of(item, view).ok().and_then(|element| {
-                        Some((last.get(&element)?, owned.and_then(|owned| owned.get(&element))))
-                    });
-                    place.is_none_or(|(last, owned)| self.keeps(item, last, owned, false, inner))
+                    let Ok(element) = element_of(item, view) else { return true };
+                    let Some(last) = last.get(&element) else { return true };
+                    let owned = owned.and_then(|owned| owned.get(&element));
+                    self.keeps(item, last, owned, false, view.items())
                 });
             }
             _ => {}
@@ -143,19 +148,19 @@ impl Pruner {
         value: &mut Value,
         last: &FieldSet<'_>,
         owned: Option<&FieldSet<'_>>,
-        named: bool,
+        is_struct_field: bool,
         schema: Option<View<'_>>,
     ) -> bool {
-        let within = |set: &FieldSet<'_>| set.member || (named && !set.is_empty());
-        let was_stated = within(last);
-        let covered = self.covered || was_stated;
-        let dropped = self.dropped || (covered && !owned.is_some_and(within));
-        if dropped && was_stated {
+        let has_field = |set: &FieldSet<'_>| set.is_member || (is_struct_field && !set.is_empty());
+        let was_applied = has_field(last);
+        let in_last_apply = self.in_last_apply || was_applied;
+        let is_unowned = self.is_unowned || (in_last_apply && !owned.is_some_and(has_field));
+        if is_unowned && was_applied {
             return false;
         }
-        let had_some = !is_empty(value);
-        Pruner { covered, dropped }.walk(value, last, owned, schema);
+        let had_children = !is_empty(value);
+        Pruner { in_last_apply, is_unowned }.walk(value, last, owned, schema);
         // A field that pruning emptied is removed too.
-        !(had_some && is_empty(value))
+        !(had_children && is_empty(value))
     }
 }

@@ -254,7 +254,7 @@ impl<'a> Changes<'a> {
 
 /// Whether the set is a single field whose value is 0.
 fn is_zero(set: &FieldSet<'_>, value: &Value) -> bool {
-    match set.inner.as_slice() {
+    match set.children.as_slice() {
         [] => value.as_i64() == Some(0),
         [(Element::Field(name), inner)] => is_zero(inner, &value[&**name]),
         _ => false,
@@ -268,13 +268,13 @@ fn updated<'a>(
     new: &'a Value,
     write: &Write<'a>,
 ) -> bool {
-    let forgot = forget_versions(managed, write);
+    let dropped_entries = forget_versions(managed, write);
     let changes = Changes::of_update(live, new, write, |fields| {
         managed.0.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
     });
     let converted = Converted::of(managed, live, new, write);
     let in_other = converted.as_ref().map(Converted::changes);
-    assign(managed, changes, in_other.as_ref(), write) || forgot
+    assign(managed, changes, in_other.as_ref(), write) || dropped_entries
 }
 
 /// Moves the changed fields from their managers to the updating one. Returns whether any ownership changed.
@@ -284,11 +284,11 @@ fn assign<'a>(
     in_other: Option<&Changes<'_>>,
     write: &Write<'a>,
 ) -> bool {
-    let me = entry(write, Operation::Update);
+    let writer = entry(write, Operation::Update);
     let mut changed = false;
     for other in &mut managed.0 {
         let changes = changes.seen_by(other, in_other);
-        if !other.is_same(&me) {
+        if !other.is_same(&writer) {
             changed |= other.fields.subtract(&changes.taken);
         }
         changed |= other.fields.subtract(&changes.removed);
@@ -298,14 +298,14 @@ fn assign<'a>(
     if taken.is_empty() {
         return changed;
     }
-    match managed.0.iter_mut().find(|entry| entry.is_same(&me)) {
-        Some(mine) => {
-            changed |= mine.unchanged_fields.is_none() && mine.fields.add(taken);
-            mine.time = me.time.or(mine.time);
+    match managed.0.iter_mut().find(|entry| entry.is_same(&writer)) {
+        Some(own_entry) => {
+            changed |= own_entry.unchanged_fields.is_none() && own_entry.fields.add(taken);
+            own_entry.time = writer.time.or(own_entry.time);
         }
         None => {
             changed = true;
-            managed.0.push(Entry { fields: taken, ..me });
+            managed.0.push(Entry { fields: taken, ..writer });
         }
     }
     changed
@@ -334,14 +334,14 @@ fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
 }
 
 fn strip(set: &mut FieldSet<'_>, part: Part) {
-    set.member = false;
-    set.inner.retain_mut(|(element, inner)| {
+    set.is_member = false;
+    set.children.retain_mut(|(element, inner)| {
         let Element::Field(name) = element else { return true };
         match &**name {
             "apiVersion" | "kind" => false,
             "metadata" => {
-                inner.member = false;
-                inner.inner.retain(|(element, _)| match element {
+                inner.is_member = false;
+                inner.children.retain(|(element, _)| match element {
                     Element::Field(name) => part.has_metadata(name),
                     _ => true,
                 });
@@ -349,7 +349,7 @@ fn strip(set: &mut FieldSet<'_>, part: Part) {
             }
             "status" if matches!(part, Part::StatusExcept(_)) => {
                 inner
-                    .inner
+                    .children
                     .retain(|(element, _)| !matches!(element, Element::Field(name) if part.resets(name)));
                 !inner.is_empty()
             }
@@ -382,27 +382,31 @@ pub fn apply(
     fits(applied, write.schema, write.api_version)?;
     let mut managed = Managed::decode(list_of(live))?;
     let mut changed = forget_versions(&mut managed, write);
-    if managed.0.is_empty() && live.is_some() {
+    if managed.0.is_empty()
+        && let Some(live) = live
+    {
+        // The fields of an untracked object get an owner first, so that changing them is a conflict.
         let first = Write { manager: BEFORE_FIRST_APPLY, ..*write };
-        changed |= live.is_some_and(|live| updated(&mut managed, None, live, &first));
+        changed |= updated(&mut managed, None, live, &first);
     }
-    let mut stated = typed::stated(applied, Some(write.schema));
+    let mut applied_fields = typed::stated(applied, Some(write.schema));
     // Includes unowned fields: the name keeps `metadata` when its last owned field is pruned.
-    let unstripped = stated.clone();
-    strip(&mut stated, write.part);
-    let me = entry(write, Operation::Apply);
-    let last = managed.0.iter().position(|entry| entry.is_same(&me)).map(|at| managed.0.remove(at));
-    let nothing = Value::Object(serde_json::Map::new());
-    let before = live.unwrap_or(&nothing);
+    let unstripped = applied_fields.clone();
+    strip(&mut applied_fields, write.part);
+    let writer = entry(write, Operation::Apply);
+    let last_apply = managed.0.iter().position(|entry| entry.is_same(&writer)).map(|at| managed.0.remove(at));
+    let empty_object = Value::Object(serde_json::Map::new());
+    let before = live.unwrap_or(&empty_object);
     let mut object = merge::merge(before, applied, Some(write.schema));
-    if let Some(last) = &last {
-        versions::prune(&mut object, last, unstripped, &managed, write);
+    if let Some(last_apply) = &last_apply {
+        versions::prune(&mut object, last_apply, unstripped, &managed, write);
     }
     let mut changes = Changes::between(Some(before), &object, write);
     keep_emptied(&mut changes.removed);
     let converted = Converted::of(&managed, live, &object, write);
     let in_other = converted.as_ref().map(Converted::changes);
-    let differs = !changes.taken.is_empty() || !changes.removed.is_empty();
+    let object_changed = !changes.taken.is_empty() || !changes.removed.is_empty();
+    // Only changed values conflict: applying a field's current value shares its ownership.
     let conflicts = conflicts(&managed, &changes, in_other.as_ref());
     if !force && !conflicts.is_empty() {
         refuse(conflicts, live, write)?;
@@ -413,12 +417,16 @@ pub fn apply(
         changed |= other.fields.subtract(&changes.removed);
     }
     managed.0.retain(|entry| !entry.fields.is_empty());
-    let is_same = |last: &Entry<'_>| last.fields == stated && last.api_version == me.api_version;
-    let same = last.as_ref().map_or(stated.is_empty(), is_same);
-    changed |= !same;
-    if !stated.is_empty() {
-        let kept = last.and_then(|last| last.time).filter(|_| same && !differs);
-        managed.0.push(Entry { fields: stated, time: kept.or(me.time), ..me });
+    let is_same = |last_apply: &Entry<'_>| {
+        last_apply.fields == applied_fields && last_apply.api_version == writer.api_version
+    };
+    let same_fields = last_apply.as_ref().map_or(applied_fields.is_empty(), is_same);
+    changed |= !same_fields;
+    if !applied_fields.is_empty() {
+        // An apply that changes nothing keeps its timestamp, or the timestamp alone would make it a write.
+        let previous_time =
+            last_apply.and_then(|last_apply| last_apply.time).filter(|_| same_fields && !object_changed);
+        managed.0.push(Entry { fields: applied_fields, time: previous_time.or(writer.time), ..writer });
     }
     let json = managed.encode();
     last_applied::keep_up(&mut object, applied, write);
@@ -427,11 +435,11 @@ pub fn apply(
 
 /// Upstream leaves a null where pruning empties a field, so another manager of the field itself keeps it.
 fn keep_emptied(removed: &mut FieldSet<'_>) {
-    for (element, below) in &mut removed.inner {
-        if !below.member {
+    for (element, below) in &mut removed.children {
+        if !below.is_member {
             keep_emptied(below);
-        } else if matches!(element, Element::Field(_)) && !below.inner.is_empty() {
-            below.member = false;
+        } else if matches!(element, Element::Field(_)) && !below.children.is_empty() {
+            below.is_member = false;
         }
     }
 }
@@ -478,21 +486,25 @@ fn conflicts<'a, 'b>(
     changes: &Changes<'_>,
     in_other: Option<&Changes<'_>>,
 ) -> Vec<Conflict<'a, 'b>> {
-    let with =
-        |entry: &'b Entry<'a>| (entry, entry.fields.intersection(&changes.seen_by(entry, in_other).taken));
-    let mut found: Vec<_> = managed.0.iter().map(with).filter(|(_, fields)| !fields.is_empty()).collect();
+    let mut found = Vec::new();
+    for entry in &managed.0 {
+        let fields = entry.fields.intersection(&changes.seen_by(entry, in_other).taken);
+        if !fields.is_empty() {
+            found.push((entry, fields));
+        }
+    }
     found.stable_sort_by(|(a, _), (b, _)| a.order(b));
     found
 }
 
-/// Refuses, unless all that is in the way is what kubectl wrote there by applying on the client's side.
+/// Fails, unless every conflicting field was set by kubectl's client-side apply.
 fn refuse(
     mut conflicts: Vec<Conflict<'_, '_>>,
     live: Option<&Value>,
     write: &Write<'_>,
 ) -> Result<(), ApplyError> {
-    if let Some(text) = last_applied::of_live(live, write) {
-        let allowed = last_applied::still_true(&text, live, write);
+    if let Some(last_configuration) = last_applied::of_live(live, write) {
+        let allowed = last_applied::still_true(&last_configuration, live, write);
         for (_, fields) in &mut conflicts {
             fields.subtract(&allowed);
         }

@@ -247,7 +247,7 @@ proptest! {
             fields_v1::encode(&set, &mut text);
             let read: Value = serde_json::from_str(&text).expect("JSON");
             let again = fields_v1::decode(&read).expect("what was written reads");
-            prop_assert_eq!(again.inner, set.inner);
+            prop_assert_eq!(again.children, set.children);
         }
     }
 }

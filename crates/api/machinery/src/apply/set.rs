@@ -114,46 +114,59 @@ pub(super) fn compare_values(a: &Value, b: &Value) -> Ordering {
 
 fn compare_numbers(a: &Number, b: &Number) -> Ordering {
     match (whole(a), whole(b)) {
-        (Ok(a), Ok(b)) => a.cmp(&b),
-        (Ok(a), Err(b)) => between(a, b),
-        (Err(a), Ok(b)) => between(b, a).reverse(),
-        (Err(a), Err(b)) => a.total_cmp(&b),
+        (ExactNumber::Integer(a), ExactNumber::Integer(b)) => a.cmp(&b),
+        (ExactNumber::Integer(a), ExactNumber::Float(b)) => between(a, b),
+        (ExactNumber::Float(a), ExactNumber::Integer(b)) => between(b, a).reverse(),
+        (ExactNumber::Float(a), ExactNumber::Float(b)) => a.total_cmp(&b),
     }
 }
 
-/// A number as what it means: whole, or not.
-fn whole(number: &Number) -> Result<i128, f64> {
+/// A number by its value and not its notation: `1.0` is an integer.
+enum ExactNumber {
+    Integer(i128),
+    Float(f64),
+}
+
+fn whole(number: &Number) -> ExactNumber {
     if let Some(value) = number.as_i64() {
-        return Ok(value.into());
+        return ExactNumber::Integer(value.into());
     }
     if let Some(value) = number.as_u64() {
-        return Ok(value.into());
+        return ExactNumber::Integer(value.into());
     }
     let value = number.as_f64().unwrap_or(0.0);
     #[expect(clippy::cast_possible_truncation, reason = "looked at just before")]
-    if value.fract() == 0.0 && value.abs() < 1e30 { Ok(value as i128) } else { Err(value) }
+    if value.fract() == 0.0 && value.abs() < 1e30 {
+        ExactNumber::Integer(value as i128)
+    } else {
+        ExactNumber::Float(value)
+    }
 }
 
-fn between(whole: i128, broken: f64) -> Ordering {
-    if broken.abs() >= 1e30 {
-        return if broken > 0.0 { Ordering::Less } else { Ordering::Greater };
+fn between(integer: i128, float: f64) -> Ordering {
+    if float.abs() >= 1e30 {
+        return if float > 0.0 { Ordering::Less } else { Ordering::Greater };
     }
     #[expect(clippy::cast_possible_truncation, reason = "looked at just before")]
-    let floor = broken.floor() as i128;
-    if whole <= floor { Ordering::Less } else { Ordering::Greater }
+    let floor = float.floor() as i128;
+    if integer <= floor { Ordering::Less } else { Ordering::Greater }
 }
 
 /// Sorts children and merges duplicates.
-pub(super) fn in_order<'a>(mut places: Vec<(Element<'a>, FieldSet<'a>)>) -> Vec<(Element<'a>, FieldSet<'a>)> {
-    places.retain(|(_, inner)| !inner.is_empty());
-    if places.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return places;
+pub(super) fn in_order<'a>(
+    mut children: Vec<(Element<'a>, FieldSet<'a>)>,
+) -> Vec<(Element<'a>, FieldSet<'a>)> {
+    children.retain(|(_, inner)| !inner.is_empty());
+    if children.is_sorted_by(|(a, _), (b, _)| a < b) {
+        return children;
     }
-    places.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
-    let mut kept: Vec<(Element<'a>, FieldSet<'a>)> = Vec::with_capacity(places.len());
-    for (element, inner) in places {
+    children.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
+    let mut kept: Vec<(Element<'a>, FieldSet<'a>)> = Vec::with_capacity(children.len());
+    for (element, inner) in children {
         match kept.last_mut().filter(|(last, _)| *last == element) {
-            Some((_, mine)) => drop(mine.add(inner)),
+            Some((_, mine)) => {
+                mine.add(inner);
+            }
             None => kept.push((element, inner)),
         }
     }
@@ -164,24 +177,24 @@ pub(super) fn in_order<'a>(mut places: Vec<(Element<'a>, FieldSet<'a>)>) -> Vec<
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet<'a> {
     /// Whether this path itself is in the set.
-    pub(super) member: bool,
+    pub(super) is_member: bool,
     /// The non-empty children, in order.
-    pub(super) inner: Vec<(Element<'a>, FieldSet<'a>)>,
+    pub(super) children: Vec<(Element<'a>, FieldSet<'a>)>,
 }
 
 impl<'a> FieldSet<'a> {
     pub fn is_empty(&self) -> bool {
-        !self.member && self.inner.is_empty()
+        !self.is_member && self.children.is_empty()
     }
 
     pub(super) fn get(&self, element: &Element<'_>) -> Option<&FieldSet<'a>> {
-        let at = self.inner.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
-        Some(&self.inner[at].1)
+        let at = self.children.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
+        Some(&self.children[at].1)
     }
 
     /// A lookup of fields that needs no search, because their names must come in ascending order.
     pub(super) fn fields_in_order<'s>(&'s self) -> impl FnMut(&str) -> Option<&'s FieldSet<'a>> {
-        let mut rest = self.inner.as_slice();
+        let mut rest = self.children.as_slice();
         move |name| {
             while let [(Element::Field(field), inner), later @ ..] = rest {
                 let order = (**field).cmp(name);
@@ -200,22 +213,22 @@ impl<'a> FieldSet<'a> {
     /// Appends a child; children must come in order.
     pub(super) fn push(&mut self, element: Element<'a>, inner: FieldSet<'a>) {
         if !inner.is_empty() {
-            debug_assert!(self.inner.last().is_none_or(|(last, _)| *last < element));
-            self.inner.push((element, inner));
+            debug_assert!(self.children.last().is_none_or(|(last, _)| *last < element));
+            self.children.push((element, inner));
         }
     }
 
     /// Adds another set and returns whether this one changed.
     pub fn add(&mut self, other: FieldSet<'a>) -> bool {
-        let mut grew = other.member && !self.member;
-        self.member |= other.member;
-        if other.inner.is_empty() {
+        let mut grew = other.is_member && !self.is_member;
+        self.is_member |= other.is_member;
+        if other.children.is_empty() {
             return grew;
         }
-        let mine = std::mem::take(&mut self.inner);
-        self.inner.reserve(mine.len().max(other.inner.len()));
+        let mine = std::mem::take(&mut self.children);
+        self.children.reserve(mine.len().max(other.children.len()));
         let mut mine = mine.into_iter().peekable();
-        let mut theirs = other.inner.into_iter().peekable();
+        let mut theirs = other.children.into_iter().peekable();
         loop {
             let order = match (mine.peek(), theirs.peek()) {
                 (Some((mine, _)), Some((theirs, _))) => mine.cmp(theirs),
@@ -224,15 +237,15 @@ impl<'a> FieldSet<'a> {
                 (None, None) => return grew,
             };
             match order {
-                Ordering::Less => self.inner.extend(mine.next()),
+                Ordering::Less => self.children.extend(mine.next()),
                 Ordering::Greater => {
                     grew = true;
-                    self.inner.extend(theirs.next());
+                    self.children.extend(theirs.next());
                 }
                 Ordering::Equal => {
                     if let (Some((element, mut inner)), Some((_, other))) = (mine.next(), theirs.next()) {
                         grew |= inner.add(other);
-                        self.inner.push((element, inner));
+                        self.children.push((element, inner));
                     }
                 }
             }
@@ -241,12 +254,12 @@ impl<'a> FieldSet<'a> {
 
     /// Removes another set's members and returns whether this one changed.
     pub fn subtract(&mut self, other: &FieldSet<'_>) -> bool {
-        let mut shrank = self.member && other.member;
-        self.member &= !other.member;
-        if other.inner.is_empty() {
+        let mut shrank = self.is_member && other.is_member;
+        self.is_member &= !other.is_member;
+        if other.children.is_empty() {
             return shrank;
         }
-        self.inner.retain_mut(|(element, inner)| {
+        self.children.retain_mut(|(element, inner)| {
             if let Some(gone) = other.get(element) {
                 shrank |= inner.subtract(gone);
             }
@@ -258,12 +271,12 @@ impl<'a> FieldSet<'a> {
     /// The intersection.
     #[must_use]
     pub fn intersection(&self, other: &FieldSet<'_>) -> FieldSet<'a> {
-        let mut both = FieldSet { member: self.member && other.member, inner: Vec::new() };
-        for (element, inner) in &self.inner {
+        let mut both = FieldSet { is_member: self.is_member && other.is_member, children: Vec::new() };
+        for (element, inner) in &self.children {
             if let Some(other) = other.get(element) {
                 let common = inner.intersection(other);
                 if !common.is_empty() {
-                    both.inner.push((element.clone(), common));
+                    both.children.push((element.clone(), common));
                 }
             }
         }
@@ -278,14 +291,14 @@ impl<'a> FieldSet<'a> {
     }
 
     fn collect(&self, path: &mut String, out: &mut Vec<String>) {
-        let here = path.len();
-        for (element, _) in self.inner.iter().filter(|(_, inner)| inner.member) {
+        let parent_len = path.len();
+        for (element, _) in self.children.iter().filter(|(_, inner)| inner.is_member) {
             out.push(format!("{path}{element}"));
         }
-        for (element, inner) in self.inner.iter().filter(|(_, inner)| !inner.inner.is_empty()) {
+        for (element, inner) in self.children.iter().filter(|(_, inner)| !inner.children.is_empty()) {
             path.push_str(&element.to_string());
             inner.collect(path, out);
-            path.truncate(here);
+            path.truncate(parent_len);
         }
     }
 }

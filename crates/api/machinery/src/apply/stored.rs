@@ -12,7 +12,10 @@ use crate::scan::{self, Cursor};
 /// other list. `None` in the rare cases that need the decoded list.
 pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -> Option<Tracked> {
     let mut entries = Vec::new();
-    Cursor::new(list).items(|cursor| read_entry(cursor).map(|entry| entries.push(entry)))?;
+    Cursor::new(list).items(|cursor| {
+        entries.push(read_entry(cursor)?);
+        Some(())
+    })?;
     let is_comparable = |entry: &Entry<'_>| entry.api_version == write.api_version;
     let is_served = write.versions.iter().any(|version| version == write.api_version);
     let is_simple = (1..MAX_UPDATERS).contains(&entries.len()) && entries.iter().all(is_comparable);
@@ -20,14 +23,15 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -
         return None;
     }
     let changes = Changes::between(Some(live), new, write);
-    let me = entry(write, Operation::Update);
+    let writer = entry(write, Operation::Update);
     let mut decoded = Vec::with_capacity(entries.len());
     for entry in &entries {
         let text = entry.unchanged_fields?.as_bytes();
         let common = |set: &FieldSet<'_>| {
             if set.is_empty() { Some(0) } else { count_common(&mut Cursor::new(text), set) }
         };
-        let taken_already = if entry.is_same(&me) { count(&changes.taken) } else { 0 };
+        // An entry is unchanged if the writer's has all of the taken fields, or another manager's has none.
+        let taken_already = if entry.is_same(&writer) { count(&changes.taken) } else { 0 };
         let is_unchanged = common(&changes.taken)? == taken_already && common(&changes.removed)? == 0;
         decoded.push(if is_unchanged { None } else { Some(serde_json::from_slice::<Value>(text).ok()?) });
     }
@@ -35,7 +39,7 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -
     for (entry, fields) in entries.into_iter().zip(&decoded) {
         managed.0.push(match fields {
             Some(fields) => {
-                let fields = FieldSet { member: false, ..fields_v1::decode(fields).ok()? };
+                let fields = FieldSet { is_member: false, ..fields_v1::decode(fields).ok()? };
                 Entry { fields, unchanged_fields: None, ..entry }
             }
             None => entry,
@@ -76,7 +80,7 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
 
 /// The number of paths in a set.
 fn count(set: &FieldSet<'_>) -> usize {
-    usize::from(set.member) + set.inner.iter().map(|(_, inner)| count(inner)).sum::<usize>()
+    usize::from(set.is_member) + set.children.iter().map(|(_, inner)| count(inner)).sum::<usize>()
 }
 
 /// How many paths of `set` are also in the `FieldsV1` value at the cursor.
@@ -90,7 +94,7 @@ fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
             return cursor.skip().map(drop);
         }
         has_children = true;
-        if set.inner.is_empty() {
+        if set.children.is_empty() {
             return cursor.skip().map(drop);
         }
         let step = scan::text(key)?;
@@ -100,5 +104,5 @@ fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
             None => cursor.skip().map(drop),
         }
     })?;
-    Some(common + usize::from(set.member && (is_marked || !has_children)))
+    Some(common + usize::from(set.is_member && (is_marked || !has_children)))
 }

@@ -12,6 +12,7 @@ use small_code::StableSort;
 use super::set::{Element, FieldSet, compare_values, in_order};
 use crate::field::go_quote;
 use crate::schema::{Kind, ListType, Presence, View};
+use crate::value_ext::ValueExt;
 use crate::zero_value;
 
 /// The granularity at which a value is owned.
@@ -37,12 +38,13 @@ pub(super) fn shape(schema: Option<View<'_>>, value: &Value) -> Shape {
 /// The schema of a field; and whether the schema knows it by name.
 pub(super) fn child<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s>>, bool) {
     let field = schema.and_then(|view| view.field(name));
-    let named = field.is_some() && schema.is_some_and(|view| matches!(view.kind(), Kind::Object(_)));
-    (field, named)
+    let is_struct_field =
+        field.is_some() && schema.is_some_and(|view| matches!(view.kind(), Kind::Object(_)));
+    (field, is_struct_field)
 }
 
 pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found: &mut Vec<String>) {
-    let before = path.len();
+    let parent_len = path.len();
     let is_atomic = match (schema.kind(), value) {
         (Kind::Object(_) | Kind::Map(_), Value::Object(_)) => schema.map_atomic(),
         (Kind::Array(_), Value::Array(_)) => schema.list_type() == ListType::Atomic,
@@ -58,7 +60,7 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
                     path.push('.');
                     path.push_str(name);
                     atomics(value, inner, path, found);
-                    path.truncate(before);
+                    path.truncate(parent_len);
                 }
             }
         }
@@ -67,7 +69,7 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
                 if let Some(inner) = schema.items() {
                     path.push_str(&format!("[{index}]"));
                     atomics(item, inner, path, found);
-                    path.truncate(before);
+                    path.truncate(parent_len);
                 }
             }
         }
@@ -75,24 +77,39 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
     }
 }
 
-/// The path element of a list item, or upstream's error.
-pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<'a>, String> {
+/// Why an item of a `set` or `map` list has no path element, with upstream's message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ListItemError {
+    #[error("associative list without keys has an element that's a map type")]
+    ObjectInSet,
+    #[error("not supported: associative list with lists as elements")]
+    ListInSet,
+    #[error("associative list without keys has an element that's an explicit null")]
+    NullInSet,
+    #[error("associative list with keys may not have a null element")]
+    NullInMap,
+    #[error("associative list with keys may not have non-map elements")]
+    NonObjectInMap,
+    #[error(
+        "associative list with keys has an element that omits all key fields [{quoted_keys}] (and doesn't have default values for any key fields)"
+    )]
+    MissingKeys { quoted_keys: String },
+}
+
+/// The path element of a list item.
+pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<'a>, ListItemError> {
     if list.list_type() == ListType::Set {
         return match item {
-            Value::Object(_) => {
-                Err("associative list without keys has an element that's a map type".to_owned())
-            }
-            Value::Array(_) => Err("not supported: associative list with lists as elements".to_owned()),
-            Value::Null => {
-                Err("associative list without keys has an element that's an explicit null".to_owned())
-            }
+            Value::Object(_) => Err(ListItemError::ObjectInSet),
+            Value::Array(_) => Err(ListItemError::ListInSet),
+            Value::Null => Err(ListItemError::NullInSet),
             scalar => Ok(Element::Value(Cow::Borrowed(scalar))),
         };
     }
     let fields = match item {
         Value::Object(fields) => fields,
-        Value::Null => return Err("associative list with keys may not have a null element".to_owned()),
-        _ => return Err("associative list with keys may not have non-map elements".to_owned()),
+        Value::Null => return Err(ListItemError::NullInMap),
+        _ => return Err(ListItemError::NonObjectInMap),
     };
     let items = list.items();
     let mut key = Vec::with_capacity(list.map_keys().len());
@@ -111,10 +128,7 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
     }
     if key.is_empty() {
         let names: Vec<String> = list.map_keys().iter().map(|name| go_quote(name)).collect();
-        return Err(format!(
-            "associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)",
-            names.join(" ")
-        ));
+        return Err(ListItemError::MissingKeys { quoted_keys: names.join(" ") });
     }
     key.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(Element::Key(key))
@@ -122,7 +136,7 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
 
 /// The items of a list with their path elements, in list order; `None` if an item has none.
 pub(super) fn elements<'a>(list: &'a Value, schema: View<'a>) -> Option<Vec<(Element<'a>, &'a Value)>> {
-    let items = list.as_array().map_or(&[][..], Vec::as_slice);
+    let items = list.array_or_empty();
     items.iter().map(|item| element_of(item, schema).ok().map(|element| (element, item))).collect()
 }
 
@@ -132,24 +146,25 @@ pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet
     match (shape(schema, value), value, schema) {
         (Shape::Fields, Value::Object(fields), _) => {
             for (name, value) in fields {
-                let (inner, named) = child(schema, name);
+                let (inner, is_struct_field) = child(schema, name);
                 let mut below = stated(value, inner);
                 // A struct field is a member only through its children.
-                below.member |= !named || value.is_null() || value.as_object().is_some_and(Map::is_empty);
+                below.is_member |=
+                    !is_struct_field || value.is_null() || value.as_object().is_some_and(Map::is_empty);
                 set.push(Element::Field(Cow::Borrowed(name)), below);
             }
         }
         (Shape::Items, _, Some(view)) => match elements(value, view) {
             Some(items) => {
-                let places = items.into_iter().map(|(element, item)| {
+                let children = items.into_iter().map(|(element, item)| {
                     let below = stated(item, view.items());
-                    (element, FieldSet { member: true, ..below })
+                    (element, FieldSet { is_member: true, ..below })
                 });
-                set.inner = in_order(places.collect());
+                set.children = in_order(children.collect());
             }
-            None => set.member = true,
+            None => set.is_member = true,
         },
-        _ => set.member = true,
+        _ => set.is_member = true,
     }
     set
 }
@@ -177,13 +192,17 @@ pub(super) fn difference<'a>(
 
 impl<'a> Difference<'a> {
     fn of(before: Option<&'a Value>, after: Option<&'a Value>, schema: Option<View<'a>>) -> Difference<'a> {
-        let mut here = Difference::default();
+        let mut difference = Difference::default();
         let (before, after) = (null_as_empty(before, after, schema), null_as_empty(after, before, schema));
-        let Some(value) = after.or(before) else { return here };
+        let Some(value) = after.or(before) else { return difference };
         match (shape(schema, value), before, after) {
-            (_, Some(before), Some(after)) if before == after => return here,
+            (_, Some(before), Some(after)) if before == after => return difference,
             (Shape::Fields, Some(Value::Object(_)) | None, Some(Value::Object(_)) | None) => {
-                here.fields(before.and_then(Value::as_object), after.and_then(Value::as_object), schema);
+                difference.fields(
+                    before.and_then(Value::as_object),
+                    after.and_then(Value::as_object),
+                    schema,
+                );
             }
             (Shape::Items, Some(Value::Array(_)) | None, Some(Value::Array(_)) | None) => {
                 let items = |list: Option<&'a Value>| match (list, schema) {
@@ -191,24 +210,26 @@ impl<'a> Difference<'a> {
                     _ => Some(Vec::new()),
                 };
                 match (items(before), items(after)) {
-                    (Some(before), Some(after)) => here.items(before, after, schema.and_then(View::items)),
+                    (Some(before), Some(after)) => {
+                        difference.items(before, after, schema.and_then(View::items))
+                    }
                     _ => return Difference::leaf(before.is_some(), after.is_some()),
                 }
             }
-            (_, Some(before), Some(after)) if compare_values(before, after).is_eq() => return here,
+            (_, Some(before), Some(after)) if compare_values(before, after).is_eq() => return difference,
             (_, before, after) => return Difference::leaf(before.is_some(), after.is_some()),
         }
-        here.added.member = before.is_none();
-        here.removed.member = after.is_none();
-        here
+        difference.added.is_member = before.is_none();
+        difference.removed.is_member = after.is_none();
+        difference
     }
 
-    fn leaf(before: bool, after: bool) -> Difference<'a> {
-        let mut here = Difference::default();
-        here.added.member = !before;
-        here.removed.member = !after;
-        here.modified.member = before && after;
-        here
+    fn leaf(in_before: bool, in_after: bool) -> Difference<'a> {
+        let mut difference = Difference::default();
+        difference.added.is_member = !in_before;
+        difference.removed.is_member = !in_after;
+        difference.modified.is_member = in_before && in_after;
+        difference
     }
 
     fn push(&mut self, element: Element<'a>, below: Difference<'a>) {
@@ -281,12 +302,12 @@ impl<'a> Difference<'a> {
                 // A single item and its duplicates have no fields in common.
                 ([(_, single)], _) => {
                     let mut below = Difference::of(Some(*single), None, schema);
-                    below.added.member = true;
+                    below.added.is_member = true;
                     below
                 }
                 (_, [(_, single)]) => {
                     let mut below = Difference::of(None, Some(*single), schema);
-                    below.removed.member = true;
+                    below.removed.is_member = true;
                     below
                 }
                 _ => Difference::leaf(!lefts.is_empty(), !rights.is_empty()),

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::member;
+use crate::value_ext::ValueExt;
 
 pub use validation::{
     ANNOTATIONS_MAX_BYTES, validate_annotations, validate_embedded_meta, validate_immutable, validate_labels,
@@ -55,12 +56,12 @@ pub fn set_text(object: &mut Value, field: &str, value: &str) {
 
 /// `apiVersion`, or empty.
 pub fn api_version(object: &Value) -> &str {
-    object.get("apiVersion").and_then(Value::as_str).unwrap_or("")
+    object.str_field("apiVersion")
 }
 
 /// `kind`, or empty.
 pub fn kind(object: &Value) -> &str {
-    object.get("kind").and_then(Value::as_str).unwrap_or("")
+    object.str_field("kind")
 }
 
 /// The name, or empty.

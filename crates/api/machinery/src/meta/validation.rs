@@ -9,6 +9,7 @@ use small_code::{CollectBTree, StableSort};
 use super::{api_version, finalizers, generate_name, metadata, name, namespace, owner_references};
 use crate::field::{Errors, Path};
 use crate::names::{self, NameRule};
+use crate::value_ext::ValueExt;
 
 /// The limit on the total size of an object's annotations, keys included.
 pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
@@ -50,13 +51,13 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
 
 /// Requires finalizers to be standard or qualified with a domain, as most built-in kinds do.
 pub fn validate_owners_of_finalizers(object: &Value, errors: &mut Errors) {
-    const OWN: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
+    const STANDARD_FINALIZERS: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let metadata = Path::new("metadata");
-    let why = "name is neither a standard finalizer name nor is it fully qualified";
+    let detail = "name is neither a standard finalizer name nor is it fully qualified";
     let list = metadata.child("finalizers");
     for (index, name) in finalizers(object).into_iter().enumerate() {
-        if !name.contains('/') && !OWN.contains(&name) {
-            errors.invalid(&list.index(index), name, why);
+        if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
+            errors.invalid(&list.index(index), name, detail);
         }
     }
 }
@@ -105,7 +106,7 @@ pub fn validate_labels(labels: &Map<String, Value>, path: &Path<'_>, errors: &mu
         for message in names::is_qualified_name(key) {
             errors.invalid(path, key.as_str(), message);
         }
-        let value = value.as_str().unwrap_or("");
+        let value = value.str_or_empty();
         for message in names::is_valid_label_value(value) {
             errors.invalid(path, value, message);
         }
@@ -129,9 +130,9 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
 fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mut Errors) {
     // Earlier releases stored an `apiVersion` with several slashes, and such an object must stay writable.
     let stored = LazyCell::new(|| old.iter().map(api_version).collect_btree::<BTreeSet<_>>());
-    let mut first = None;
+    let mut first_controller = None;
     for owner in owners {
-        let text = |field: &str| owner.get(field).and_then(Value::as_str).unwrap_or("");
+        let text = |field: &str| owner.str_field(field);
         let version = text("apiVersion").rsplit('/').next().unwrap_or("");
         let is_malformed = text("apiVersion").matches('/').nth(1).is_some();
         if version.is_empty() || (is_malformed && !stored.contains(text("apiVersion"))) {
@@ -148,11 +149,11 @@ fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mu
         }
         if owner.get("controller") == Some(&Value::Bool(true)) {
             let this = format!("{}/{}", text("kind"), text("name"));
-            match &first {
-                None => first = Some(this),
-                Some(first) => {
+            match &first_controller {
+                None => first_controller = Some(this),
+                Some(first_controller) => {
                     let detail = format!(
-                        "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                        "Only one reference can have Controller set to true. Found \"true\" in references for {first_controller} and {this}"
                     );
                     errors.invalid(path, owners.to_vec(), detail);
                 }
@@ -200,9 +201,9 @@ pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
     if super::generation(new) < super::generation(old) {
         errors.invalid(&path.child("generation"), super::generation(new), "must not be decremented");
     }
-    let fixed =
+    let immutable_fields =
         ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
-    for field in fixed {
+    for field in immutable_fields {
         validate_immutable(member(new, field), member(old, field), &path.child(field), errors);
     }
     validate_common(new, owner_references(old), &path, errors);

@@ -21,7 +21,7 @@ pub struct Documents<'a> {
     resources: Vec<&'a Resource>,
     schemas: Catalogue<'a>,
     version: &'a str,
-    foreign: &'a Value,
+    aggregated: &'a Value,
 }
 
 impl<'a> Documents<'a> {
@@ -34,39 +34,35 @@ impl<'a> Documents<'a> {
     ) -> Documents<'a> {
         let resources: Vec<&Resource> = resources.into_iter().collect();
         let schemas = Catalogue::new(&resources, descriptions);
-        Documents { resources, schemas, version, foreign: &Value::Null }
+        Documents { resources, schemas, version, aggregated: &Value::Null }
     }
 
     /// Also merges the `paths` and `definitions` of aggregated API servers' v2 documents, unless their names are taken.
-    pub fn with(self, foreign: &'a Value) -> Documents<'a> {
-        Documents { foreign, ..self }
+    pub fn with(self, aggregated: &'a Value) -> Documents<'a> {
+        Documents { aggregated, ..self }
     }
 
     fn others(&self, part: &str) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
-        self.foreign[part].as_object().into_iter().flatten()
+        self.aggregated[part].as_object().into_iter().flatten()
     }
 
     /// The v3 document of one group and version as JSON. A group without resources has an empty one.
     pub fn v3(&self, group: &str, version: &str) -> Vec<u8> {
         let mut out = Json::new();
-        let mut wanted = BTreeSet::new();
+        let mut referenced = BTreeSet::new();
         out.member("openapi", &json!("3.0.0"));
         out.member("info", &self.info());
         out.open("paths");
-        let here = self.resources.iter().filter(|r| r.group == group && r.version == version);
-        for path in here.flat_map(|resource| operations::paths(resource, &self.schemas)) {
-            out.member(&path.path, &path.to_v3(&mut wanted));
+        let resources = self.resources.iter().filter(|r| r.group == group && r.version == version);
+        for path in resources.flat_map(|resource| operations::paths(resource, &self.schemas)) {
+            out.member(&path.path, &path.to_v3(&mut referenced));
         }
         out.close();
         out.open("components");
         out.open("schemas");
-        self.schemas.each(wanted, Style::V3, |name, schema| out.member(name, &schema));
+        self.schemas.each(referenced, Style::V3, |name, schema| out.member(name, &schema));
         out.close();
-        let token = json!({"BearerToken": {
-            "type": "apiKey", "in": "header", "name": "authorization",
-            "description": "Bearer Token authentication",
-        }});
-        out.member("securitySchemes", &token);
+        out.member("securitySchemes", &security());
         out.close();
         out.finish()
     }
@@ -80,18 +76,22 @@ impl<'a> Documents<'a> {
     /// The v2 document of everything as JSON.
     pub fn v2(&self) -> Vec<u8> {
         let mut out = Json::new();
-        let mut wanted = BTreeSet::new();
+        let mut referenced = BTreeSet::new();
         out.member("swagger", &json!("2.0"));
         out.member("info", &self.info());
         out.open("paths");
         for path in self.paths() {
-            out.member(&path.path, &path.to_v2(&mut wanted));
+            out.member(&path.path, &path.to_v2(&mut referenced));
         }
-        self.others("paths").for_each(|(path, item)| out.member(path, item));
+        for (path, item) in self.others("paths") {
+            out.member(path, item);
+        }
         out.close();
         out.open("definitions");
-        self.schemas.each(wanted, Style::V2, |name, schema| out.member(name, &schema));
-        self.others("definitions").for_each(|(name, schema)| out.member(name, schema));
+        self.schemas.each(referenced, Style::V2, |name, schema| out.member(name, &schema));
+        for (name, schema) in self.others("definitions") {
+            out.member(name, schema);
+        }
         out.close();
         out.member("securityDefinitions", &security());
         out.member("security", &json!([{"BearerToken": []}]));
@@ -101,13 +101,17 @@ impl<'a> Documents<'a> {
     /// The v2 document of everything as a gnostic `openapi.v2.Document`.
     pub fn v2_protobuf(&self) -> Vec<u8> {
         let mut out = protobuf::Document::new(self.version);
-        let mut wanted = BTreeSet::new();
+        let mut referenced = BTreeSet::new();
         for path in self.paths() {
-            out.path(&path.path, &path.to_v2(&mut wanted));
+            out.path(&path.path, &path.to_v2(&mut referenced));
         }
-        self.others("paths").for_each(|(path, item)| out.path(path, item));
-        self.schemas.each(wanted, Style::V2, |name, schema| out.definition(name, &schema));
-        self.others("definitions").for_each(|(name, schema)| out.definition(name, schema));
+        for (path, item) in self.others("paths") {
+            out.path(path, item);
+        }
+        self.schemas.each(referenced, Style::V2, |name, schema| out.definition(name, &schema));
+        for (name, schema) in self.others("definitions") {
+            out.definition(name, schema);
+        }
         out.finish()
     }
 

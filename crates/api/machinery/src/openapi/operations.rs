@@ -38,26 +38,36 @@ struct Operation {
     kind: Value,
     patches: &'static [&'static str],
     parameters: Vec<&'static Parameter>,
-    /// The definition of the body, and whether it must be there.
-    body: Option<(String, bool)>,
+    body: Option<RequestBody>,
     /// The definition of the response; `None` for plain text.
-    reply: Option<String>,
+    response: Option<String>,
     codes: &'static [(&'static str, &'static str)],
+}
+
+struct RequestBody {
+    definition: String,
+    required: bool,
+}
+
+impl RequestBody {
+    fn required(definition: String) -> RequestBody {
+        RequestBody { definition, required: true }
+    }
 }
 
 struct Parameter {
     name: &'static str,
-    place: &'static str,
+    location: &'static str,
     kind: &'static str,
     description: &'static str,
 }
 
 const fn query(name: &'static str, kind: &'static str, description: &'static str) -> Parameter {
-    Parameter { name, place: "query", kind, description }
+    Parameter { name, location: "query", kind, description }
 }
 
 const fn segment(name: &'static str, description: &'static str) -> Parameter {
-    Parameter { name, place: "path", kind: "string", description }
+    Parameter { name, location: "path", kind: "string", description }
 }
 
 static NAME: Parameter = segment("name", "name of the object");
@@ -104,7 +114,7 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
     let group_version = group_version(&resource.group, &resource.version);
     let prefix = if resource.group.is_empty() { "/api" } else { "/apis" };
     let base = format!("{prefix}/{group_version}");
-    let maker = OperationBuilder { resource, schemas, namespaced: resource.namespaced() };
+    let builder = OperationBuilder { resource, schemas, namespaced: resource.namespaced() };
     let collection = if resource.namespaced() {
         format!("{base}/namespaces/{{namespace}}/{}", resource.plural)
     } else {
@@ -112,28 +122,28 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
     };
     let mut items = Vec::new();
     if resource.namespaced() && resource.verbs.contains(Verb::List) {
-        let operation = OperationBuilder { namespaced: false, ..maker }.list("ForAllNamespaces");
+        let operation = OperationBuilder { namespaced: false, ..builder }.list("ForAllNamespaces");
         items.push(PathItem {
             path: format!("{base}/{}", resource.plural),
             parameters: vec![&PRETTY],
             operations: vec![operation],
         });
     }
-    items.push(maker.item(collection.clone(), false, maker.collection()));
-    items.push(maker.item(format!("{collection}/{{name}}"), true, maker.object()));
+    items.push(builder.item(collection.clone(), false, builder.collection()));
+    items.push(builder.item(format!("{collection}/{{name}}"), true, builder.object()));
     if resource.subresources.status {
-        let operations = maker.part("Status", Verbs::GET_PATCH_UPDATE, &resource.definition, None);
-        items.push(maker.item(format!("{collection}/{{name}}/status"), true, operations));
+        let operations = builder.part("Status", Verbs::GET_PATCH_UPDATE, &resource.definition, None);
+        items.push(builder.item(format!("{collection}/{{name}}/status"), true, operations));
     }
     if resource.subresources.scale.is_some() {
         let kind = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
         let definition = "io.k8s.api.autoscaling.v1.Scale";
-        let operations = maker.part("Scale", Verbs::GET_PATCH_UPDATE, definition, Some(kind));
-        items.push(maker.item(format!("{collection}/{{name}}/scale"), true, operations));
+        let operations = builder.part("Scale", Verbs::GET_PATCH_UPDATE, definition, Some(kind));
+        items.push(builder.item(format!("{collection}/{{name}}/scale"), true, operations));
     }
     for other in &resource.subresources.others {
         let path = format!("{collection}/{{name}}/{}", other.name);
-        items.push(maker.item(path, true, maker.other(other)));
+        items.push(builder.item(path, true, builder.other(other)));
     }
     items.retain(|item| !item.operations.is_empty());
     items
@@ -157,14 +167,14 @@ impl OperationBuilder<'_> {
         }
     }
 
-    fn operation(&self, method: &'static str, action: &'static str, words: &str, suffix: &str) -> Operation {
+    fn operation(&self, method: &'static str, action: &'static str, verb: &str, suffix: &str) -> Operation {
         let Resource { group, version, kind, .. } = self.resource;
         let tag = identifier_words(group, version).join("_").to_lowercase();
         let camel: String = identifier_words(group, version).concat();
         let scope = if self.namespaced { "Namespaced" } else { "" };
         Operation {
             method,
-            id: format!("{words}{camel}{scope}{kind}{suffix}"),
+            id: format!("{verb}{camel}{scope}{kind}{suffix}"),
             description: String::new(),
             tag,
             action,
@@ -172,7 +182,7 @@ impl OperationBuilder<'_> {
             patches: if self.resource.defined.is_some() { &CUSTOM_PATCH_TYPES } else { &PATCH_TYPES },
             parameters: Vec::new(),
             body: None,
-            reply: Some(self.resource.definition.to_string()),
+            response: Some(self.resource.definition.to_string()),
             codes: OK,
         }
     }
@@ -181,7 +191,7 @@ impl OperationBuilder<'_> {
         Operation {
             description: format!("list or watch objects of kind {}", self.resource.kind),
             parameters: WATCH.iter().chain(&SELECTION).collect(),
-            reply: Some(list_name(self.resource)),
+            response: Some(list_name(self.resource)),
             ..self.operation("get", "list", "list", suffix)
         }
     }
@@ -197,7 +207,7 @@ impl OperationBuilder<'_> {
             operations.push(Operation {
                 description: format!("create {} {kind}", article(kind)),
                 parameters: WRITE.iter().collect(),
-                body: Some((self.resource.definition.to_string(), true)),
+                body: Some(RequestBody::required(self.resource.definition.to_string())),
                 codes: OK_CREATED_ACCEPTED,
                 ..self.operation("post", "post", "create", "")
             });
@@ -207,16 +217,16 @@ impl OperationBuilder<'_> {
                 description: format!("delete collection of {kind}"),
                 parameters: DELETE.iter().chain(&SELECTION).collect(),
                 body: self.options_body(),
-                reply: Some(format!("{META}.Status")),
+                response: Some(format!("{META}.Status")),
                 ..self.operation("delete", "deletecollection", "deleteCollection", "")
             });
         }
         operations
     }
 
-    fn options_body(&self) -> Option<(String, bool)> {
+    fn options_body(&self) -> Option<RequestBody> {
         let name = format!("{META}.DeleteOptions");
-        self.schemas.has(&name).then_some((name, false))
+        self.schemas.has(&name).then_some(RequestBody { definition: name, required: false })
     }
 
     fn object(&self) -> Vec<Operation> {
@@ -228,7 +238,7 @@ impl OperationBuilder<'_> {
                 description: format!("delete {} {kind}", article(kind)),
                 parameters: DELETE.iter().collect(),
                 body: self.options_body(),
-                reply: Some(format!("{META}.Status")),
+                response: Some(format!("{META}.Status")),
                 codes: OK_ACCEPTED,
                 ..self.operation("delete", "delete", "delete", "")
             });
@@ -239,13 +249,13 @@ impl OperationBuilder<'_> {
     /// Reading, replacing and patching an object or a part of it.
     fn part(&self, suffix: &str, verbs: Verbs, definition: &str, kind: Option<Value>) -> Vec<Operation> {
         let of = if suffix.is_empty() { String::new() } else { format!("{} of ", suffix.to_lowercase()) };
-        let make = |method, action, words: &str| {
-            let operation = self.operation(method, action, words, suffix);
-            let reply = Some(definition.to_owned());
+        let make = |method, action, verb: &str| {
+            let operation = self.operation(method, action, verb, suffix);
+            let response = Some(definition.to_owned());
             Operation {
-                description: format!("{words} {of}the specified {}", self.resource.kind),
+                description: format!("{verb} {of}the specified {}", self.resource.kind),
                 kind: kind.clone().unwrap_or_else(|| operation.kind.clone()),
-                reply,
+                response,
                 ..operation
             }
         };
@@ -256,7 +266,7 @@ impl OperationBuilder<'_> {
         if verbs.contains(Verb::Update) {
             operations.push(Operation {
                 parameters: WRITE.iter().collect(),
-                body: Some((definition.to_owned(), true)),
+                body: Some(RequestBody::required(definition.to_owned())),
                 codes: OK_CREATED,
                 ..make("put", "put", "replace")
             });
@@ -264,7 +274,7 @@ impl OperationBuilder<'_> {
         if verbs.contains(Verb::Patch) {
             operations.push(Operation {
                 parameters: WRITE.iter().chain([&FORCE]).collect(),
-                body: Some((format!("{META}.Patch"), true)),
+                body: Some(RequestBody::required(format!("{META}.Patch"))),
                 codes: OK_CREATED,
                 ..make("patch", "patch", "partially update")
             });
@@ -279,9 +289,9 @@ impl OperationBuilder<'_> {
         let suffix = capitalised(&other.name);
         let kind = json!({"group": other.group, "version": other.version, "kind": other.kind});
         // A subresource with its parent's kind, such as `log`, does not return an object.
-        let plain = other.kind == self.resource.kind;
+        let returns_text = other.kind == self.resource.kind;
         let definition = self.schemas.of_kind(&other.group, &other.version, &other.kind);
-        let mut operations = match (&definition, plain) {
+        let mut operations = match (&definition, returns_text) {
             (Some(definition), false) => self.part(&suffix, other.verbs, definition, Some(kind.clone())),
             _ => self.part(&suffix, other.verbs, &self.resource.definition, Some(kind.clone())),
         };
@@ -290,14 +300,16 @@ impl OperationBuilder<'_> {
                 description: format!("create {} of the specified {}", other.name, self.resource.kind),
                 kind,
                 parameters: WRITE.iter().collect(),
-                body: definition.clone().filter(|_| !plain).map(|definition| (definition, true)),
-                reply: definition,
+                body: definition.clone().filter(|_| !returns_text).map(RequestBody::required),
+                response: definition,
                 codes: OK_CREATED_ACCEPTED,
-                ..self.operation("post", if plain { "connect" } else { "post" }, "create", &suffix)
+                ..self.operation("post", if returns_text { "connect" } else { "post" }, "create", &suffix)
             });
         }
-        if plain {
-            operations.iter_mut().for_each(|operation| operation.reply = None);
+        if returns_text {
+            for operation in operations.iter_mut() {
+                operation.response = None;
+            }
         }
         operations
     }
@@ -322,10 +334,10 @@ fn article(kind: &str) -> &'static str {
 impl Parameter {
     fn to_v2(&self) -> Value {
         let mut out = json!({
-            "name": self.name, "in": self.place, "type": self.kind, "description": self.description,
+            "name": self.name, "in": self.location, "type": self.kind, "description": self.description,
             "uniqueItems": true,
         });
-        if self.place == "path" {
+        if self.location == "path" {
             out["required"] = true.into();
         }
         out
@@ -333,10 +345,10 @@ impl Parameter {
 
     fn to_v3(&self) -> Value {
         let mut out = json!({
-            "name": self.name, "in": self.place, "description": self.description,
+            "name": self.name, "in": self.location, "description": self.description,
             "schema": {"type": self.kind, "uniqueItems": true},
         });
-        if self.place == "path" {
+        if self.location == "path" {
             out["required"] = true.into();
         }
         out
@@ -351,19 +363,19 @@ fn set_parameters(out: &mut Map<String, Value>, parameters: Vec<Value>) {
 }
 
 impl PathItem {
-    pub(super) fn to_v2(&self, wanted: &mut BTreeSet<String>) -> Value {
+    pub(super) fn to_v2(&self, referenced: &mut BTreeSet<String>) -> Value {
         let mut out = Map::new();
         for operation in &self.operations {
-            out.insert(operation.method.to_owned(), operation.to_v2(wanted));
+            out.insert(operation.method.to_owned(), operation.to_v2(referenced));
         }
         set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v2()).collect());
         Value::Object(out)
     }
 
-    pub(super) fn to_v3(&self, wanted: &mut BTreeSet<String>) -> Value {
+    pub(super) fn to_v3(&self, referenced: &mut BTreeSet<String>) -> Value {
         let mut out = Map::new();
         for operation in &self.operations {
-            out.insert(operation.method.to_owned(), operation.to_v3(wanted));
+            out.insert(operation.method.to_owned(), operation.to_v3(referenced));
         }
         set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
         Value::Object(out)
@@ -384,24 +396,24 @@ impl Operation {
     }
 
     fn produces(&self) -> Vec<&'static str> {
-        match (&self.reply, self.action) {
+        match (&self.response, self.action) {
             (None, _) => vec!["text/plain"],
             (_, "list") => MEDIA_TYPES.iter().chain(&WATCH_TYPES[..1]).copied().collect(),
             _ => MEDIA_TYPES.to_vec(),
         }
     }
 
-    fn to_v2(&self, wanted: &mut BTreeSet<String>) -> Value {
+    fn to_v2(&self, referenced: &mut BTreeSet<String>) -> Value {
         let mut out = self.common();
         let mut parameters: Vec<Value> = Vec::new();
-        if let Some((body, required)) = &self.body {
-            let schema = reference(body, Style::V2, wanted);
+        if let Some(RequestBody { definition, required }) = &self.body {
+            let schema = reference(definition, Style::V2, referenced);
             parameters.push(json!({"name": "body", "in": "body", "required": required, "schema": schema}));
         }
         parameters.extend(self.parameters.iter().map(|parameter| parameter.to_v2()));
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.response_schema(Style::V2, wanted);
+            let schema = self.response_schema(Style::V2, referenced);
             responses.insert((*code).to_owned(), json!({"description": description, "schema": schema}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));
@@ -413,11 +425,11 @@ impl Operation {
         Value::Object(out)
     }
 
-    fn to_v3(&self, wanted: &mut BTreeSet<String>) -> Value {
+    fn to_v3(&self, referenced: &mut BTreeSet<String>) -> Value {
         let mut out = self.common();
         set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
-        if let Some((body, required)) = &self.body {
-            let schema = reference(body, Style::V3, wanted);
+        if let Some(RequestBody { definition, required }) = &self.body {
+            let schema = reference(definition, Style::V3, referenced);
             let content: Map<String, Value> = self
                 .consumes()
                 .iter()
@@ -431,7 +443,7 @@ impl Operation {
         }
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.response_schema(Style::V3, wanted);
+            let schema = self.response_schema(Style::V3, referenced);
             let content: Map<String, Value> = self
                 .produces()
                 .iter()
@@ -444,9 +456,9 @@ impl Operation {
         Value::Object(out)
     }
 
-    fn response_schema(&self, style: Style, wanted: &mut BTreeSet<String>) -> Value {
-        match &self.reply {
-            Some(name) => reference(name, style, wanted),
+    fn response_schema(&self, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+        match &self.response {
+            Some(name) => reference(name, style, referenced),
             None => json!({"type": "string"}),
         }
     }

@@ -4,6 +4,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::value_ext::ValueExt;
+
 /// A message that is being written.
 #[derive(Default)]
 struct Message(Vec<u8>);
@@ -69,10 +71,6 @@ impl Message {
             self.bytes(field, text.as_bytes());
         }
     }
-}
-
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value.get(field).and_then(Value::as_str).unwrap_or("")
 }
 
 fn is_true(value: &Value, field: &str) -> bool {
@@ -142,8 +140,8 @@ fn parameters(out: &mut Message, field: u32, owner: &Value) {
 
 fn write_operation(out: &mut Message, operation: &Value) {
     out.texts(1, operation.get("tags"));
-    out.text(3, text(operation, "description"));
-    out.text(5, text(operation, "operationId"));
+    out.text(3, operation.str_field("description"));
+    out.text(5, operation.str_field("operationId"));
     out.texts(6, operation.get("produces"));
     out.texts(7, operation.get("consumes"));
     parameters(out, 8, operation);
@@ -151,7 +149,7 @@ fn write_operation(out: &mut Message, operation: &Value) {
         for (code, response) in operation.get("responses").and_then(Value::as_object).into_iter().flatten() {
             responses.named(1, code, |value| {
                 value.message(1, |out| {
-                    out.text(1, text(response, "description"));
+                    out.text(1, response.str_field("description"));
                     if let Some(schema) = response.get("schema") {
                         out.message(2, |item| item.message(1, |out| write_schema(out, schema)));
                     }
@@ -166,9 +164,9 @@ fn write_operation(out: &mut Message, operation: &Value) {
 }
 
 fn write_parameter(out: &mut Message, parameter: &Value) {
-    match text(parameter, "in") {
+    match parameter.str_field("in") {
         "body" => out.message(1, |out| {
-            out.text(2, text(parameter, "name"));
+            out.text(2, parameter.str_field("name"));
             out.text(3, "body");
             out.flag(4, is_true(parameter, "required"));
             if let Some(schema) = parameter.get("schema") {
@@ -181,9 +179,9 @@ fn write_parameter(out: &mut Message, parameter: &Value) {
             out.message(choice, |out| {
                 out.flag(1, is_true(parameter, "required"));
                 out.text(2, place);
-                out.text(3, text(parameter, "description"));
-                out.text(4, text(parameter, "name"));
-                out.text(kind, text(parameter, "type"));
+                out.text(3, parameter.str_field("description"));
+                out.text(4, parameter.str_field("name"));
+                out.text(kind, parameter.str_field("type"));
                 out.flag(unique, is_true(parameter, "uniqueItems"));
             });
         }),
@@ -192,9 +190,9 @@ fn write_parameter(out: &mut Message, parameter: &Value) {
 
 fn write_schema(out: &mut Message, schema: &Value) {
     let Some(fields) = schema.as_object() else { return };
-    out.text(1, text(schema, "$ref"));
-    out.text(2, text(schema, "format"));
-    out.text(4, text(schema, "description"));
+    out.text(1, schema.str_field("$ref"));
+    out.text(2, schema.str_field("format"));
+    out.text(4, schema.str_field("description"));
     if let Some(default) = fields.get("default") {
         out.any(5, default);
     }

@@ -8,10 +8,21 @@ use small_code::CollectBTree;
 use crate::resource::{Defined, Resource};
 use crate::schema::{Arena, Descriptions, Extra, Format, Kind, ListType, Node, NodeId};
 
-/// The definitions of metadata, and how the usual description of a field of that type begins.
-const OBJECT_META: (&str, &str) =
-    ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "Standard object's metadata.");
-const LIST_META: (&str, &str) = ("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", "Standard list metadata.");
+/// `ObjectMeta` or `ListMeta`.
+struct MetadataType {
+    definition: &'static str,
+    /// How the usual description of a field of this type begins.
+    description_prefix: &'static str,
+}
+
+const OBJECT_META: MetadataType = MetadataType {
+    definition: "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta",
+    description_prefix: "Standard object's metadata.",
+};
+const LIST_META: MetadataType = MetadataType {
+    definition: "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta",
+    description_prefix: "Standard list metadata.",
+};
 
 /// The OpenAPI version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,8 +39,8 @@ impl Style {
 }
 
 /// A reference to a definition, remembered so that the definition is written too.
-pub(super) fn reference(name: &str, style: Style, wanted: &mut BTreeSet<String>) -> Value {
-    wanted.insert(name.to_owned());
+pub(super) fn reference(name: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+    referenced.insert(name.to_owned());
     style.reference(name)
 }
 
@@ -39,7 +50,7 @@ pub(super) struct Catalogue<'a> {
     names: Vec<BTreeMap<NodeId, &'a str>>,
     kinds: BTreeMap<&'a str, Vec<Value>>,
     /// The schemas of CRDs. Their arenas are not read, and so not built.
-    defined: BTreeMap<&'a str, (&'a Resource, &'a dyn Defined)>,
+    custom_resources: BTreeMap<&'a str, (&'a Resource, &'a dyn Defined)>,
     /// Definitions of list kinds that no arena has: what an item is.
     lists: BTreeMap<String, (&'a str, Value)>,
     descriptions: &'a Descriptions,
@@ -49,36 +60,36 @@ pub(super) struct Catalogue<'a> {
 struct Definition<'a> {
     arena: &'a Arena,
     /// Which arena it is, in `names`.
-    number: usize,
+    arena_index: usize,
     node: NodeId,
 }
 
 impl<'a> Catalogue<'a> {
     pub(super) fn new(resources: &[&'a Resource], descriptions: &'a Descriptions) -> Catalogue<'a> {
         let mut arenas: Vec<&Arena> = Vec::new();
-        let mut catalogue = Catalogue {
+        let mut index = Catalogue {
             definitions: BTreeMap::new(),
             names: Vec::new(),
             kinds: BTreeMap::new(),
-            defined: BTreeMap::new(),
+            custom_resources: BTreeMap::new(),
             lists: BTreeMap::new(),
             descriptions,
         };
         for resource in resources {
-            catalogue.add_names(resource);
+            index.add_names(resource);
             if let Some(defined) = &resource.defined {
-                catalogue.defined.insert(&resource.definition, (*resource, &**defined));
+                index.custom_resources.insert(&resource.definition, (*resource, &**defined));
                 continue;
             }
-            let number = arenas.iter().position(|arena| std::ptr::eq(*arena, &*resource.schema.arena));
-            let number = number.unwrap_or_else(|| {
+            let arena_index = arenas.iter().position(|arena| std::ptr::eq(*arena, &*resource.schema.arena));
+            let arena_index = arena_index.unwrap_or_else(|| {
                 arenas.push(&resource.schema.arena);
-                catalogue.add_arena(&resource.schema.arena)
+                index.add_arena(&resource.schema.arena)
             });
-            let root = Definition { arena: &resource.schema.arena, number, node: resource.schema.root };
-            catalogue.definitions.insert(&resource.definition, root);
+            let root = Definition { arena: &resource.schema.arena, arena_index, node: resource.schema.root };
+            index.definitions.insert(&resource.definition, root);
         }
-        catalogue
+        index
     }
 
     fn add_names(&mut self, resource: &'a Resource) {
@@ -88,16 +99,16 @@ impl<'a> Catalogue<'a> {
     }
 
     fn add_arena(&mut self, arena: &'a Arena) -> usize {
-        let number = self.names.len();
+        let arena_index = self.names.len();
         self.names.push(arena.definitions().map(|(name, node)| (node, name)).collect_btree());
         for (name, node) in arena.definitions() {
-            self.definitions.entry(name).or_insert(Definition { arena, number, node });
+            self.definitions.entry(name).or_insert(Definition { arena, arena_index, node });
         }
-        number
+        arena_index
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.definitions.contains_key(name) || self.defined.contains_key(name)
+        self.definitions.contains_key(name) || self.custom_resources.contains_key(name)
     }
 
     /// The definition of a kind of the built-in API, if there is one.
@@ -107,9 +118,14 @@ impl<'a> Catalogue<'a> {
     }
 
     /// Writes the wanted definitions and all that they mention, in order of discovery; names come once.
-    pub(super) fn each(&self, wanted: BTreeSet<String>, style: Style, mut write: impl FnMut(&str, Value)) {
-        let mut queue: Vec<String> = wanted.iter().rev().cloned().collect();
-        let mut seen = wanted;
+    pub(super) fn each(
+        &self,
+        referenced: BTreeSet<String>,
+        style: Style,
+        mut write: impl FnMut(&str, Value),
+    ) {
+        let mut queue: Vec<String> = referenced.iter().rev().cloned().collect();
+        let mut seen = referenced;
         while let Some(name) = queue.pop() {
             let mut mentioned = BTreeSet::new();
             let schema = self.definition(&name, style, &mut mentioned);
@@ -118,12 +134,12 @@ impl<'a> Catalogue<'a> {
         }
     }
 
-    fn definition(&self, name: &str, style: Style, wanted: &mut BTreeSet<String>) -> Value {
+    fn definition(&self, name: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
         let lookup = (self.definitions.get(name), self.lists.get(name));
         let mut schema = match lookup {
-            _ if let Some((resource, defined)) = self.defined.get(name) => {
+            _ if let Some((resource, defined)) = self.custom_resources.get(name) => {
                 let mut schema =
-                    defined.openapi(style == Style::V2, &mut |name| reference(name, style, wanted));
+                    defined.openapi(style == Style::V2, &mut |name| reference(name, style, referenced));
                 self.describe_resources(&mut schema, true, style);
                 if !resource.selectable.is_empty() {
                     let fields = resource.selectable.iter().map(|field| json!({"fieldPath": field.field}));
@@ -132,15 +148,17 @@ impl<'a> Catalogue<'a> {
                 schema
             }
             (Some(found), _) => {
-                let mut writer = Writer { catalogue: self, found, style, wanted };
+                let mut writer = Writer { index: self, found, style, referenced };
                 writer.schema(found.node, true)
             }
-            (None, Some((item, _))) => self.list(item, style, wanted),
+            (None, Some((item, _))) => self.list(item, style, referenced),
             (None, None) => json!({"type": "object"}),
         };
         let mut kinds = self.kinds.get(name).cloned().unwrap_or_default();
         kinds.extend(self.lists.get(name).map(|(_, kind)| kind.clone()));
-        if let (Some(fields), false) = (schema.as_object_mut(), kinds.is_empty()) {
+        if let Some(fields) = schema.as_object_mut()
+            && !kinds.is_empty()
+        {
             fields.insert("x-kubernetes-group-version-kind".to_owned(), kinds.into());
         }
         schema
@@ -154,7 +172,9 @@ impl<'a> Catalogue<'a> {
         for (keyword, inner) in schema.as_object_mut().into_iter().flatten() {
             match (keyword.as_str(), inner) {
                 ("properties", Value::Object(all)) => {
-                    all.values_mut().for_each(|one| self.describe_resources(one, false, style));
+                    for one in all.values_mut() {
+                        self.describe_resources(one, false, style);
+                    }
                 }
                 ("items" | "additionalProperties", inner) => self.describe_resources(inner, false, style),
                 _ => {}
@@ -162,15 +182,18 @@ impl<'a> Catalogue<'a> {
         }
     }
 
-    /// Describes `apiVersion`, `kind` and `metadata` as the first built-in kind does whose metadata is `meta`.
-    fn describe_identity(&self, schema: &mut Value, (meta, wording): (&str, &str), style: Style) {
-        let Some(meta) = self.definitions.get(meta).filter(|meta| meta.number == 0) else { return };
+    /// Describes `apiVersion`, `kind` and `metadata` as the first built-in kind does whose metadata is of `meta_type`.
+    fn describe_identity(&self, schema: &mut Value, meta_type: MetadataType, style: Style) {
+        let Some(meta) = self.definitions.get(meta_type.definition).filter(|meta| meta.arena_index == 0)
+        else {
+            return;
+        };
         let model = meta.arena.definitions().find_map(|(_, id)| {
             let Kind::Object(fields) = &meta.arena.node(id).kind else { return None };
             let metadata = fields.iter().find(|field| field.name == "metadata")?;
             let refers =
                 matches!(meta.arena.node(metadata.node).kind, Kind::Ref(target) if target == meta.node);
-            let standard = self.descriptions.get(metadata.node).starts_with(wording);
+            let standard = self.descriptions.get(metadata.node).starts_with(meta_type.description_prefix);
             (refers && standard && fields.iter().any(|field| field.name == "kind")).then_some(fields)
         });
         for field in model.into_iter().flatten() {
@@ -186,14 +209,14 @@ impl<'a> Catalogue<'a> {
     }
 
     /// The list of a kind that has no definition of its own.
-    fn list(&self, item: &str, style: Style, wanted: &mut BTreeSet<String>) -> Value {
+    fn list(&self, item: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
         let mut properties = Map::new();
         properties.insert("apiVersion".to_owned(), json!({"type": "string"}));
         properties.insert("kind".to_owned(), json!({"type": "string"}));
-        let items = reference(item, style, wanted);
+        let items = reference(item, style, referenced);
         properties.insert("items".to_owned(), json!({"type": "array", "items": items}));
-        if self.has(LIST_META.0) {
-            properties.insert("metadata".to_owned(), reference(LIST_META.0, style, wanted));
+        if self.has(LIST_META.definition) {
+            properties.insert("metadata".to_owned(), reference(LIST_META.definition, style, referenced));
         }
         let mut list = json!({"type": "object", "required": ["items"], "properties": properties});
         self.describe_identity(&mut list, LIST_META, style);
@@ -219,17 +242,17 @@ pub(super) fn list_name(resource: &Resource) -> String {
 }
 
 struct Writer<'w, 'a> {
-    catalogue: &'w Catalogue<'a>,
+    index: &'w Catalogue<'a>,
     found: &'w Definition<'a>,
     style: Style,
-    wanted: &'w mut BTreeSet<String>,
+    referenced: &'w mut BTreeSet<String>,
 }
 
 impl Writer<'_, '_> {
     fn schema(&mut self, id: NodeId, is_definition: bool) -> Value {
         let node = self.found.arena.node(id);
         let mut out = self.kind(node, is_definition);
-        let description = if self.found.number == 0 { self.catalogue.descriptions.get(id) } else { "" };
+        let description = if self.found.arena_index == 0 { self.index.descriptions.get(id) } else { "" };
         if !description.is_empty() {
             out.insert("description".to_owned(), description.into());
         }
@@ -250,7 +273,9 @@ impl Writer<'_, '_> {
         let mut out = Map::new();
         let mut set = |key: &str, value: Value| out.insert(key.to_owned(), value);
         match &node.kind {
-            Kind::Any if is_definition => drop(set("type", "object".into())),
+            Kind::Any if is_definition => {
+                set("type", "object".into());
+            }
             Kind::Any => {}
             Kind::Object(fields) => {
                 set("type", "object".into());
@@ -275,9 +300,9 @@ impl Writer<'_, '_> {
                 set("type", "array".into());
                 set("items", self.schema(*items, false));
             }
-            Kind::Ref(target) => match self.catalogue.names[self.found.number].get(target) {
+            Kind::Ref(target) => match self.index.names[self.found.arena_index].get(target) {
                 Some(name) => {
-                    self.wanted.insert((*name).to_owned());
+                    self.referenced.insert((*name).to_owned());
                     out = self.style.reference(name).as_object().cloned().unwrap_or_default();
                 }
                 None => out = self.kind(self.found.arena.node(*target), false),
@@ -317,15 +342,23 @@ fn attributes(out: &mut Map<String, Value>, extra: &Extra) {
     }
     match extra.list_type {
         ListType::Atomic => {}
-        ListType::Set => drop(set("x-kubernetes-list-type", "set".into())),
-        ListType::Map => drop(set("x-kubernetes-list-type", "map".into())),
+        ListType::Set => {
+            set("x-kubernetes-list-type", "set".into());
+        }
+        ListType::Map => {
+            set("x-kubernetes-list-type", "map".into());
+        }
     }
     if !extra.map_keys.is_empty() {
         set("x-kubernetes-list-map-keys", extra.map_keys.clone().into());
     }
     match (extra.map_atomic, extra.map_granular) {
-        (true, _) => drop(set("x-kubernetes-map-type", "atomic".into())),
-        (false, true) => drop(set("x-kubernetes-map-type", "granular".into())),
+        (true, _) => {
+            set("x-kubernetes-map-type", "atomic".into());
+        }
+        (false, true) => {
+            set("x-kubernetes-map-type", "granular".into());
+        }
         (false, false) => {}
     }
     if let Some(patch) = &extra.patch {

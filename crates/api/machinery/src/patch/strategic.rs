@@ -10,6 +10,7 @@ use small_code::{CollectBTree, StableSort};
 
 use crate::schema::View;
 use crate::status::ApiError;
+use crate::value_ext::ValueExt;
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -97,7 +98,7 @@ pub fn touches(patch: &Value, path: &[&str]) -> bool {
 type Fields = Map<String, Value>;
 
 fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) -> Result<Fields, PatchError> {
-    match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
+    match patch.get(DIRECTIVE).map(|directive| directive.str_or_empty()) {
         Some("replace") => return Ok(without_directives(patch, Nulls::Keep)),
         Some("delete") => return Ok(Fields::new()),
         Some("merge") | None => {}
@@ -170,10 +171,10 @@ fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
     let Some(directive) = patch.get(RETAIN_KEYS) else { return Ok(()) };
     let keys = directive.as_array().ok_or(PatchError::BadRetainKeys)?;
     let keep: BTreeSet<&str> = keys.iter().filter_map(Value::as_str).collect_btree();
-    let stray = patch
+    let sets_unretained_key = patch
         .iter()
         .any(|(key, value)| !is_directive(key) && !value.is_null() && !keep.contains(key.as_str()));
-    if stray {
+    if sets_unretained_key {
         return Err(PatchError::BadRetainKeys);
     }
     fields.retain(|key, _| keep.contains(key.as_str()));
@@ -181,11 +182,11 @@ fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
 }
 
 /// `$deleteFromPrimitiveList/NAME`: scalars that go.
-fn delete_from(fields: &mut Fields, name: &str, gone: &Value) -> Result<(), PatchError> {
-    let gone = gone.as_array().ok_or(PatchError::BadPrimitiveList)?;
-    let gone: BTreeSet<String> = gone.iter().map(Value::to_string).collect_btree();
+fn delete_from(fields: &mut Fields, name: &str, deleted: &Value) -> Result<(), PatchError> {
+    let deleted = deleted.as_array().ok_or(PatchError::BadPrimitiveList)?;
+    let deleted: BTreeSet<String> = deleted.iter().map(Value::to_string).collect_btree();
     if let Some(Value::Array(items)) = fields.get_mut(name) {
-        items.retain(|item| !gone.contains(&item.to_string()));
+        items.retain(|item| !deleted.contains(&item.to_string()));
     }
     Ok(())
 }
@@ -310,7 +311,7 @@ fn merge_objects(
     let mut deleted = BTreeSet::new();
     let mut changes = Vec::new();
     for item in patch {
-        match item.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
+        match item.get(DIRECTIVE).map(|directive| directive.str_or_empty()) {
             None => changes.push(item),
             Some("delete") => {
                 deleted.insert(identity(item, key)?);
@@ -356,30 +357,43 @@ fn in_order(
     server: &Positions,
     key: &str,
 ) -> Result<Vec<Value>, PatchError> {
-    let mut named = Vec::new();
-    let mut others = Vec::new();
+    struct RankedItem {
+        rank: usize,
+        server_position: Option<usize>,
+        item: Value,
+    }
+
+    let mut ordered = Vec::new();
+    let mut server_only = Vec::new();
     for item in merged {
         let id = identity(&item, key)?;
-        let at_server = server.get(&id).copied();
+        let server_position = server.get(&id).copied();
         match order.get(&id) {
-            Some(position) => named.push((*position, at_server, item)),
-            None => others.push((at_server.unwrap_or(usize::MAX), at_server, item)),
+            Some(&rank) => ordered.push(RankedItem { rank, server_position, item }),
+            None => {
+                let rank = server_position.unwrap_or(usize::MAX);
+                server_only.push(RankedItem { rank, server_position, item });
+            }
         }
     }
-    named.stable_sort_by_key(|(position, ..)| *position);
-    others.stable_sort_by_key(|(position, ..)| *position);
-    let mut result = Vec::with_capacity(named.len() + others.len());
-    let mut named = named.into_iter().peekable();
-    let mut others = others.into_iter().peekable();
+    ordered.stable_sort_by_key(|ranked| ranked.rank);
+    server_only.stable_sort_by_key(|ranked| ranked.rank);
+
+    let mut result = Vec::with_capacity(ordered.len() + server_only.len());
+    let mut ordered = ordered.into_iter().peekable();
+    let mut server_only = server_only.into_iter().peekable();
     loop {
-        let others_first = match (named.peek(), others.peek()) {
-            (Some((_, Some(named), _)), Some((_, Some(other), _))) => other < named,
-            (Some(_), _) => false,
+        let server_only_first = match (ordered.peek(), server_only.peek()) {
+            (Some(next_ordered), Some(next_server_only)) => {
+                let positions = next_server_only.server_position.zip(next_ordered.server_position);
+                positions.is_some_and(|(server_only, ordered)| server_only < ordered)
+            }
+            (Some(_), None) => false,
             (None, Some(_)) => true,
             (None, None) => return Ok(result),
         };
-        let next = if others_first { others.next() } else { named.next() };
-        result.extend(next.map(|(_, _, item)| item));
+        let next = if server_only_first { server_only.next() } else { ordered.next() };
+        result.extend(next.map(|ranked| ranked.item));
     }
 }
 

@@ -48,10 +48,10 @@ impl FieldSelector {
             if part.is_empty() {
                 continue;
             }
-            let Some((field, negated, value)) = split_term(part) else {
+            let Some(term) = parse_term(part) else {
                 return Err(SelectorError(format!("invalid selector: '{text}'; can't understand '{part}'")));
             };
-            terms.push(FieldTerm { field: field.to_owned(), negated, value: unescape(value)? });
+            terms.push(term?);
         }
         terms.stable_sort();
         Ok(FieldSelector(terms))
@@ -108,12 +108,23 @@ fn split_terms(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn split_term(term: &str) -> Option<(&str, bool, &str)> {
-    let at = term.char_indices().find_map(|(index, _)| {
-        let rest = &term[index..];
-        ["!=", "==", "="].into_iter().find(|operator| rest.starts_with(operator)).map(|found| (index, found))
-    });
-    at.map(|(index, operator)| (&term[..index], operator == "!=", &term[index + operator.len()..]))
+/// Splits a term at its first operator; `None` if it has none.
+fn parse_term(term: &str) -> Option<Result<FieldTerm, SelectorError>> {
+    for (index, _) in term.char_indices() {
+        let (field, rest) = term.split_at(index);
+        // `==` must be tried before `=`.
+        for operator in ["!=", "==", "="] {
+            if let Some(value) = rest.strip_prefix(operator) {
+                let negated = operator == "!=";
+                return Some(unescape(value).map(|value| FieldTerm {
+                    field: field.to_owned(),
+                    negated,
+                    value,
+                }));
+            }
+        }
+    }
+    None
 }
 
 fn unescape(value: &str) -> Result<String, SelectorError> {

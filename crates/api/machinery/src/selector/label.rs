@@ -9,6 +9,7 @@ use small_code::{CollectBTree, StableSort};
 use super::SelectorError;
 use crate::field::{Errors, Path, go_quote};
 use crate::names;
+use crate::value_ext::ValueExt;
 
 /// A conjunction of requirements, or the selector that matches nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,7 +63,7 @@ impl Requirement {
         check_key(&self.key, &Path::new("key"), errors);
         let path = Path::new("values");
         let shown = || Value::from_iter(self.values.iter().cloned());
-        let wrong = match self.operator {
+        let detail = match self.operator {
             Operator::In | Operator::NotIn if self.values.is_empty() => {
                 "for 'in', 'notin' operators, values set can't be empty"
             }
@@ -77,8 +78,8 @@ impl Requirement {
             }
             _ => "",
         };
-        if !wrong.is_empty() {
-            errors.invalid(&path, shown(), wrong);
+        if !detail.is_empty() {
+            errors.invalid(&path, shown(), detail);
         }
         for (index, value) in self.values.iter().enumerate() {
             let at = path.index(index);
@@ -154,7 +155,7 @@ impl LabelSelector {
             .map(|(key, value)| Requirement {
                 key: key.clone(),
                 operator: Operator::Equals,
-                values: BTreeSet::from([value.as_str().unwrap_or("").to_owned()]),
+                values: BTreeSet::from([value.str_or_empty().to_owned()]),
             })
             .collect();
         LabelSelector { requirements, nothing: false }
@@ -176,7 +177,7 @@ impl LabelSelector {
     /// Reads the string form.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
         let mut parser = Parser { tokens: tokens(text), at: 0 };
-        parser.selector().map(LabelSelector::of).map_err(SelectorError)
+        parser.selector().map(LabelSelector::of)
     }
 
     /// Reads the object form (`matchLabels`, `matchExpressions`). Absence selects nothing, an empty object
@@ -186,12 +187,12 @@ impl LabelSelector {
         let mut requirements = Vec::new();
         if let Some(labels) = selector.get("matchLabels").and_then(Value::as_object) {
             for (key, value) in labels {
-                let value = value.as_str().unwrap_or("").to_owned();
+                let value = value.str_or_empty().to_owned();
                 requirements.push(Requirement::new(key, Operator::Equals, [value])?);
             }
         }
         for expression in selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-            let text = |field: &str| expression.get(field).and_then(Value::as_str).unwrap_or("");
+            let text = |field: &str| expression.str_field(field);
             let operator = match text("operator") {
                 "In" => Operator::In,
                 "NotIn" => Operator::NotIn,
@@ -290,7 +291,7 @@ pub fn validate_label_selector(selector: &Value, path: &Path<'_>, errors: &mut E
 }
 
 fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let text = |field: &str| expression.get(field).and_then(Value::as_str).unwrap_or("");
+    let text = |field: &str| expression.str_field(field);
     let values: &[Value] = expression.get("values").and_then(Value::as_array).map_or(&[], Vec::as_slice);
     match text("operator") {
         "In" | "NotIn" => {
@@ -311,7 +312,7 @@ fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors)
         errors.invalid(&path.child("key"), text("key"), message);
     }
     for (index, value) in values.iter().enumerate() {
-        let value = value.as_str().unwrap_or("");
+        let value = value.str_or_empty();
         for message in names::is_valid_label_value(value) {
             errors.invalid(&path.child("values").index(index), value, message);
         }
@@ -321,16 +322,21 @@ fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors)
 /// An identifier or a symbol. `in` and `notin` are identifiers except where an operator is expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
-    Word(&'a str),
-    Sign(&'a str),
+    Identifier(&'a str),
+    Symbol(&'a str),
     Bad(&'a str),
     End,
 }
 
 impl<'a> Token<'a> {
+    fn unexpected(self, expected: &str) -> SelectorError {
+        SelectorError(format!("found '{}', expected: {expected}", self.text()))
+    }
+
+    /// The token as it is written.
     fn text(self) -> &'a str {
         match self {
-            Token::Word(text) | Token::Sign(text) | Token::Bad(text) => text,
+            Token::Identifier(text) | Token::Symbol(text) | Token::Bad(text) => text,
             Token::End => "",
         }
     }
@@ -338,7 +344,7 @@ impl<'a> Token<'a> {
 
 const SYMBOLS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
 
-fn is_sign(character: char) -> bool {
+fn is_symbol(character: char) -> bool {
     matches!(character, '=' | '!' | '(' | ')' | ',' | '>' | '<')
 }
 
@@ -351,10 +357,14 @@ fn tokens(text: &str) -> Vec<Token<'_>> {
     let mut rest = text.trim_start_matches(is_space);
     while !rest.is_empty() {
         let token = match SYMBOLS.iter().find(|sign| rest.starts_with(**sign)) {
-            Some(sign) => Token::Sign(&rest[..sign.len()]),
+            Some(sign) => Token::Symbol(&rest[..sign.len()]),
             None => {
-                let end = rest.find(|c| is_sign(c) || is_space(c)).unwrap_or(rest.len());
-                if rest[..end].contains('\0') { Token::Bad(&rest[..end]) } else { Token::Word(&rest[..end]) }
+                let end = rest.find(|c| is_symbol(c) || is_space(c)).unwrap_or(rest.len());
+                if rest[..end].contains('\0') {
+                    Token::Bad(&rest[..end])
+                } else {
+                    Token::Identifier(&rest[..end])
+                }
             }
         };
         rest = rest[token.text().len()..].trim_start_matches(is_space);
@@ -379,61 +389,61 @@ impl<'a> Parser<'a> {
         token
     }
 
-    fn selector(&mut self) -> Result<Vec<Requirement>, String> {
+    fn selector(&mut self) -> Result<Vec<Requirement>, SelectorError> {
         let mut requirements = Vec::new();
         loop {
             match self.peek() {
                 Token::End => return Ok(requirements),
-                Token::Word(_) | Token::Sign("!") => {}
-                other => {
-                    let found = other.text();
-                    return Err(format!("found '{found}', expected: !, identifier, or 'end of string'"));
-                }
+                Token::Identifier(_) | Token::Symbol("!") => {}
+                other => return Err(other.unexpected("!, identifier, or 'end of string'")),
             }
-            let requirement = self.requirement();
-            requirements.push(requirement.map_err(|error| format!("unable to parse requirement: {error}"))?);
+            let requirement = self
+                .requirement()
+                .map_err(|error| SelectorError(format!("unable to parse requirement: {error}")))?;
+            requirements.push(requirement);
             match self.next() {
                 Token::End => return Ok(requirements),
-                Token::Sign(",") => match self.peek() {
-                    Token::Word(_) | Token::Sign("!") => {}
-                    other => return Err(format!("found '{}', expected: identifier after ','", other.text())),
+                Token::Symbol(",") => match self.peek() {
+                    Token::Identifier(_) | Token::Symbol("!") => {}
+                    other => return Err(other.unexpected("identifier after ','")),
                 },
                 other => {
-                    return Err(format!("found '{}', expected: ',' or 'end of string'", other.text()));
+                    return Err(other.unexpected("',' or 'end of string'"));
                 }
             }
         }
     }
 
-    fn requirement(&mut self) -> Result<Requirement, String> {
-        let negated = self.peek() == Token::Sign("!");
+    fn requirement(&mut self) -> Result<Requirement, SelectorError> {
+        let negated = self.peek() == Token::Symbol("!");
         if negated {
             self.next();
         }
         let key = match self.next() {
-            Token::Word(key) => key,
-            other => return Err(format!("found '{}', expected: identifier", other.text())),
+            Token::Identifier(key) => key,
+            other => return Err(other.unexpected("identifier")),
         };
         let mut errors = Errors::new();
         // Upstream has no path here and prints it as Go prints a nil.
         check_key(key, &Path::new("<nil>"), &mut errors);
         if let Some(error) = errors.iter().next() {
-            return Err(error.to_string());
+            return Err(SelectorError(error.to_string()));
         }
-        if negated || matches!(self.peek(), Token::End | Token::Sign(",")) {
+        if negated || matches!(self.peek(), Token::End | Token::Symbol(",")) {
             let operator = if negated { Operator::DoesNotExist } else { Operator::Exists };
-            return Requirement::new(key, operator, []).map_err(|error| error.0);
+            return Requirement::new(key, operator, []);
         }
         let operator = self.operator()?;
         let values = match operator {
             Operator::In | Operator::NotIn => self.values()?,
             _ => vec![self.value()?],
         };
-        Requirement::new(key, operator, values.into_iter().map(str::to_owned)).map_err(|error| error.0)
+        Requirement::new(key, operator, values.into_iter().map(str::to_owned))
     }
 
-    fn operator(&mut self) -> Result<Operator, String> {
-        Ok(match self.next().text() {
+    fn operator(&mut self) -> Result<Operator, SelectorError> {
+        let token = self.next();
+        Ok(match token.text() {
             "in" => Operator::In,
             "notin" => Operator::NotIn,
             "=" => Operator::Equals,
@@ -441,45 +451,46 @@ impl<'a> Parser<'a> {
             "!=" => Operator::NotEquals,
             ">" => Operator::GreaterThan,
             "<" => Operator::LessThan,
-            other => return Err(format!("found '{other}', expected: in, notin, =, ==, !=, gt, lt")),
+            _ => return Err(token.unexpected("in, notin, =, ==, !=, gt, lt")),
         })
     }
 
     /// The value after `=` and its like; the empty one may be left out.
-    fn value(&mut self) -> Result<&'a str, String> {
+    fn value(&mut self) -> Result<&'a str, SelectorError> {
         match self.peek() {
-            Token::End | Token::Sign(",") => Ok(""),
-            Token::Word(value) => {
+            Token::End | Token::Symbol(",") => Ok(""),
+            Token::Identifier(value) => {
                 self.next();
                 Ok(value)
             }
-            other => Err(format!("found '{}', expected: identifier", other.text())),
+            other => Err(other.unexpected("identifier")),
         }
     }
 
     /// `(a,b)`; empty values may be left out.
-    fn values(&mut self) -> Result<Vec<&'a str>, String> {
+    fn values(&mut self) -> Result<Vec<&'a str>, SelectorError> {
         match self.next() {
-            Token::Sign("(") => {}
-            other => return Err(format!("found '{}' expected: '('", other.text())),
+            Token::Symbol("(") => {}
+            // Upstream has no comma in this message.
+            other => return Err(SelectorError(format!("found '{}' expected: '('", other.text()))),
         }
         let mut values = Vec::new();
         loop {
             match self.peek() {
-                Token::Word(value) => {
+                Token::Identifier(value) => {
                     self.next();
                     values.push(value);
                 }
-                Token::Sign("," | ")") => values.push(""),
+                Token::Symbol("," | ")") => values.push(""),
                 other if values.is_empty() => {
-                    return Err(format!("found '{}', expected: ',', ')' or identifier", other.text()));
+                    return Err(other.unexpected("',', ')' or identifier"));
                 }
-                other => return Err(format!("found '{}', expected: ',', or identifier", other.text())),
+                other => return Err(other.unexpected("',', or identifier")),
             }
             match self.next() {
-                Token::Sign(",") => {}
-                Token::Sign(")") => return Ok(values),
-                other => return Err(format!("found '{}', expected: ',' or ')'", other.text())),
+                Token::Symbol(",") => {}
+                Token::Symbol(")") => return Ok(values),
+                other => return Err(other.unexpected("',' or ')'")),
             }
         }
     }

@@ -19,8 +19,11 @@ struct Part {
 
 impl Part {
     fn add<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) {
-        let steps = path.into_iter();
-        steps.fold(self, |part, name| part.fields.entry(name.as_ref().into()).or_default()).is_whole = true;
+        let mut part = self;
+        for name in path {
+            part = part.fields.entry(name.as_ref().into()).or_default();
+        }
+        part.is_whole = true;
     }
 
     fn read(&self, json: &[u8], cursor: &mut Cursor<'_>) -> Option<Value> {
@@ -31,9 +34,11 @@ impl Part {
                     let decoded = key.contains(&b'\\').then(|| scan::text(key)).flatten();
                     match self.fields.get(decoded.as_deref().map_or(scan::unquoted(key), str::as_bytes)) {
                         Some(part) => {
-                            drop(fields.insert(scan::text(key)?.into_owned(), part.read(json, cursor)?))
+                            fields.insert(scan::text(key)?.into_owned(), part.read(json, cursor)?);
                         }
-                        None => _ = cursor.skip()?,
+                        None => {
+                            cursor.skip()?;
+                        }
                     }
                     Some(())
                 })?;
@@ -41,7 +46,10 @@ impl Part {
             }
             b'[' if !self.is_whole => {
                 let mut items = Vec::new();
-                cursor.items(|cursor| self.read(json, cursor).map(|item| items.push(item)))?;
+                cursor.items(|cursor| {
+                    items.push(self.read(json, cursor)?);
+                    Some(())
+                })?;
                 Some(Value::Array(items))
             }
             _ => serde_json::from_slice(cursor.skip()?).ok(),
@@ -66,7 +74,11 @@ impl RowWriter {
             match &column.cell {
                 Cell::Age => part.add(["metadata", "creationTimestamp"]),
                 Cell::Path(path) => part.add(leading_fields(path)),
-                Cell::Reading(paths, _) => paths.iter().for_each(|path| part.add(path.split('.'))),
+                Cell::Reading(paths, _) => {
+                    for path in *paths {
+                        part.add(path.split('.'));
+                    }
+                }
                 Cell::Fn(_) => return RowWriter { part: None, version, include },
             }
         }
@@ -141,10 +153,14 @@ fn write_sorted(
     write_value: impl Fn(&[u8], &[u8], &mut Vec<u8>) -> Option<()>,
 ) -> Option<()> {
     members.stable_sort_by_key(|&(key, _)| scan::unquoted(key));
-    members.windows(2).all(|pair| pair[0].0 != pair[1].0).then_some(())?;
+    if members.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+        return None;
+    }
     out.push(b'{');
     for (at, (key, json)) in members.into_iter().enumerate() {
-        out.extend((at > 0).then_some(b','));
+        if at > 0 {
+            out.push(b',');
+        }
         out.extend_from_slice(key);
         out.push(b':');
         write_value(key, json, out)?;

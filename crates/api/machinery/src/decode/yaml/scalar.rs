@@ -17,6 +17,15 @@ pub(super) enum Resolved {
     String,
 }
 
+/// A scalar that contradicts its tag, with go-yaml's message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TagError {
+    #[error("!!binary value contains invalid base64 data")]
+    InvalidBase64,
+    #[error("cannot decode !!{found} `{text}` as a !!{tag}")]
+    WrongType { found: &'static str, text: String, tag: String },
+}
+
 impl Resolved {
     pub fn plain(text: &str) -> Self {
         match text {
@@ -40,18 +49,18 @@ impl Resolved {
     }
 
     /// Resolves a scalar with the tag `!!{tag}`. `!!binary` replaces the text.
-    pub fn tagged(tag: &str, text: &mut Cow<'_, str>) -> Result<Self, String> {
+    pub fn tagged(tag: &str, text: &mut Cow<'_, str>) -> Result<Self, TagError> {
         match (tag, Self::plain(text)) {
             ("binary", _) => {
                 let bytes = STANDARD.decode(text.replace(['\r', '\n'], ""));
-                let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data")?;
+                let bytes = bytes.map_err(|_| TagError::InvalidBase64)?;
                 *text = String::from_utf8_lossy(&bytes).into_owned().into();
                 Ok(Self::String)
             }
             ("float", found @ Self::Int(_)) => Ok(found),
             ("null" | "bool" | "int" | "float", found) if found.tag() == tag => Ok(found),
             ("null" | "bool" | "int" | "float", found) => {
-                Err(format!("cannot decode !!{} `{text}` as a !!{tag}", found.tag()))
+                Err(TagError::WrongType { found: found.tag(), text: text.to_string(), tag: tag.to_owned() })
             }
             _ => Ok(Self::String),
         }

@@ -8,12 +8,13 @@ use api_machinery::field::Errors;
 use api_machinery::names;
 use api_machinery::resource::{Cell, DerivedFields, Resource, Rules, drop_status};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, date_conditions, fill, text};
 
 /// The status of an APIService that this server serves itself.
@@ -32,14 +33,14 @@ const DERIVED: DerivedFields = DerivedFields {
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1";
-    let family = GroupVersion { arena, group: "apiregistration.k8s.io", version: "v1", package };
+    let group_version = GroupVersion { arena, group: "apiregistration.k8s.io", version: "v1", package };
     vec![Resource {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
         columns: columns(&[
-            ("Service", "string", 0, computed(service)),
-            ("Available", "string", 0, computed(available)),
-            ("Age", "string", 0, Cell::Age),
+            column("Service", "string", computed(service)),
+            column("Available", "string", computed(available)),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             default: |registration| {
@@ -63,11 +64,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("APIService", "apiservices")
+        ..group_version.cluster_kind("APIService", "apiservices")
     }]
 }
 
-fn validate(registration: &Value, e: &mut Errors) {
+fn validate(registration: &Value, errors: &mut Errors) {
     let root = At::root(registration);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
@@ -76,50 +77,50 @@ fn validate(registration: &Value, e: &mut Errors) {
     let wanted = format!("{}.{}", version.text(), group.text());
     for name in [metadata.get("generateName"), metadata.get("name")] {
         if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != wanted {
-            name.invalid(e, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+            name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
         }
     }
     if group.is_empty() && version.text() != "v1" {
-        group.required(e, "only v1 may have an empty group and it better be legacy kube");
+        group.required(errors, "only v1 may have an empty group and it better be legacy kube");
     }
-    check::name(&group, names::is_dns1123_subdomain, e);
-    version.all_invalid(e, names::is_dns1035_label(version.text()));
-    priority(&spec.get("groupPriorityMinimum"), 20_000, e);
-    priority(&spec.get("versionPriority"), 1000, e);
-    place(&spec, e);
+    check::name(&group, names::is_dns1123_subdomain, errors);
+    version.all_invalid(errors, names::is_dns1035_label(version.text()));
+    priority(&spec.get("groupPriorityMinimum"), 20_000, errors);
+    priority(&spec.get("versionPriority"), 1000, errors);
+    place(&spec, errors);
 }
 
-fn priority(at: &At, most: i64, e: &mut Errors) {
+fn priority(at: &At, max: i64, errors: &mut Errors) {
     let number = at.int().unwrap_or(0);
-    if !(1..=most).contains(&number) {
-        at.invalid_as(e, number, format!("must be positive and less than {most}"));
+    if !(1..=max).contains(&number) {
+        at.invalid_as(errors, number, format!("must be positive and less than {max}"));
     }
 }
 
 /// The Service reference and the TLS settings.
-fn place(spec: &At, e: &mut Errors) {
+fn place(spec: &At, errors: &mut Errors) {
     let service = spec.get("service");
     let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");
     if !service.is_set() {
         if !bundle.is_empty() {
             let length = base64_length(bundle.text());
-            bundle.invalid_as(e, format!("{length} bytes"), "local APIServices may not have a caBundle");
+            bundle.invalid_as(errors, format!("{length} bytes"), "local APIServices may not have a caBundle");
         }
         if insecure.flag() {
-            insecure.invalid(e, "local APIServices may not have insecureSkipTLSVerify");
+            insecure.invalid(errors, "local APIServices may not have insecureSkipTLSVerify");
         }
         return;
     }
     for field in ["namespace", "name"] {
-        service.get(field).must_be_set(e);
+        service.get(field).must_be_set(errors);
     }
     let port = service.get("port");
     for message in names::is_valid_port_num(port.int().unwrap_or(0)) {
-        port.invalid_as(e, port.int().unwrap_or(0), format!("port is not valid: {message}"));
+        port.invalid_as(errors, port.int().unwrap_or(0), format!("port is not valid: {message}"));
     }
     if insecure.flag() && !bundle.is_empty() {
-        insecure.invalid(e, "may not be true if caBundle is present");
+        insecure.invalid(errors, "may not be true if caBundle is present");
     }
 }
 
@@ -127,13 +128,13 @@ fn base64_length(text: &str) -> usize {
     text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count().min(2)
 }
 
-fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
+fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     for condition in status.get("conditions").items() {
         let at = condition.get("status");
         if !matches!(at.text(), "True" | "False" | "Unknown") {
-            at.not_supported(e, &["True", "False", "Unknown"]);
+            at.not_supported(errors, &["True", "False", "Unknown"]);
         }
     }
 }
@@ -149,7 +150,7 @@ fn service(registration: &Value, _: Timestamp) -> Value {
 }
 
 fn available(registration: &Value, _: Timestamp) -> Value {
-    let mut conditions = registration["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = registration["status"]["conditions"].array_or_empty().iter();
     let Some(condition) = conditions.find(|one| one["type"] == "Available") else { return "Unknown".into() };
     match (text(condition, "status"), text(condition, "reason")) {
         (status @ "True", _) | (status, "") => status.into(),

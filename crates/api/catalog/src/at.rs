@@ -39,7 +39,7 @@ impl<'p, 'v> At<'p, 'v> {
     pub fn get<'b>(&'b self, field: &'b str) -> At<'b, 'v> {
         #[cfg(test)]
         crate::fill::count_read();
-        let value = self.value.and_then(|v| member::get(v, field)).filter(|v| !v.is_null());
+        let value = self.value.and_then(|value| member::get(value, field)).filter(|value| !value.is_null());
         At { parent: Some(self), step: Step::Field(field), value }
     }
 
@@ -56,13 +56,13 @@ impl<'p, 'v> At<'p, 'v> {
 
     /// An entry of this map, spelled `path[key]`.
     pub fn key<'b>(&'b self, key: &'b str) -> At<'b, 'v> {
-        let value = self.value.and_then(|v| v.get(key)).filter(|v| !v.is_null());
+        let value = self.value.and_then(|value| value.get(key)).filter(|value| !value.is_null());
         At { parent: Some(self), step: Step::Key(key), value }
     }
 
     /// An item of this list, present or not.
     pub fn index<'b>(&'b self, index: usize) -> At<'b, 'v> {
-        let value = self.value.and_then(|v| v.get(index)).filter(|v| !v.is_null());
+        let value = self.value.and_then(|value| value.get(index)).filter(|value| !value.is_null());
         At { parent: Some(self), step: Step::Index(index), value }
     }
 
@@ -176,97 +176,97 @@ impl<'p, 'v> At<'p, 'v> {
     }
 
     /// Reports a `Required` error.
-    pub fn required(&self, e: &mut Errors, detail: &str) {
-        e.required(&Path::new(&self.path()), detail);
+    pub fn required(&self, errors: &mut Errors, detail: &str) {
+        errors.required(&Path::new(&self.path()), detail);
     }
 
     /// Reports a `Required` error if the field is empty. Returns whether it is not.
-    pub fn must_be_set(&self, e: &mut Errors) -> bool {
+    pub fn must_be_set(&self, errors: &mut Errors) -> bool {
         if self.is_empty() {
-            self.required(e, "");
+            self.required(errors, "");
         }
         !self.is_empty()
     }
 
     /// Reports an `Invalid` error.
-    pub fn invalid(&self, e: &mut Errors, detail: impl Into<String>) {
-        self.invalid_as(e, self.shown(), detail);
+    pub fn invalid(&self, errors: &mut Errors, detail: impl Into<String>) {
+        self.invalid_as(errors, self.shown(), detail);
     }
 
     /// Reports an `Invalid` error with `shown` as the value.
-    pub fn invalid_as(&self, e: &mut Errors, shown: impl Into<Value>, detail: impl Into<String>) {
-        e.invalid(&Path::new(&self.path()), shown, detail);
+    pub fn invalid_as(&self, errors: &mut Errors, shown: impl Into<Value>, detail: impl Into<String>) {
+        errors.invalid(&Path::new(&self.path()), shown, detail);
     }
 
     /// Reports an `Invalid` error without the value.
-    pub fn invalid_without_value(&self, e: &mut Errors, detail: &str) {
-        e.push(FieldError::new(ErrorKind::Invalid, &Path::new(&self.path()), None, detail));
+    pub fn invalid_without_value(&self, errors: &mut Errors, detail: &str) {
+        errors.push(FieldError::new(ErrorKind::Invalid, &Path::new(&self.path()), None, detail));
     }
 
     /// Reports an `Invalid` error for a string; an unset one is shown as empty.
-    pub fn invalid_text(&self, e: &mut Errors, detail: impl Into<String>) {
-        self.invalid_as(e, self.text(), detail);
+    pub fn invalid_text(&self, errors: &mut Errors, detail: impl Into<String>) {
+        self.invalid_as(errors, self.text(), detail);
     }
 
     /// Reports an `Invalid` error with the value as a string, as quantities are shown.
-    pub fn invalid_text_or_value(&self, e: &mut Errors, detail: &str) {
+    pub fn invalid_text_or_value(&self, errors: &mut Errors, detail: &str) {
         let shown = match self.value {
             Some(Value::Number(number)) => Value::from(number.to_string()),
             _ => self.shown(),
         };
-        self.invalid_as(e, shown, detail);
+        self.invalid_as(errors, shown, detail);
     }
 
     /// Reports one `Invalid` error per message.
-    pub fn all_invalid(&self, e: &mut Errors, messages: Vec<String>) {
+    pub fn all_invalid(&self, errors: &mut Errors, messages: Vec<String>) {
         for message in messages {
-            self.invalid_text(e, message);
+            self.invalid_text(errors, message);
         }
     }
 
     /// Reports a `Forbidden` error.
-    pub fn forbidden(&self, e: &mut Errors, detail: &str) {
-        e.forbidden(&Path::new(&self.path()), detail);
+    pub fn forbidden(&self, errors: &mut Errors, detail: &str) {
+        errors.forbidden(&Path::new(&self.path()), detail);
     }
 
     /// Reports a `Duplicate` error.
-    pub fn duplicate(&self, e: &mut Errors) {
-        self.duplicate_as(e, self.shown());
+    pub fn duplicate(&self, errors: &mut Errors) {
+        self.duplicate_as(errors, self.shown());
     }
 
     /// As [`At::duplicate`], shown as `shown`.
-    pub fn duplicate_as(&self, e: &mut Errors, shown: impl Into<Value>) {
-        e.duplicate(&Path::new(&self.path()), shown);
+    pub fn duplicate_as(&self, errors: &mut Errors, shown: impl Into<Value>) {
+        errors.duplicate(&Path::new(&self.path()), shown);
     }
 
     /// Reports a `NotFound` error.
-    pub fn not_found(&self, e: &mut Errors) {
-        e.not_found(&Path::new(&self.path()), self.text());
+    pub fn not_found(&self, errors: &mut Errors) {
+        errors.not_found(&Path::new(&self.path()), self.text());
     }
 
     /// Reports a `NotSupported` error.
-    pub fn not_supported(&self, e: &mut Errors, supported: &[&str]) {
-        e.not_supported(&Path::new(&self.path()), self.text(), supported);
+    pub fn not_supported(&self, errors: &mut Errors, supported: &[&str]) {
+        errors.not_supported(&Path::new(&self.path()), self.text(), supported);
     }
 
     /// As [`At::not_supported`], shown as `shown`.
-    pub fn not_supported_as(&self, e: &mut Errors, shown: impl Into<Value>, supported: &[&str]) {
-        e.not_supported(&Path::new(&self.path()), shown, supported);
+    pub fn not_supported_as(&self, errors: &mut Errors, shown: impl Into<Value>, supported: &[&str]) {
+        errors.not_supported(&Path::new(&self.path()), shown, supported);
     }
 
     /// Reports a `Required` error that lists the valid values.
-    pub fn required_value(&self, e: &mut Errors, valid: &[&str]) {
+    pub fn required_value(&self, errors: &mut Errors, valid: &[&str]) {
         let quoted: Vec<String> = valid.iter().map(|value| format!("\"{value}\"")).collect();
-        self.required(e, &format!("valid values: {}", quoted.join(", ")));
+        self.required(errors, &format!("valid values: {}", quoted.join(", ")));
     }
 
     /// Reports a `TooLong` error; `max` is in bytes.
-    pub fn too_long(&self, e: &mut Errors, max: usize) {
-        e.too_long(&Path::new(&self.path()), max);
+    pub fn too_long(&self, errors: &mut Errors, max: usize) {
+        errors.too_long(&Path::new(&self.path()), max);
     }
 
     /// Reports a `TooMany` error.
-    pub fn too_many(&self, e: &mut Errors, count: usize, max: usize) {
-        e.too_many(&Path::new(&self.path()), count, max);
+    pub fn too_many(&self, errors: &mut Errors, count: usize, max: usize) {
+        errors.too_many(&Path::new(&self.path()), count, max);
     }
 }

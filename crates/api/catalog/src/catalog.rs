@@ -33,8 +33,11 @@ impl Catalog {
     fn build() -> Catalog {
         let arena = Arc::clone(schemas::arena());
         let resources: Vec<Arc<Resource>> = entries(&arena).into_iter().map(Arc::new).collect();
-        let key = |r: &Resource| (r.group.to_string(), r.version.to_string(), r.plural.to_string());
-        let index = resources.iter().enumerate().map(|(i, r)| (key(r), i)).collect_btree();
+        let key = |resource: &Resource| {
+            (resource.group.to_string(), resource.version.to_string(), resource.plural.to_string())
+        };
+        let index =
+            resources.iter().enumerate().map(|(index, resource)| (key(resource), index)).collect_btree();
         let views = resources.iter().filter(|resource| resource.view_of.is_some()).cloned().collect();
         Catalog { arena, resources, index, views }
     }
@@ -42,17 +45,19 @@ impl Catalog {
     /// The resource at `/apis/GROUP/VERSION/PLURAL`, or `/api/VERSION/PLURAL` with an empty group.
     pub fn get(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
         let key = (group.to_owned(), version.to_owned(), plural.to_owned());
-        self.index.get(&key).map(|i| &self.resources[*i])
+        self.index.get(&key).map(|index| &self.resources[*index])
     }
 
     /// The resource of a kind, such as an owner reference names it.
     pub fn get_kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Resource>> {
-        self.resources.iter().find(|r| r.group == group && r.version == version && r.kind == kind)
+        self.resources
+            .iter()
+            .find(|resource| resource.group == group && resource.version == version && resource.kind == kind)
     }
 
     /// The resource in its group's preferred version.
     pub fn get_preferred(&self, group: &str, plural: &str) -> Option<&Arc<Resource>> {
-        self.resources.iter().find(|r| r.group == group && r.plural == plural)
+        self.resources.iter().find(|resource| resource.group == group && resource.plural == plural)
     }
 
     /// The resource that serves the objects of `stored` in another form, if there is one.
@@ -97,6 +102,7 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let mut all = core::entries(arena);
     all.push(apps::replication_controller(arena));
     all.stable_sort_by(|a, b| a.plural.cmp(&b.plural));
+    // Discovery lists the groups in this order.
     all.extend(api_service::entries(arena));
     all.extend(apps::entries(arena));
     all.extend(groups::events(arena));
@@ -120,7 +126,9 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend(migration::entries(arena));
     all.extend(metrics::entries(arena));
     all.extend(explanations::entries(arena));
-    all.iter_mut().for_each(warnings::install);
-    all.iter_mut().for_each(storage_options::install);
+    for resource in &mut all {
+        warnings::install(resource);
+        storage_options::install(resource);
+    }
     all
 }

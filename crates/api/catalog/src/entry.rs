@@ -41,7 +41,7 @@ impl GroupVersion<'_> {
             storage: Storage::Stored,
             subresources: Subresources::default(),
             has_generation: false,
-            columns: columns(&[("Age", "string", 0, Cell::Age)]),
+            columns: columns(&[column("Age", "string", Cell::Age)]),
             selectable: Vec::new(),
             schema,
             definition: definition.into(),
@@ -79,23 +79,28 @@ pub(crate) fn texts(words: &[&'static str]) -> Vec<Text> {
     words.iter().map(|word| Text::Borrowed(word)).collect()
 }
 
-/// Columns after the name; heading, type, priority, content.
-pub(crate) fn columns(rest: &[(&'static str, &'static str, i32, Cell)]) -> Vec<Column> {
-    let name = column("Name", "string", "name", 0, Cell::Path(".metadata.name".into()));
-    let rest =
-        rest.iter().map(|(name, kind, priority, cell)| column(name, kind, "", *priority, cell.clone()));
-    std::iter::once(name).chain(rest).collect()
+/// The name column, followed by `rest`.
+pub(crate) fn columns(rest: &[Column]) -> Vec<Column> {
+    let name =
+        Column { format: "name".into(), ..column("Name", "string", Cell::Path(".metadata.name".into())) };
+    std::iter::once(name).chain(rest.iter().cloned()).collect()
 }
 
-fn column(name: &'static str, kind: &'static str, format: &'static str, priority: i32, cell: Cell) -> Column {
+/// A column that `kubectl get` always shows. `kind` is its OpenAPI type.
+pub(crate) fn column(heading: &'static str, kind: &'static str, cell: Cell) -> Column {
     Column {
-        name: name.into(),
+        name: heading.into(),
         kind: kind.into(),
-        format: format.into(),
-        description: column_description(name).into(),
-        priority,
+        format: "".into(),
+        description: column_description(heading).into(),
+        priority: 0,
         cell,
     }
+}
+
+/// A column that `kubectl get` shows only with `-o wide`.
+pub(crate) fn wide_column(heading: &'static str, kind: &'static str, cell: Cell) -> Column {
+    Column { priority: 1, ..column(heading, kind, cell) }
 }
 
 /// A heading means the same in every kind, so descriptions are by heading.
@@ -135,11 +140,22 @@ pub(crate) fn with_scale() -> Subresources {
     }
 }
 
-pub(crate) fn subresource(
-    name: &'static str,
-    (group, version, kind): (&'static str, &'static str, &'static str),
-    verbs: Verbs,
-) -> Subresource {
+/// The type of a subresource's body.
+pub(crate) struct GroupVersionKind {
+    pub group: &'static str,
+    pub version: &'static str,
+    pub kind: &'static str,
+}
+
+impl GroupVersionKind {
+    /// A kind of the core group's `v1`.
+    pub fn core(kind: &'static str) -> GroupVersionKind {
+        GroupVersionKind { group: "", version: "v1", kind }
+    }
+}
+
+pub(crate) fn subresource(name: &'static str, body: GroupVersionKind, verbs: Verbs) -> Subresource {
+    let GroupVersionKind { group, version, kind } = body;
     Subresource { name: name.into(), group: group.into(), version: version.into(), kind: kind.into(), verbs }
 }
 

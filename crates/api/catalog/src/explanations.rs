@@ -8,17 +8,18 @@ use api_machinery::resource::{Cell, Resource};
 use api_machinery::schema::Arena;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, columns, computed, texts};
+use crate::entry::{GroupVersion, column, columns, computed, texts};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = GroupVersion { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
+    let group_version =
+        GroupVersion { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
     vec![Resource {
         short_names: texts(&["why"]),
         columns: columns(&[
-            ("State", "string", 0, Cell::Path(".state".into())),
-            ("Cause", "string", 0, computed(|object, _| cause(object))),
+            column("State", "string", Cell::Path(".state".into())),
+            column("Cause", "string", computed(|object, _| cause(object))),
         ]),
-        ..family.computed("Explanation", "explanations")
+        ..group_version.computed("Explanation", "explanations")
     }]
 }
 

@@ -26,7 +26,7 @@ pub enum Fill {
 pub fn fill(object: &mut Value, table: &[(&str, Fill)]) {
     let Some(map) = object.as_object_mut() else { return };
     for (field, value) in table {
-        let current = member::find(map, field).filter(|v| !v.is_null());
+        let current = member::find(map, field).filter(|value| !value.is_null());
         let left_out = match (value, current) {
             (_, None) => true,
             (Fill::Text(_), Some(Value::String(s))) => s.is_empty(),
@@ -52,7 +52,7 @@ impl Fill {
 
 /// The value of a field, if it is set.
 pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
-    member::get(object, field).filter(|v| !v.is_null())
+    member::get(object, field).filter(|value| !value.is_null())
 }
 
 #[cfg(test)]
@@ -74,19 +74,20 @@ pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
 }
 
 /// The value at a path, if it is set.
-pub fn at<'a>(object: &'a Value, way: &[&str]) -> Option<&'a Value> {
-    way.iter().try_fold(object, |value, field| get(value, field))
+pub fn at<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
+    path.iter().try_fold(object, |value, field| get(value, field))
 }
 
 /// As [`at`], but mutable.
-pub fn at_mut<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Value> {
-    way.iter().try_fold(object, |value, field| member::get_mut(value, field).filter(|v| !v.is_null()))
+pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
+    path.iter()
+        .try_fold(object, |value, field| member::get_mut(value, field).filter(|value| !value.is_null()))
 }
 
 /// The object at a path, created if missing. `None` if the path holds another type.
-pub fn object_at<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Value> {
+pub fn object_at<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
     let mut current = object;
-    for field in way {
+    for field in path {
         let map = current.as_object_mut()?;
         let next = map.entry((*field).to_owned()).or_insert(Value::Null);
         if next.is_null() {
@@ -130,7 +131,9 @@ pub fn remove(object: &mut Value, field: &str) -> Option<Value> {
 pub fn keep_old(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
         Some(value) => set(new, field, value.clone()),
-        None => drop(remove(new, field)),
+        None => {
+            remove(new, field);
+        }
     }
 }
 

@@ -7,33 +7,34 @@ use std::sync::Arc;
 use api_machinery::quantity::Quantity;
 use api_machinery::resource::{Cell, Column, Resource, Scope};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, columns, computed};
+use crate::entry::{GroupVersion, column, columns, computed};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.metrics.pkg.apis.metrics.v1beta1";
-    let family = GroupVersion { arena, group: "metrics.k8s.io", version: "v1beta1", package };
+    let group_version = GroupVersion { arena, group: "metrics.k8s.io", version: "v1beta1", package };
     let kind = |kind, plural| Resource {
         // These resources have no singular name.
         singular: "".into(),
         columns: table(),
-        ..family.computed(kind, plural)
+        ..group_version.computed(kind, plural)
     };
     vec![Resource { scope: Scope::Cluster, ..kind("NodeMetrics", "nodes") }, kind("PodMetrics", "pods")]
 }
 
 fn table() -> Vec<Column> {
     columns(&[
-        ("CPU", "string", 0, computed(|object, _| used(object, "cpu"))),
-        ("Memory", "string", 0, computed(|object, _| used(object, "memory"))),
-        ("Window", "string", 0, Cell::Path(".window".into())),
+        column("CPU", "string", computed(|object, _| used(object, "cpu"))),
+        column("Memory", "string", computed(|object, _| used(object, "memory"))),
+        column("Window", "string", Cell::Path(".window".into())),
     ])
 }
 
 /// The usage of a node, or the sum over a pod's containers.
 fn used(object: &Value, resource: &str) -> Value {
-    let containers = object["containers"].as_array().into_iter().flatten();
+    let containers = object["containers"].array_or_empty().iter();
     let parts = containers.chain([object]).filter_map(|part| Quantity::from_json(&part["usage"][resource]));
     parts.fold(Quantity::ZERO, Quantity::plus).to_string().into()
 }

@@ -1,5 +1,6 @@
 //! Table cell formatting that several kinds share, as in upstream's printers.
 
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{clock, table};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -24,7 +25,7 @@ pub fn labels(labels: &Value) -> Value {
         .as_object()
         .into_iter()
         .flatten()
-        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or("")))
+        .map(|(key, value)| format!("{key}={}", value.str_or_empty()))
         .collect();
     or_none(&pairs.join(","))
 }
@@ -33,12 +34,12 @@ pub fn labels(labels: &Value) -> Value {
 pub fn selector(selector: &Value) -> Value {
     let mut terms: Vec<String> = Vec::new();
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
-        terms.push(format!("{key}={}", value.as_str().unwrap_or("")));
+        terms.push(format!("{key}={}", value.str_or_empty()));
     }
-    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
+    for expression in selector["matchExpressions"].array_or_empty() {
         let key = text(expression, "key");
         let values: Vec<&str> =
-            expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+            expression["values"].array_or_empty().iter().filter_map(Value::as_str).collect();
         terms.push(match text(expression, "operator") {
             "In" => format!("{key} in ({})", values.join(",")),
             "NotIn" => format!("{key} notin ({})", values.join(",")),
@@ -59,8 +60,8 @@ pub fn images(spec: &Value) -> Value {
 }
 
 fn container_texts(spec: &Value, field: &str) -> String {
-    let containers = spec["containers"].as_array().into_iter().flatten();
-    containers.map(|c| text(c, field)).collect::<Vec<_>>().join(",")
+    let containers = spec["containers"].array_or_empty().iter();
+    containers.map(|container| text(container, field)).collect::<Vec<_>>().join(",")
 }
 
 /// A number of `status` or `spec`; 0 if absent.
@@ -89,6 +90,6 @@ pub fn access_modes(modes: &Value) -> String {
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let has = |mode: &str| modes.as_array().into_iter().flatten().any(|m| m == mode);
+    let has = |mode: &str| modes.array_or_empty().iter().any(|m| m == mode);
     SHORT.iter().filter(|(mode, _)| has(mode)).map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }

@@ -8,12 +8,13 @@ use api_machinery::field::Errors;
 use api_machinery::names;
 use api_machinery::resource::{Cell, Column, Resource, Rules, Scope};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, columns, computed};
+use crate::entry::{GroupVersion, column, columns, computed, wide_column};
 use crate::fill::{Fill, each_mut, fill, text};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -35,7 +36,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     };
     let role = |kind, plural, scope| Resource {
         scope,
-        columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             validate: if scope == Scope::Cluster { validate_cluster_role } else { validate_role },
             name: rbac_name,
@@ -59,11 +60,11 @@ fn rbac_name(name: &str, _is_prefix: bool) -> Vec<String> {
 
 fn binding_table() -> Vec<Column> {
     columns(&[
-        ("Role", "string", 0, computed(role_of)),
-        ("Age", "string", 0, Cell::Age),
-        ("Users", "string", 1, computed(|b, _| subjects(b, "User"))),
-        ("Groups", "string", 1, computed(|b, _| subjects(b, "Group"))),
-        ("ServiceAccounts", "string", 1, computed(|b, _| subjects(b, "ServiceAccount"))),
+        column("Role", "string", computed(role_of)),
+        column("Age", "string", Cell::Age),
+        wide_column("Users", "string", computed(|binding, _| subjects(binding, "User"))),
+        wide_column("Groups", "string", computed(|binding, _| subjects(binding, "Group"))),
+        wide_column("ServiceAccounts", "string", computed(|binding, _| subjects(binding, "ServiceAccount"))),
     ])
 }
 
@@ -73,7 +74,7 @@ fn role_of(binding: &Value, _: Timestamp) -> Value {
 }
 
 fn subjects(binding: &Value, kind: &str) -> Value {
-    let all = binding["subjects"].as_array().into_iter().flatten().filter(|s| text(s, "kind") == kind);
+    let all = binding["subjects"].array_or_empty().iter().filter(|s| text(s, "kind") == kind);
     let names: Vec<String> = all
         .map(|s| match kind {
             "ServiceAccount" => format!("{}/{}", text(s, "namespace"), text(s, "name")),
@@ -94,110 +95,111 @@ fn binding_defaults(binding: &mut Value) {
     }
 }
 
-fn validate_role(role: &Value, e: &mut Errors) {
-    rules(role, true, e);
+fn validate_role(role: &Value, errors: &mut Errors) {
+    rules(role, true, errors);
 }
 
-fn validate_cluster_role(role: &Value, e: &mut Errors) {
-    rules(role, false, e);
+fn validate_cluster_role(role: &Value, errors: &mut Errors) {
+    rules(role, false, errors);
     let root = At::root(role);
     let aggregation = root.get("aggregationRule");
     if aggregation.is_set() {
         let selectors = aggregation.get("clusterRoleSelectors");
         if selectors.is_empty() {
-            selectors.required(e, "at least one clusterRoleSelector required if aggregationRule is non-nil");
+            selectors
+                .required(errors, "at least one clusterRoleSelector required if aggregationRule is non-nil");
         }
         for selector in selectors.items() {
-            let before = e.len();
-            check::label_selector(&selector, e);
-            if e.len() > before {
-                selector.invalid_as(e, Value::Null, "invalid label selector.");
+            let error_count = errors.len();
+            check::label_selector(&selector, errors);
+            if errors.len() > error_count {
+                selector.invalid_as(errors, Value::Null, "invalid label selector.");
             }
         }
     }
 }
 
-fn rules(role: &Value, namespaced: bool, e: &mut Errors) {
+fn rules(role: &Value, namespaced: bool, errors: &mut Errors) {
     let root = At::root(role);
     for rule in root.get("rules").items() {
         if rule.get("verbs").is_empty() {
-            rule.get("verbs").required(e, "verbs must contain at least one value");
+            rule.get("verbs").required(errors, "verbs must contain at least one value");
         }
         let urls = rule.get("nonResourceURLs");
         if !urls.is_empty() {
             if namespaced {
-                urls.invalid(e, "namespaced rules cannot apply to non-resource URLs");
+                urls.invalid(errors, "namespaced rules cannot apply to non-resource URLs");
             }
             if ["apiGroups", "resources", "resourceNames"].iter().any(|f| !rule.get(f).is_empty()) {
-                urls.invalid(e, "rules cannot apply to both regular resources and non-resource URLs");
+                urls.invalid(errors, "rules cannot apply to both regular resources and non-resource URLs");
             }
             continue;
         }
         if rule.get("apiGroups").is_empty() {
-            rule.get("apiGroups").required(e, "resource rules must supply at least one api group");
+            rule.get("apiGroups").required(errors, "resource rules must supply at least one api group");
         }
         if rule.get("resources").is_empty() {
-            rule.get("resources").required(e, "resource rules must supply at least one resource");
+            rule.get("resources").required(errors, "resource rules must supply at least one resource");
         }
     }
 }
 
-fn validate_binding(binding: &Value, e: &mut Errors) {
-    role_ref(binding, &["Role", "ClusterRole"], e);
-    validate_subjects(binding, true, e);
+fn validate_binding(binding: &Value, errors: &mut Errors) {
+    role_ref(binding, &["Role", "ClusterRole"], errors);
+    validate_subjects(binding, true, errors);
 }
 
-fn validate_cluster_binding(binding: &Value, e: &mut Errors) {
-    role_ref(binding, &["ClusterRole"], e);
-    validate_subjects(binding, false, e);
+fn validate_cluster_binding(binding: &Value, errors: &mut Errors) {
+    role_ref(binding, &["ClusterRole"], errors);
+    validate_subjects(binding, false, errors);
 }
 
-fn role_ref(binding: &Value, kinds: &[&str], e: &mut Errors) {
+fn role_ref(binding: &Value, kinds: &[&str], errors: &mut Errors) {
     let root = At::root(binding);
     let role = root.get("roleRef");
     if role.get("apiGroup").text() != GROUP {
-        role.get("apiGroup").not_supported(e, &[GROUP]);
+        role.get("apiGroup").not_supported(errors, &[GROUP]);
     }
     if !kinds.contains(&role.get("kind").text()) {
-        role.get("kind").not_supported(e, kinds);
+        role.get("kind").not_supported(errors, kinds);
     }
-    check::required_name(&role.get("name"), names::is_path_segment, e);
+    check::required_name(&role.get("name"), names::is_path_segment, errors);
 }
 
 /// A ServiceAccount subject without a namespace is in the binding's namespace, if it has one.
-fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
+fn validate_subjects(binding: &Value, namespaced: bool, errors: &mut Errors) {
     let root = At::root(binding);
     for subject in root.get("subjects").items() {
         let group = subject.get("apiGroup");
         let name = subject.get("name");
         let namespace = subject.get("namespace");
-        name.must_be_set(e);
+        name.must_be_set(errors);
         match subject.get("kind").text() {
             "ServiceAccount" => {
-                check::name(&name, names::is_dns1123_subdomain, e);
+                check::name(&name, names::is_dns1123_subdomain, errors);
                 if !group.is_empty() {
-                    group.not_supported(e, &[""]);
+                    group.not_supported(errors, &[""]);
                 }
                 if !namespaced && namespace.is_empty() {
-                    namespace.required(e, "");
+                    namespace.required(errors, "");
                 }
             }
             "User" | "Group" => {
                 if group.text() != GROUP {
-                    group.not_supported(e, &[GROUP]);
+                    group.not_supported(errors, &[GROUP]);
                 }
             }
-            _ => subject.get("kind").not_supported(e, &["ServiceAccount", "User", "Group"]),
+            _ => subject.get("kind").not_supported(errors, &["ServiceAccount", "User", "Group"]),
         }
     }
 }
 
-fn validate_binding_update(new: &Value, old: &Value, e: &mut Errors) {
+fn validate_binding_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let role = new.get("roleRef");
     let before = old.get("roleRef");
     if !check::same(role.value(), before.value()) {
-        role.invalid(e, "cannot change roleRef");
+        role.invalid(errors, "cannot change roleRef");
     }
 }

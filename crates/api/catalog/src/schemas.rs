@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::schema::{
     Arena, Descriptions, Field, Format, Kind, ListType, Node, NodeId, PatchStrategy, Presence,
 };
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 const STRUCTURE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/structure.jsonl.z"));
@@ -96,7 +97,7 @@ fn split_line(line: &str) -> (&str, &str) {
 
 fn read(arena: &mut Arena, schema: &Value) -> Node {
     let mut node = Node::of(kind(arena, schema));
-    node.format = match schema["format"].as_str().unwrap_or("") {
+    node.format = match schema["format"].str_or_empty() {
         "int32" => Format::Int32,
         "int64" => Format::Int64,
         "double" => Format::Double,
@@ -126,7 +127,7 @@ fn kind(arena: &mut Arena, schema: &Value) -> Kind {
     if schema["x-kubernetes-int-or-string"] == true {
         return Kind::IntOrString;
     }
-    match schema["type"].as_str().unwrap_or("") {
+    match schema["type"].str_or_empty() {
         "string" => Kind::String,
         "integer" => Kind::Integer,
         "number" => Kind::Number,
@@ -139,7 +140,7 @@ fn kind(arena: &mut Arena, schema: &Value) -> Kind {
 
 fn object(arena: &mut Arena, schema: &Value) -> Kind {
     if let Some(properties) = schema["properties"].as_object() {
-        let required = schema["required"].as_array().map(Vec::as_slice).unwrap_or(&[]);
+        let required = schema["required"].array_or_empty();
         let fields = properties.iter().map(|(name, property)| Field {
             name: name.clone(),
             node: add(arena, property),
@@ -161,7 +162,7 @@ fn read_extra(node: &mut Node, schema: &Value) {
     match schema["x-kubernetes-list-type"].as_str() {
         Some("set") => node.extra_mut().list_type = ListType::Set,
         Some("map") => {
-            let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
+            let keys = schema["x-kubernetes-list-map-keys"].array_or_empty().iter();
             let extra = node.extra_mut();
             extra.list_type = ListType::Map;
             extra.map_keys = keys.filter_map(Value::as_str).map(str::to_owned).collect();
@@ -177,7 +178,7 @@ fn read_extra(node: &mut Node, schema: &Value) {
         node.extra_mut().patch = Some(PatchStrategy {
             merge: strategy.split(',').any(|s| s == "merge"),
             retain_keys: strategy.split(',').any(|s| s == "retainKeys"),
-            merge_key: schema["x-kubernetes-patch-merge-key"].as_str().unwrap_or("").to_owned(),
+            merge_key: schema["x-kubernetes-patch-merge-key"].str_or_empty().to_owned(),
         });
     }
 }

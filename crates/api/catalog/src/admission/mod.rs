@@ -14,16 +14,16 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.admissionregistration.v1";
-    let family = GroupVersion { arena, group: GROUP, version: "v1", package };
+    let group_version = GroupVersion { arena, group: GROUP, version: "v1", package };
     let webhooks = columns(&[
-        ("Webhooks", "integer", 0, computed(|object, _: Timestamp| count(&object["webhooks"]))),
-        ("Age", "string", 0, Cell::Age),
+        column("Webhooks", "integer", computed(|object, _: Timestamp| count(&object["webhooks"]))),
+        column("Age", "string", Cell::Age),
     ]);
     let mutating = Rules {
         default: webhook::default_mutating,
@@ -35,12 +35,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         validate: webhook::validate_validating,
         ..Rules::default()
     };
-    let mut all = policies(&family);
+    let mut all = policies(&group_version);
     all.extend([
         Resource {
             columns: webhooks.clone(),
             ..configuration(
-                &family,
+                &group_version,
                 "MutatingWebhookConfiguration",
                 "mutatingwebhookconfigurations",
                 mutating,
@@ -49,7 +49,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         Resource {
             columns: webhooks,
             ..configuration(
-                &family,
+                &group_version,
                 "ValidatingWebhookConfiguration",
                 "validatingwebhookconfigurations",
                 validating,
@@ -59,36 +59,41 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all
 }
 
-fn configuration(family: &GroupVersion, kind: &'static str, plural: &'static str, rules: Rules) -> Resource {
+fn configuration(
+    group_version: &GroupVersion,
+    kind: &'static str,
+    plural: &'static str,
+    rules: Rules,
+) -> Resource {
     Resource {
         categories: texts(&["api-extensions"]),
         has_generation: true,
         rules: Rules { allow_unconditional_update: false, ..rules },
-        ..family.cluster_kind(kind, plural)
+        ..group_version.cluster_kind(kind, plural)
     }
 }
 
 /// Policies and their bindings. Validating policies have a status with the result of type checking.
-fn policies(family: &GroupVersion) -> Vec<Resource> {
-    let shown = |what, cell| {
+fn policies(group_version: &GroupVersion) -> Vec<Resource> {
+    let policy_columns = |heading, cell| {
         columns(&[
-            (what, "integer", 0, cell),
-            ("ParamKind", "string", 0, computed(|policy, _| policy::shown_kind(policy))),
-            ("Age", "string", 0, Cell::Age),
+            column(heading, "integer", cell),
+            column("ParamKind", "string", computed(|policy, _| policy::shown_kind(policy))),
+            column("Age", "string", Cell::Age),
         ])
     };
     let policy = |kind, plural, validate: fn(&Value, &mut Errors)| {
         let rules = Rules { default: policy::default_policy, validate, ..Rules::default() };
-        configuration(family, kind, plural, rules)
+        configuration(group_version, kind, plural, rules)
     };
     let binding = |kind, plural, validate: fn(&Value, &mut Errors)| {
         let rules = Rules { default: policy::default_binding, validate, ..Rules::default() };
         let columns = columns(&[
-            ("PolicyName", "string", 0, Cell::Path(".spec.policyName".into())),
-            ("ParamRef", "string", 0, computed(|binding, _| policy::shown_ref(binding))),
-            ("Age", "string", 0, Cell::Age),
+            column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
+            column("ParamRef", "string", computed(|binding, _| policy::shown_ref(binding))),
+            column("Age", "string", Cell::Age),
         ]);
-        Resource { columns, ..configuration(family, kind, plural, rules) }
+        Resource { columns, ..configuration(group_version, kind, plural, rules) }
     };
     let mutating =
         policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies", policy::validate_mutating_policy);
@@ -96,7 +101,7 @@ fn policies(family: &GroupVersion) -> Vec<Resource> {
         policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies", policy::validate_policy);
     vec![
         Resource {
-            columns: shown("Mutations", computed(|policy, _| count(&policy["spec"]["mutations"]))),
+            columns: policy_columns("Mutations", computed(|policy, _| count(&policy["spec"]["mutations"]))),
             ..mutating
         },
         binding(
@@ -111,7 +116,10 @@ fn policies(family: &GroupVersion) -> Vec<Resource> {
                 prepare_status: keep_spec_and_metadata,
                 ..validating.rules
             },
-            columns: shown("Validations", computed(|policy, _| count(&policy["spec"]["validations"]))),
+            columns: policy_columns(
+                "Validations",
+                computed(|policy, _| count(&policy["spec"]["validations"])),
+            ),
             ..validating
         },
         binding(

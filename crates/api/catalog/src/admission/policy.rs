@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use cel::policy::Policy;
 use serde_json::Value;
 
@@ -45,111 +46,115 @@ fn default_resources(resources: Option<&mut Value>) {
     }
 }
 
-pub fn validate_policy(policy: &Value, e: &mut Errors) {
+pub fn validate_policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
-    constraints(&spec, e);
+    constraints(&spec, errors);
     let validations = spec.get("validations");
     let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
-        validations.required(e, NO_VALIDATIONS);
-        annotations.required(e, NO_VALIDATIONS);
+        validations.required(errors, NO_VALIDATIONS);
+        annotations.required(errors, NO_VALIDATIONS);
     }
-    validations.items().for_each(|one| validation(&one, e));
-    audit_annotations(root.get("metadata").get("name").text(), &annotations, e);
-    compile(&spec, e);
+    for one in validations.items() {
+        validation(&one, errors);
+    }
+    audit_annotations(root.get("metadata").get("name").text(), &annotations, errors);
+    compile(&spec, errors);
 }
 
-pub fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
+pub fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
     let status = At::named("status", &new["status"]);
     for warning in status.get("typeChecking").get("expressionWarnings").items() {
-        warning.get("warning").must_be_set(e);
+        warning.get("warning").must_be_set(errors);
         if warning.get("fieldRef").text().trim().is_empty() {
-            warning.get("fieldRef").required(e, "");
+            warning.get("fieldRef").required(errors, "");
         }
     }
-    check::conditions(&status.get("conditions"), usize::MAX, e);
+    check::conditions(&status.get("conditions"), usize::MAX, errors);
 }
 
-pub fn validate_mutating_policy(policy: &Value, e: &mut Errors) {
+pub fn validate_mutating_policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
-    constraints(&spec, e);
-    operations(&spec.get("matchConstraints").get("resourceRules"), e);
+    constraints(&spec, errors);
+    operations(&spec.get("matchConstraints").get("resourceRules"), errors);
     let mutations = spec.get("mutations");
     if mutations.is_empty() {
-        mutations.required(e, "mutations must contain at least one item");
+        mutations.required(errors, "mutations must contain at least one item");
     }
-    mutations.items().for_each(|one| mutation(&one, e));
-    check::required_one_of(&spec.get("reinvocationPolicy"), &["IfNeeded", "Never"], e);
-    compile(&spec, e);
+    for one in mutations.items() {
+        mutation(&one, errors);
+    }
+    check::required_one_of(&spec.get("reinvocationPolicy"), &["IfNeeded", "Never"], errors);
+    compile(&spec, errors);
 }
 
-fn compile(spec: &At, e: &mut Errors) {
+fn compile(spec: &At, errors: &mut Errors) {
     if let Some(value) = spec.value() {
-        Policy::compile(value, &Path::new("spec"), e);
+        Policy::compile(value, &Path::new("spec"), errors);
     }
 }
 
 /// DELETE cannot be mutated. Upstream's path names no particular rule.
-fn operations(rules: &At, e: &mut Errors) {
+fn operations(rules: &At, errors: &mut Errors) {
     let place = rules.get("operations");
     for rule in rules.items() {
         for operation in rule.get("operations").texts().filter(|word| !MUTABLE.contains(word)) {
-            place.not_supported_as(e, operation, &MUTABLE);
+            place.not_supported_as(errors, operation, &MUTABLE);
         }
     }
 }
 
-fn mutation(one: &At, e: &mut Errors) {
+fn mutation(one: &At, errors: &mut Errors) {
     let kind = one.get("patchType");
     let (own, other) = match kind.text() {
         "JSONPatch" => ("jsonPatch", "applyConfiguration"),
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
-        "" => return kind.required(e, ""),
-        _ => return kind.not_supported(e, &["ApplyConfiguration", "JSONPatch"]),
+        "" => return kind.required(errors, ""),
+        _ => return kind.not_supported(errors, &["ApplyConfiguration", "JSONPatch"]),
     };
     let wanted = one.get(own);
     let unwanted = one.get(other);
     if !wanted.is_set() {
-        wanted.required(e, &format!("must be specified when patchType is {}", kind.text()));
+        wanted.required(errors, &format!("must be specified when patchType is {}", kind.text()));
     } else if wanted.get("expression").text().trim().is_empty() {
-        wanted.get("expression").required(e, "");
+        wanted.get("expression").required(errors, "");
     }
     if unwanted.is_set() {
-        let why = format!("must not be specified when patchType is {}", kind.text());
-        unwanted.invalid_as(e, format!("{{{other}}}"), why);
+        let detail = format!("must not be specified when patchType is {}", kind.text());
+        unwanted.invalid_as(errors, format!("{{{other}}}"), detail);
     }
 }
 
-fn constraints(spec: &At, e: &mut Errors) {
-    check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], e);
+fn constraints(spec: &At, errors: &mut Errors) {
+    check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], errors);
     let kind = spec.get("paramKind");
     if kind.is_set() {
-        param_kind(&kind, e);
+        param_kind(&kind, errors);
     }
     let constraints = spec.get("matchConstraints");
     if constraints.is_set() {
-        match_resources(&constraints, e);
-        constraints.get("resourceRules").must_be_set(e);
+        match_resources(&constraints, errors);
+        constraints.get("resourceRules").must_be_set(errors);
     } else {
-        constraints.required(e, "");
+        constraints.required(errors, "");
     }
-    webhook::condition_names(&spec.get("matchConditions"), e);
+    webhook::condition_names(&spec.get("matchConditions"), errors);
     for variable in spec.get("variables").items() {
         let name = variable.get("name");
         if name.text().trim().is_empty() {
-            name.required(e, "name is not specified");
+            name.required(errors, "name is not specified");
         } else if !is_identifier(name.text()) {
-            name.invalid(e, "must be a valid CEL identifier");
+            name.invalid(errors, "must be a valid CEL identifier");
         }
-        said(&variable.get("expression"), "expression", e);
+        said(&variable.get("expression"), "expression", errors);
     }
 }
 
-fn said(expression: &At, field: &str, e: &mut Errors) {
+fn said(expression: &At, field: &str, errors: &mut Errors) {
     if expression.text().trim().is_empty() {
-        expression.required(e, &format!("{field} is not specified"));
+        expression.required(errors, &format!("{field} is not specified"));
     }
 }
 
@@ -162,160 +167,163 @@ fn is_identifier(name: &str) -> bool {
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
 }
 
-fn param_kind(kind: &At, e: &mut Errors) {
+fn param_kind(kind: &At, errors: &mut Errors) {
     let version = kind.get("apiVersion");
-    if version.must_be_set(e) {
+    if version.must_be_set(errors) {
         let (group, word) = version.text().rsplit_once('/').unwrap_or(("", version.text()));
         if group.contains('/') {
-            version.invalid(e, format!("unexpected GroupVersion string: {}", version.text()));
+            version.invalid(errors, format!("unexpected GroupVersion string: {}", version.text()));
         } else {
-            let wrong = if group.is_empty() { Vec::new() } else { names::is_dns1123_subdomain(group) };
-            if !wrong.is_empty() {
-                version.invalid_as(e, group, wrong.join(","));
+            let messages = if group.is_empty() { Vec::new() } else { names::is_dns1123_subdomain(group) };
+            if !messages.is_empty() {
+                version.invalid_as(errors, group, messages.join(","));
             }
-            let wrong = names::is_dns1035_label(word);
+            let messages = names::is_dns1035_label(word);
             if word.is_empty() {
-                version.invalid(e, "version must be specified");
-            } else if !wrong.is_empty() {
-                version.invalid_as(e, word, wrong.join(","));
+                version.invalid(errors, "version must be specified");
+            } else if !messages.is_empty() {
+                version.invalid_as(errors, word, messages.join(","));
             }
         }
     }
     let name = kind.get("kind");
-    if name.must_be_set(e) {
-        let wrong = names::is_dns1035_label(&name.text().to_lowercase());
-        if !wrong.is_empty() {
-            name.invalid(e, format!("may have mixed case, but should otherwise match: {}", wrong.join(",")));
+    if name.must_be_set(errors) {
+        let messages = names::is_dns1035_label(&name.text().to_lowercase());
+        if !messages.is_empty() {
+            name.invalid(
+                errors,
+                format!("may have mixed case, but should otherwise match: {}", messages.join(",")),
+            );
         }
     }
 }
 
-fn match_resources(resources: &At, e: &mut Errors) {
-    check::supported(&resources.get("matchPolicy"), &["Equivalent", "Exact"], e);
+fn match_resources(resources: &At, errors: &mut Errors) {
+    check::supported(&resources.get("matchPolicy"), &["Equivalent", "Exact"], errors);
     for field in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(field);
         if selector.is_set() {
-            check::label_selector(&selector, e);
+            check::label_selector(&selector, errors);
         } else {
-            selector.required(e, "");
+            selector.required(errors, "");
         }
     }
     for field in ["resourceRules", "excludeResourceRules"] {
         for one in resources.get(field).items() {
             let mut seen = BTreeSet::new();
             for name in one.get("resourceNames").items() {
-                name.all_invalid(e, names::path_segment_name(name.text(), false));
+                name.all_invalid(errors, names::path_segment_name(name.text(), false));
                 if !seen.insert(name.text()) {
-                    name.duplicate(e);
+                    name.duplicate(errors);
                 }
             }
-            rule::validate(&one, e);
+            rule::validate(&one, errors);
         }
     }
 }
 
-fn validation(one: &At, e: &mut Errors) {
-    said(&one.get("expression"), "expression", e);
+fn validation(one: &At, errors: &mut Errors) {
+    said(&one.get("expression"), "expression", errors);
     let expression = one.get("messageExpression");
     let message = one.get("message");
     if !expression.is_empty() && expression.text().trim().is_empty() {
-        expression.invalid(e, "must be non-empty if specified");
+        expression.invalid(errors, "must be non-empty if specified");
     }
     let text = message.text().trim();
     if !message.is_empty() && text.is_empty() {
-        message.invalid(e, "must be non-empty if specified");
+        message.invalid(errors, "must be non-empty if specified");
     } else if text.contains(['\n', '\r']) {
-        message.invalid(e, "must not contain line breaks");
+        message.invalid(errors, "must not contain line breaks");
     }
-    check::one_of(&one.get("reason"), &REASONS, e);
+    check::one_of(&one.get("reason"), &REASONS, errors);
 }
 
-fn audit_annotations(policy: &str, list: &At, e: &mut Errors) {
+fn audit_annotations(policy: &str, list: &At, errors: &mut Errors) {
     if list.len() > MAX_ANNOTATIONS {
-        list.invalid(e, format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations"));
+        list.invalid(errors, format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations"));
     }
     let mut seen = BTreeSet::new();
     for one in list.items() {
         let key = one.get("key");
         let value = one.get("valueExpression");
         let full = if policy.is_empty() { key.text().to_owned() } else { format!("{policy}/{}", key.text()) };
-        for wrong in names::is_qualified_name(&full) {
-            key.invalid_as(e, full.as_str(), wrong);
+        for message in names::is_qualified_name(&full) {
+            key.invalid_as(errors, full.as_str(), message);
         }
         if value.text().trim().len() > MAX_BYTES {
-            value.required(e, &format!("must not exceed {MAX_BYTES} bytes in length"));
+            value.required(errors, &format!("must not exceed {MAX_BYTES} bytes in length"));
         }
-        said(&value, "valueExpression", e);
+        said(&value, "valueExpression", errors);
         if !seen.insert(key.text()) {
-            key.duplicate(e);
+            key.duplicate(errors);
         }
     }
 }
 
-pub fn validate_binding(binding: &Value, e: &mut Errors) {
-    bound(binding, e);
+pub fn validate_binding(binding: &Value, errors: &mut Errors) {
+    bound(binding, errors);
     let root = At::root(binding);
     let spec = root.get("spec");
-    validation_actions(&spec.get("validationActions"), e);
+    validation_actions(&spec.get("validationActions"), errors);
 }
 
-pub fn validate_mutating_binding(binding: &Value, e: &mut Errors) {
-    bound(binding, e);
+pub fn validate_mutating_binding(binding: &Value, errors: &mut Errors) {
+    bound(binding, errors);
     let root = At::root(binding);
     let spec = root.get("spec");
-    operations(&spec.get("matchResources").get("resourceRules"), e);
+    operations(&spec.get("matchResources").get("resourceRules"), errors);
 }
 
-fn bound(binding: &Value, e: &mut Errors) {
+fn bound(binding: &Value, errors: &mut Errors) {
     let root = At::root(binding);
     let spec = root.get("spec");
-    check::required_name(&spec.get("policyName"), names::is_dns1123_subdomain, e);
+    check::required_name(&spec.get("policyName"), names::is_dns1123_subdomain, errors);
     let reference = spec.get("paramRef");
     if reference.is_set() {
-        param_ref(&reference, e);
+        param_ref(&reference, errors);
     }
     let resources = spec.get("matchResources");
     if resources.is_set() {
-        match_resources(&resources, e);
+        match_resources(&resources, errors);
     }
 }
 
-fn param_ref(reference: &At, e: &mut Errors) {
+fn param_ref(reference: &At, errors: &mut Errors) {
     let name = reference.get("name");
     let selector = reference.get("selector");
     let exclusive = "name and selector are mutually exclusive";
     if !name.is_empty() {
-        name.all_invalid(e, names::path_segment_name(name.text(), false));
+        name.all_invalid(errors, names::path_segment_name(name.text(), false));
         if selector.is_set() {
-            name.forbidden(e, exclusive);
+            name.forbidden(errors, exclusive);
         }
     }
-    check::label_selector(&selector, e);
+    check::label_selector(&selector, errors);
     if selector.is_set() && !name.is_empty() {
-        selector.forbidden(e, exclusive);
+        selector.forbidden(errors, exclusive);
     }
     if !selector.is_set() && name.is_empty() {
-        reference.required(e, "one of name or selector must be specified");
+        reference.required(errors, "one of name or selector must be specified");
     }
-    check::required_one_of(&reference.get("parameterNotFoundAction"), &["Deny", "Allow"], e);
+    check::required_one_of(&reference.get("parameterNotFoundAction"), &["Deny", "Allow"], errors);
 }
 
-fn validation_actions(actions: &At, e: &mut Errors) {
+fn validation_actions(actions: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for action in actions.items() {
         if !ACTIONS.contains(&action.text()) {
-            action.not_supported(e, &ACTIONS);
+            action.not_supported(errors, &ACTIONS);
         }
         if !seen.insert(action.text()) {
-            action.duplicate(e);
+            action.duplicate(errors);
         }
     }
     if seen.contains("Deny") && seen.contains("Warn") {
-        let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)";
-        actions.invalid(e, why);
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)";
+        actions.invalid(errors, detail);
     }
     if seen.is_empty() {
-        actions.required(e, "at least one validation action is required");
+        actions.required(errors, "at least one validation action is required");
     }
 }
 
@@ -324,13 +332,13 @@ pub fn shown_kind(policy: &Value) -> Value {
     if !kind.is_object() {
         return "<unset>".into();
     }
-    let text = |field: &str| kind[field].as_str().unwrap_or_default();
+    let text = |field: &str| kind[field].str_or_empty();
     format!("{}/{}", text("apiVersion"), text("kind")).into()
 }
 
 pub fn shown_ref(binding: &Value) -> Value {
     let reference = &binding["spec"]["paramRef"];
-    let text = |field: &str| reference[field].as_str().unwrap_or_default();
+    let text = |field: &str| reference[field].str_or_empty();
     let selector = reference.get("selector").filter(|selector| selector.is_object());
     match (text("namespace"), text("name"), selector) {
         ("", "", None) => "<unset>".into(),

@@ -10,64 +10,64 @@ use crate::check;
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 
-pub fn validate(rule: &At, e: &mut Errors) {
+pub fn validate(rule: &At, errors: &mut Errors) {
     let operations = rule.get("operations");
-    alone(&operations, "operations", e);
+    alone(&operations, "operations", errors);
     for operation in operations.items().filter(|operation| !OPERATIONS.contains(&operation.text())) {
-        operation.not_supported(e, &OPERATIONS);
+        operation.not_supported(errors, &OPERATIONS);
     }
-    alone(&rule.get("apiGroups"), "API groups", e);
+    alone(&rule.get("apiGroups"), "API groups", errors);
     let versions = rule.get("apiVersions");
-    alone(&versions, "API versions", e);
+    alone(&versions, "API versions", errors);
     for version in versions.items() {
-        version.must_be_set(e);
+        version.must_be_set(errors);
     }
-    resources(&rule.get("resources"), e);
-    check::one_of(&rule.get("scope"), &SCOPES, e);
+    resources(&rule.get("resources"), errors);
+    check::one_of(&rule.get("scope"), &SCOPES, errors);
 }
 
 /// A list is not empty, and `*` is its only element if it is one.
-fn alone(list: &At, what: &str, e: &mut Errors) {
-    list.must_be_set(e);
+fn alone(list: &At, what: &str, errors: &mut Errors) {
+    list.must_be_set(errors);
     if list.len() > 1 && list.texts().any(|text| text == "*") {
-        list.invalid(e, format!("if '*' is present, must not specify other {what}"));
+        list.invalid(errors, format!("if '*' is present, must not specify other {what}"));
     }
 }
 
 /// No resource or subresource may be covered by another entry's wildcard.
-fn resources(list: &At, e: &mut Errors) {
-    list.must_be_set(e);
-    let mut all_of = BTreeSet::new();
-    let mut of_all = BTreeSet::new();
+fn resources(list: &At, errors: &mut Errors) {
+    list.must_be_set(errors);
+    let mut with_any_subresource = BTreeSet::new();
+    let mut with_any_resource = BTreeSet::new();
     // As upstream does, only the last one without a slash counts.
-    let mut plain = false;
+    let mut names_a_resource = false;
     for item in list.items() {
-        if !item.must_be_set(e) {
+        if !item.must_be_set(errors) {
             continue;
         }
         let text = item.text();
         let Some((resource, subresource)) = text.split_once('/') else {
-            plain = text != "*";
+            names_a_resource = text != "*";
             continue;
         };
-        if all_of.contains(resource) {
-            item.invalid(e, format!("if '{resource}/*' is present, must not specify {text}"));
+        if with_any_subresource.contains(resource) {
+            item.invalid(errors, format!("if '{resource}/*' is present, must not specify {text}"));
         }
-        if of_all.contains(subresource) {
-            item.invalid(e, format!("if '*/{subresource}' is present, must not specify {text}"));
+        if with_any_resource.contains(subresource) {
+            item.invalid(errors, format!("if '*/{subresource}' is present, must not specify {text}"));
         }
         if subresource == "*" {
-            all_of.insert(resource);
+            with_any_subresource.insert(resource);
         }
         if resource == "*" {
-            of_all.insert(subresource);
+            with_any_resource.insert(subresource);
         }
     }
     let has = |wanted: &str| list.texts().any(|text| text == wanted);
     if list.len() > 1 && has("*/*") {
-        list.invalid(e, "if '*/*' is present, must not specify other resources");
+        list.invalid(errors, "if '*/*' is present, must not specify other resources");
     }
-    if has("*") && plain {
-        list.invalid(e, "if '*' is present, must not specify other resources without subresources");
+    if has("*") && names_a_resource {
+        list.invalid(errors, "if '*' is present, must not specify other resources without subresources");
     }
 }

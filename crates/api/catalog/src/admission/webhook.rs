@@ -51,90 +51,90 @@ pub fn default_validating(configuration: &mut Value) {
     }
 }
 
-pub fn validate_mutating(configuration: &Value, e: &mut Errors) {
-    validate(configuration, true, e);
+pub fn validate_mutating(configuration: &Value, errors: &mut Errors) {
+    validate(configuration, true, errors);
 }
 
-pub fn validate_validating(configuration: &Value, e: &mut Errors) {
-    validate(configuration, false, e);
+pub fn validate_validating(configuration: &Value, errors: &mut Errors) {
+    validate(configuration, false, errors);
 }
 
-fn validate(configuration: &Value, mutating: bool, e: &mut Errors) {
+fn validate(configuration: &Value, mutating: bool, errors: &mut Errors) {
     let root = At::root(configuration);
     let mut names = BTreeSet::new();
     for webhook in root.get("webhooks").items() {
-        one(&webhook, mutating, e);
-        review_versions(&webhook.get("admissionReviewVersions"), e);
+        one(&webhook, mutating, errors);
+        review_versions(&webhook.get("admissionReviewVersions"), errors);
         let name = webhook.get("name");
         if !name.is_empty() && !names.insert(name.text()) {
-            name.duplicate(e);
+            name.duplicate(errors);
         }
     }
 }
 
-fn one(webhook: &At, mutating: bool, e: &mut Errors) {
-    qualified(&webhook.get("name"), e);
+fn one(webhook: &At, mutating: bool, errors: &mut Errors) {
+    qualified(&webhook.get("name"), errors);
     for item in webhook.get("rules").items() {
-        rule::validate(&item, e);
+        rule::validate(&item, errors);
     }
-    check::one_of(&webhook.get("failurePolicy"), &["Fail", "Ignore"], e);
-    check::one_of(&webhook.get("matchPolicy"), &["Equivalent", "Exact"], e);
+    check::one_of(&webhook.get("failurePolicy"), &["Fail", "Ignore"], errors);
+    check::one_of(&webhook.get("matchPolicy"), &["Equivalent", "Exact"], errors);
     let effects = webhook.get("sideEffects");
     if !effects.is_set() {
-        effects.required(e, &format!("must specify one of {}", SIDE_EFFECT_CLASSES.join(", ")));
+        effects.required(errors, &format!("must specify one of {}", SIDE_EFFECT_CLASSES.join(", ")));
     } else if !SIDE_EFFECT_CLASSES.contains(&effects.text()) {
-        effects.not_supported(e, &SIDE_EFFECT_CLASSES);
+        effects.not_supported(errors, &SIDE_EFFECT_CLASSES);
     }
     let timeout = webhook.get("timeoutSeconds");
     if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
-        timeout.invalid(e, "the timeout value must be between 1 and 30 seconds");
+        timeout.invalid(errors, "the timeout value must be between 1 and 30 seconds");
     }
-    check::label_selector(&webhook.get("namespaceSelector"), e);
-    check::label_selector(&webhook.get("objectSelector"), e);
+    check::label_selector(&webhook.get("namespaceSelector"), errors);
+    check::label_selector(&webhook.get("objectSelector"), errors);
     if mutating {
-        check::one_of(&webhook.get("reinvocationPolicy"), &["IfNeeded", "Never"], e);
+        check::one_of(&webhook.get("reinvocationPolicy"), &["IfNeeded", "Never"], errors);
     }
-    client(&webhook.get("clientConfig"), e);
-    match_conditions(&webhook.get("matchConditions"), e);
+    client(&webhook.get("clientConfig"), errors);
+    match_conditions(&webhook.get("matchConditions"), errors);
 }
 
 /// A name of at least three segments.
-fn qualified(name: &At, e: &mut Errors) {
-    if !name.must_be_set(e) {
+fn qualified(name: &At, errors: &mut Errors) {
+    if !name.must_be_set(errors) {
         return;
     }
-    let wrong = names::is_dns1123_subdomain(name.text());
-    if !wrong.is_empty() {
-        name.invalid(e, wrong.join(","));
+    let messages = names::is_dns1123_subdomain(name.text());
+    if !messages.is_empty() {
+        name.invalid(errors, messages.join(","));
     } else if name.text().split('.').count() < 3 {
-        name.invalid(e, "should be a domain with at least three segments separated by dots");
+        name.invalid(errors, "should be a domain with at least three segments separated by dots");
     }
 }
 
-fn review_versions(versions: &At, e: &mut Errors) {
+fn review_versions(versions: &At, errors: &mut Errors) {
     if versions.is_empty() {
-        return versions.required(e, &format!("must specify one of {REVIEWS_TEXT}"));
+        return versions.required(errors, &format!("must specify one of {REVIEWS_TEXT}"));
     }
     let mut seen = BTreeSet::new();
     for version in versions.items() {
         if seen.insert(version.text()) {
-            version.all_invalid(e, names::is_dns1035_label(version.text()));
+            version.all_invalid(errors, names::is_dns1035_label(version.text()));
         } else {
-            version.invalid(e, "duplicate version");
+            version.invalid(errors, "duplicate version");
         }
     }
     if !REVIEWS.iter().any(|known| seen.contains(known)) {
-        versions.invalid(e, format!("must include at least one of {REVIEWS_TEXT}"));
+        versions.invalid(errors, format!("must include at least one of {REVIEWS_TEXT}"));
     }
 }
 
-pub fn client(client: &At, e: &mut Errors) {
+pub fn client(client: &At, errors: &mut Errors) {
     let url = client.get("url");
     let service = client.get("service");
     match (url.is_set(), service.is_set()) {
-        (true, false) => validate_url(&url, e),
-        (false, true) => validate_service(&service, e),
-        _ => client.required(e, "exactly one of url or service is required"),
+        (true, false) => validate_url(&url, errors),
+        (false, true) => validate_service(&service, errors),
+        _ => client.required(errors, "exactly one of url or service is required"),
     }
 }
 
@@ -148,25 +148,52 @@ struct UrlParts<'a> {
     fragment: &'a str,
 }
 
+/// Go's `url.Error`.
+#[derive(Debug, thiserror::Error)]
+#[error("parse {}: {reason}", go_quote(.url))]
+struct UrlError {
+    url: String,
+    reason: UrlSyntaxError,
+}
+
+/// The errors of Go's `net/url`.
+#[derive(Debug, thiserror::Error)]
+enum UrlSyntaxError {
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("missing protocol scheme")]
+    MissingScheme,
+    #[error("first path segment in URL cannot contain colon")]
+    ColonInFirstSegment,
+    #[error("missing ']' in host")]
+    UnclosedBracket,
+    #[error("invalid port {} after host", go_quote(.0))]
+    InvalidPort(String),
+    #[error("invalid character {} in host name", go_quote(.0))]
+    InvalidHostCharacter(String),
+    #[error("invalid URL escape {}", go_quote(.0))]
+    InvalidEscape(String),
+}
+
 impl<'a> UrlParts<'a> {
-    fn of(url: &'a str) -> Result<UrlParts<'a>, String> {
+    fn of(url: &'a str) -> Result<UrlParts<'a>, UrlError> {
         let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
         let parts =
-            UrlParts::without_fragment(rest).map_err(|why| format!("parse {}: {why}", go_quote(rest)))?;
-        validate_escapes(fragment).map_err(|why| format!("parse {}: {why}", go_quote(url)))?;
+            UrlParts::without_fragment(rest).map_err(|reason| UrlError { url: rest.to_owned(), reason })?;
+        validate_escapes(fragment).map_err(|reason| UrlError { url: url.to_owned(), reason })?;
         Ok(UrlParts { fragment, ..parts })
     }
 
-    fn without_fragment(url: &'a str) -> Result<UrlParts<'a>, String> {
+    fn without_fragment(url: &'a str) -> Result<UrlParts<'a>, UrlSyntaxError> {
         if url.chars().any(|letter| letter.is_ascii_control()) {
-            return Err("net/url: invalid control character in URL".to_owned());
+            return Err(UrlSyntaxError::ControlCharacter);
         }
         let (rest, query) = url.split_once('?').unwrap_or((url, ""));
         let (scheme, rest) = match rest.split_once(':') {
-            Some(("", _)) => return Err("missing protocol scheme".to_owned()),
+            Some(("", _)) => return Err(UrlSyntaxError::MissingScheme),
             Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
             Some((scheme, _)) if !scheme.contains('/') => {
-                return Err("first path segment in URL cannot contain colon".to_owned());
+                return Err(UrlSyntaxError::ColonInFirstSegment);
             }
             _ => ("", rest),
         };
@@ -189,28 +216,28 @@ impl<'a> UrlParts<'a> {
 }
 
 /// A host with an optional port.
-fn validate_host(host: &str) -> Result<(), String> {
+fn validate_host(host: &str) -> Result<(), UrlSyntaxError> {
     let port = if host.starts_with('[') {
-        host.rsplit_once(']').ok_or("missing ']' in host")?.1
+        host.rsplit_once(']').ok_or(UrlSyntaxError::UnclosedBracket)?.1
     } else {
         host.rfind(':').map_or("", |colon| &host[colon..])
     };
     let is_port = port.strip_prefix(':').is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_digit()));
     if !port.is_empty() && !is_port {
-        return Err(format!("invalid port {} after host", go_quote(port)));
+        return Err(UrlSyntaxError::InvalidPort(port.to_owned()));
     }
     if let Some(character) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
-        return Err(format!("invalid character {} in host name", go_quote(character)));
+        return Err(UrlSyntaxError::InvalidHostCharacter(character.to_owned()));
     }
     validate_escapes(host)
 }
 
 /// Each `%` is followed by two hexadecimal digits.
-fn validate_escapes(text: &str) -> Result<(), String> {
+fn validate_escapes(text: &str) -> Result<(), UrlSyntaxError> {
     for (start, _) in text.match_indices('%') {
         let escape: String = text[start..].chars().take(3).collect();
         if escape.len() != 3 || !escape.bytes().skip(1).all(|b| b.is_ascii_hexdigit()) {
-            return Err(format!("invalid URL escape {}", go_quote(&escape)));
+            return Err(UrlSyntaxError::InvalidEscape(escape));
         }
     }
     Ok(())
@@ -221,88 +248,88 @@ fn is_scheme(text: &str) -> bool {
         && text.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '+' | '-' | '.'))
 }
 
-fn validate_url(url: &At, e: &mut Errors) {
+fn validate_url(url: &At, errors: &mut Errors) {
     let parts = match UrlParts::of(url.text()) {
         Ok(parts) => parts,
-        Err(why) => return url.required(e, &format!("url must be a valid URL: {why}{URL_FORMAT}")),
+        Err(error) => return url.required(errors, &format!("url must be a valid URL: {error}{URL_FORMAT}")),
     };
     if !parts.scheme.eq_ignore_ascii_case("https") {
         let detail = format!("'https' is the only allowed URL scheme{URL_FORMAT}");
-        url.invalid_as(e, parts.scheme.to_lowercase(), detail);
+        url.invalid_as(errors, parts.scheme.to_lowercase(), detail);
     }
     if parts.host.is_empty() {
-        url.invalid_as(e, "", format!("host must be specified{URL_FORMAT}"));
+        url.invalid_as(errors, "", format!("host must be specified{URL_FORMAT}"));
     }
     if let Some(user) = parts.user {
-        url.invalid_as(e, user, "user information is not permitted in the URL");
+        url.invalid_as(errors, user, "user information is not permitted in the URL");
     }
     if !parts.fragment.is_empty() {
-        url.invalid_as(e, parts.fragment, "fragments are not permitted in the URL");
+        url.invalid_as(errors, parts.fragment, "fragments are not permitted in the URL");
     }
     if !parts.query.is_empty() {
-        url.invalid_as(e, parts.query, "query parameters are not permitted in the URL");
+        url.invalid_as(errors, parts.query, "query parameters are not permitted in the URL");
     }
 }
 
-fn validate_service(service: &At, e: &mut Errors) {
+fn validate_service(service: &At, errors: &mut Errors) {
     // Upstream's errors name the other field of the two.
     for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
-        service.at(shown, service.get(field).value()).must_be_set(e);
+        service.at(shown, service.get(field).value()).must_be_set(errors);
     }
     let port = service.get("port");
     let number = port.int().unwrap_or(443);
-    let wrong = names::is_valid_port_num(number);
-    if !wrong.is_empty() {
-        port.invalid_as(e, number, format!("port is not valid: {}", wrong.join(", ")));
+    let messages = names::is_valid_port_num(number);
+    if !messages.is_empty() {
+        port.invalid_as(errors, number, format!("port is not valid: {}", messages.join(", ")));
     }
-    service_path(&service.get("path"), e);
+    service_path(&service.get("path"), errors);
 }
 
-fn service_path(path: &At, e: &mut Errors) {
+fn service_path(path: &At, errors: &mut Errors) {
     let text = path.text();
     if matches!(text, "" | "/") {
         return;
     }
     if text == "//" {
-        return path.invalid(e, "segment[0] may not be empty");
+        return path.invalid(errors, "segment[0] may not be empty");
     }
     if !text.starts_with('/') {
-        path.invalid(e, "must start with a '/'");
+        path.invalid(errors, "must start with a '/'");
     }
     // Upstream drops the first byte, whatever it is. The rest of a longer character is as invalid as all of it.
     let below = text.get(1..).unwrap_or(text);
     for (index, segment) in below.strip_suffix('/').unwrap_or(below).split('/').enumerate() {
         if segment.is_empty() {
-            path.invalid(e, format!("segment[{index}] may not be empty"));
+            path.invalid(errors, format!("segment[{index}] may not be empty"));
             continue;
         }
-        for wrong in names::is_dns1123_subdomain(segment) {
-            path.invalid(e, format!("segment[{index}]: {wrong}"));
+        for message in names::is_dns1123_subdomain(segment) {
+            path.invalid(errors, format!("segment[{index}]: {message}"));
         }
     }
 }
 
-fn match_conditions(list: &At, e: &mut Errors) {
+fn match_conditions(list: &At, errors: &mut Errors) {
     if list.len() <= MAX_CONDITIONS
         && let Some(value) = list.value()
     {
-        Conditions::compile(value, &CONDITIONS, &Path::new(&list.path()), e);
+        Conditions::compile(value, &CONDITIONS, &Path::new(&list.path()), errors);
     }
-    condition_names(list, e);
+    condition_names(list, errors);
 }
 
 /// The names of the conditions; the expressions are compiled elsewhere.
-pub fn condition_names(list: &At, e: &mut Errors) {
+pub fn condition_names(list: &At, errors: &mut Errors) {
     if list.len() > MAX_CONDITIONS {
-        return list.too_many(e, list.len(), MAX_CONDITIONS);
+        return list.too_many(errors, list.len(), MAX_CONDITIONS);
     }
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let name = condition.get("name");
-        if name.must_be_set(e) {
-            name.all_invalid(e, names::is_qualified_name(name.text()));
+        if name.must_be_set(errors) {
+            name.all_invalid(errors, names::is_qualified_name(name.text()));
             if !seen.insert(name.text()) {
-                name.duplicate(e);
+                name.duplicate(errors);
             }
         }
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{conversion, schema, version};
@@ -15,134 +16,139 @@ use crate::check;
 const APPROVAL: &str = "api-approved.kubernetes.io";
 const REVIEW: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 
-pub fn validate_create(definition: &Value, e: &mut Errors) {
-    let root = At::root(definition);
+pub fn validate_create(crd: &Value, errors: &mut Errors) {
+    let root = At::root(crd);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let wanted = format!("{}.{}", spec.get("names").get("plural").text(), spec.get("group").text());
     for name in [metadata.get("generateName"), metadata.get("name")] {
         if !name.is_empty() && name.text() != wanted {
-            name.invalid(e, "must be spec.names.plural+\".\"+spec.group");
+            name.invalid(errors, "must be spec.names.plural+\".\"+spec.group");
         }
     }
-    validate(definition, None, e);
-    approval(&root, None, e);
+    validate(crd, None, errors);
+    approval(&root, None, errors);
 }
 
-pub fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    validate(new, Some(old), e);
-    let (root, before) = (At::root(new), At::root(old));
+pub fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
+    validate(new, Some(old), errors);
+    let root = At::root(new);
+    let old_root = At::root(old);
     let spec = root.get("spec");
-    let was = before.get("spec");
+    let old_spec = old_root.get("spec");
     let names = spec.get("names");
-    let named = was.get("names");
+    let old_names = old_spec.get("names");
     if is_established(old) {
-        check::immutable(&spec.get("scope"), &was.get("scope"), e);
-        check::immutable(&names.get("kind"), &named.get("kind"), e);
+        check::immutable(&spec.get("scope"), &old_spec.get("scope"), errors);
+        check::immutable(&names.get("kind"), &old_names.get("kind"), errors);
     }
-    check::immutable(&spec.get("group"), &was.get("group"), e);
-    check::immutable(&names.get("plural"), &named.get("plural"), e);
-    accepted(&root, e);
-    approval(&root, Some(&before), e);
+    check::immutable(&spec.get("group"), &old_spec.get("group"), errors);
+    check::immutable(&names.get("plural"), &old_names.get("plural"), errors);
+    accepted(&root, errors);
+    approval(&root, Some(&old_root), errors);
 }
 
-pub fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
-    accepted(&At::root(new), e);
+pub fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
+    accepted(&At::root(new), errors);
 }
 
-fn accepted(definition: &At, e: &mut Errors) {
-    let status = definition.get("status");
-    kind_names(&status.get("acceptedNames"), e);
+fn accepted(crd: &At, errors: &mut Errors) {
+    let status = crd.get("status");
+    kind_names(&status.get("acceptedNames"), errors);
 }
 
-fn is_established(definition: &Value) -> bool {
-    let conditions = definition["status"]["conditions"].as_array().into_iter().flatten();
+fn is_established(crd: &Value) -> bool {
+    let conditions = crd["status"]["conditions"].array_or_empty().iter();
     conditions.filter(|one| one["type"] == "Established").any(|one| one["status"] == "True")
 }
 
-fn validate(definition: &Value, old: Option<&Value>, e: &mut Errors) {
-    let root = At::root(definition);
+fn validate(crd: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let root = At::root(crd);
     let spec = root.get("spec");
-    group(&spec.get("group"), e);
+    group(&spec.get("group"), errors);
     let scope = spec.get("scope");
-    if scope.must_be_set(e) {
-        check::one_of(&scope, &["Cluster", "Namespaced"], e);
+    if scope.must_be_set(errors) {
+        check::one_of(&scope, &["Cluster", "Namespaced"], errors);
     }
     let versions = spec.get("versions");
-    version::validate(&versions, old.map(|old| &old["spec"]["versions"]), e);
+    version::validate(&versions, old.map(|old| &old["spec"]["versions"]), errors);
     let names = spec.get("names");
     for field in ["plural", "singular", "kind", "listKind"] {
-        names.get(field).must_be_set(e);
+        names.get(field).must_be_set(errors);
     }
-    kind_names(&names, e);
-    let was = old.map(|old| &old["spec"]);
-    conversion::validate(&definition["spec"]["conversion"], was.map(|was| &was["conversion"]), e);
-    stored_versions(&root, e);
-    let unknown = spec.get("preserveUnknownFields");
+    kind_names(&names, errors);
+    let old_spec = old.map(|old| &old["spec"]);
+    conversion::validate(
+        &crd["spec"]["conversion"],
+        old_spec.map(|old_spec| &old_spec["conversion"]),
+        errors,
+    );
+    stored_versions(&root, errors);
+    let preserve_unknown = spec.get("preserveUnknownFields");
     let has_default = |version: &Value| schema::has_default(&At::root(&version["schema"]["openAPIV3Schema"]));
-    if unknown.flag() && versions.array().iter().any(has_default) {
-        unknown.invalid(e, "must be false in order to use defaults in the schema");
+    if preserve_unknown.flag() && versions.array().iter().any(has_default) {
+        preserve_unknown.invalid(errors, "must be false in order to use defaults in the schema");
     }
     let conversion = spec.get("conversion");
-    if unknown.flag() && conversion.get("strategy").text() != "None" {
-        conversion.get("strategy").invalid_text(e, "must be None if spec.preserveUnknownFields is true");
+    if preserve_unknown.flag() && conversion.get("strategy").text() != "None" {
+        conversion.get("strategy").invalid_text(errors, "must be None if spec.preserveUnknownFields is true");
     }
-    if unknown.flag() && was.is_none_or(|was| was["preserveUnknownFields"] != true) {
-        let instead = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema \
+    if preserve_unknown.flag() && old_spec.is_none_or(|old_spec| old_spec["preserveUnknownFields"] != true) {
+        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema \
                        instead";
-        unknown.invalid(e, instead);
+        preserve_unknown.invalid(errors, detail);
     }
 }
 
-fn group(group: &At, e: &mut Errors) {
-    if !group.must_be_set(e) {
+fn group(group: &At, errors: &mut Errors) {
+    if !group.must_be_set(errors) {
         return;
     }
-    let wrong = names::is_dns1123_subdomain(group.text());
-    if !wrong.is_empty() {
-        group.invalid(e, wrong.join(","));
+    let messages = names::is_dns1123_subdomain(group.text());
+    if !messages.is_empty() {
+        group.invalid(errors, messages.join(","));
     } else if !group.text().contains('.') {
-        group.invalid(e, "should be a domain with at least one dot");
+        group.invalid(errors, "should be a domain with at least one dot");
     }
 }
 
-fn kind_names(names: &At, e: &mut Errors) {
-    let label = |at: &At, shown: &str, intro: &str, e: &mut Errors| {
-        let wrong = names::is_dns1035_label(shown);
-        if !at.is_empty() && !wrong.is_empty() {
-            at.invalid(e, format!("{intro}{}", wrong.join(",")));
+fn kind_names(names: &At, errors: &mut Errors) {
+    let label = |at: &At, shown: &str, intro: &str, errors: &mut Errors| {
+        let messages = names::is_dns1035_label(shown);
+        if !at.is_empty() && !messages.is_empty() {
+            at.invalid(errors, format!("{intro}{}", messages.join(",")));
         }
     };
     for field in ["plural", "singular"] {
-        label(&names.get(field), names.get(field).text(), "", e);
+        label(&names.get(field), names.get(field).text(), "", errors);
     }
     for field in ["kind", "listKind"] {
         let intro = "may have mixed case, but should otherwise match: ";
-        label(&names.get(field), &names.get(field).text().to_lowercase(), intro, e);
+        label(&names.get(field), &names.get(field).text().to_lowercase(), intro, errors);
     }
     let list = names.get("listKind");
     for (index, field) in ["shortNames", "categories"].into_iter().enumerate() {
         let list_of_names = names.get(field);
         for name in list_of_names.items() {
-            let wrong = names::is_dns1035_label(name.text());
-            if !wrong.is_empty() {
-                name.invalid(e, wrong.join(","));
+            let messages = names::is_dns1035_label(name.text());
+            if !messages.is_empty() {
+                name.invalid(errors, messages.join(","));
             }
         }
         // Upstream reports it between these two.
         if index == 0 && !list.is_empty() && list.text() == names.get("kind").text() {
-            list.invalid(e, "kind and listKind may not be the same");
+            list.invalid(errors, "kind and listKind may not be the same");
         }
     }
 }
 
-fn stored_versions(definition: &At, e: &mut Errors) {
-    let spec = definition.get("spec");
-    let status = definition.get("status");
+fn stored_versions(crd: &At, errors: &mut Errors) {
+    let spec = crd.get("spec");
+    let status = crd.get("status");
     let versions = spec.get("versions");
     let stored = status.get("storedVersions");
     if stored.is_empty() {
-        return stored.invalid(e, "must have at least one stored version");
+        return stored.invalid(errors, "must have at least one stored version");
     }
     let mut known = BTreeSet::<&str>::new();
     let stored_names = BTreeSet::from_iter(stored.texts());
@@ -151,13 +157,13 @@ fn stored_versions(definition: &At, e: &mut Errors) {
         // A stored version accounts for only the first version of its name.
         let is_stored = known.insert(name) && stored_names.contains(name);
         if version.get("storage").flag() && !is_stored {
-            stored.invalid(e, format!("must have the storage version {name}"));
+            stored.invalid(errors, format!("must have the storage version {name}"));
         }
     }
     for version in stored.items().filter(|version| !known.contains(version.text())) {
         let name = version.text();
         version.invalid(
-            e,
+            errors,
             format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions \
                  until a storage migration ensures no data remains persisted in {name} and removes {name} from \
@@ -191,9 +197,9 @@ impl Approval {
     }
 }
 
-fn approval(definition: &At, old: Option<&At>, e: &mut Errors) {
-    let spec = definition.get("spec");
-    let metadata = definition.get("metadata");
+fn approval(crd: &At, old: Option<&At>, errors: &mut Errors) {
+    let spec = crd.get("spec");
+    let metadata = crd.get("metadata");
     let group = spec.get("group").text();
     let is_protected = ["k8s.io", "kubernetes.io"]
         .iter()
@@ -210,11 +216,11 @@ fn approval(definition: &At, old: Option<&At>, e: &mut Errors) {
     }
     let wanted = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     match state {
-        Approval::Missing => annotation.required(e, &format!("{wanted}, {REVIEW}")),
+        Approval::Missing => annotation.required(errors, &format!("{wanted}, {REVIEW}")),
         Approval::Invalid => {
             let detail =
                 format!("{wanted} with either a URL or a reason starting with \"unapproved\", {REVIEW}");
-            annotation.invalid(e, detail);
+            annotation.invalid(errors, detail);
         }
         Approval::Bypassed | Approval::Approved => {}
     }

@@ -14,28 +14,29 @@ use std::sync::Arc;
 
 use api_machinery::resource::{Cell, Resource, Rules, drop_status, keep_status};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use crate::entry::{GroupVersion, columns, texts, with_status};
+use crate::entry::{GroupVersion, column, columns, texts, with_status};
 use crate::fill::{Fill, fill, object_at, remove, set_if_absent, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
-    let family = GroupVersion { arena, group: "apiextensions.k8s.io", version: "v1", package };
+    let group_version = GroupVersion { arena, group: "apiextensions.k8s.io", version: "v1", package };
     vec![Resource {
         short_names: texts(&["crd", "crds"]),
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             default,
             validate_create: crd::validate_create,
             validate_update: crd::validate_update,
             validate_status_update: crd::validate_status_update,
-            prepare_create: |definition| {
-                drop_status(definition);
-                note_stored(definition);
+            prepare_create: |crd| {
+                drop_status(crd);
+                note_stored(crd);
             },
             prepare_update: |new, old| {
                 keep_status(new, old);
@@ -46,12 +47,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("CustomResourceDefinition", "customresourcedefinitions")
+        ..group_version.cluster_kind("CustomResourceDefinition", "customresourcedefinitions")
     }]
 }
 
-fn default(definition: &mut Value) {
-    let Some(spec) = definition.get_mut("spec").filter(|spec| spec.is_object()) else { return };
+fn default(crd: &mut Value) {
+    let Some(spec) = crd.get_mut("spec").filter(|spec| spec.is_object()) else { return };
     let kind = text(&spec["names"], "kind").to_owned();
     if let Some(names) = spec.get_mut("names").filter(|names| names.is_object() && !kind.is_empty()) {
         for (field, value) in [("singular", kind.to_lowercase()), ("listKind", format!("{kind}List"))] {
@@ -77,14 +78,14 @@ fn default(definition: &mut Value) {
 }
 
 /// Adds the storage version to `status.storedVersions`.
-fn note_stored(definition: &mut Value) {
-    let versions = definition["spec"]["versions"].as_array().into_iter().flatten();
+fn note_stored(crd: &mut Value) {
+    let versions = crd["spec"]["versions"].array_or_empty().iter();
     let stored = versions.clone().find(|version| version["storage"] == true);
     let Some(stored) = stored.and_then(|version| version["name"].as_str()).map(str::to_owned) else { return };
-    if !definition["status"].is_object() {
-        definition["status"] = json!({});
+    if !crd["status"].is_object() {
+        crd["status"] = json!({});
     }
-    let status = &mut definition["status"];
+    let status = &mut crd["status"];
     if !status["storedVersions"].is_array() {
         status["storedVersions"] = json!([]);
     }

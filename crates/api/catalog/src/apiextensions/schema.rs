@@ -20,68 +20,70 @@ const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
 /// Checks `validation`, which holds the schema of `version`.
-pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
+pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
     let schema = validation.get("openAPIV3Schema");
     let Some(value) = schema.value() else { return };
-    let mut wrong = Errors::new();
+    let mut schema_errors = Errors::new();
     if version["subresources"]["status"].is_object() {
-        root_with_status(validation, &schema, &mut wrong);
+        root_with_status(validation, &schema, &mut schema_errors);
     }
     if schema.get("nullable").flag() {
-        schema.get("nullable").forbidden(&mut wrong, "nullable cannot be true at the root");
+        schema.get("nullable").forbidden(&mut schema_errors, "nullable cannot be true at the root");
     }
     let unsupported = unsupported_keyword(&schema);
-    let mut of_structure = Errors::new();
+    let mut structural_errors = Errors::new();
     if unsupported.is_none() {
-        structural::validate(&schema, &mut of_structure);
-        if of_structure.is_empty() {
-            custom::validate_defaults(&schema, &mut of_structure);
+        structural::validate(&schema, &mut structural_errors);
+        if structural_errors.is_empty() {
+            custom::validate_defaults(&schema, &mut structural_errors);
         }
     }
-    let mut of_nodes = Errors::new();
-    walk(&schema, Context { root: true, ..Context::default() }, &mut of_nodes);
-    let is_structural = unsupported.is_none() && of_structure.is_empty();
-    let of_rules = if is_structural { rule_errors(value, &schema.path(), &of_nodes) } else { Vec::new() };
-    wrong.extend(of_structure.into_vec().into_iter().chain(of_nodes.into_vec()).chain(of_rules));
+    let mut node_errors = Errors::new();
+    walk(&schema, Context { root: true, ..Context::default() }, &mut node_errors);
+    let is_structural = unsupported.is_none() && structural_errors.is_empty();
+    let cel_errors =
+        if is_structural { rule_errors(value, &schema.path(), &node_errors) } else { Vec::new() };
+    schema_errors
+        .extend(structural_errors.into_vec().into_iter().chain(node_errors.into_vec()).chain(cel_errors));
     // Most unsupported keywords have errors of their own.
-    if let Some(why) = unsupported.filter(|_| wrong.is_empty()) {
-        schema.invalid_as(&mut wrong, "", why);
+    if let Some(detail) = unsupported.filter(|_| schema_errors.is_empty()) {
+        schema.invalid_as(&mut schema_errors, "", detail);
     }
-    e.extend(wrong.into_vec());
+    errors.extend(schema_errors.into_vec());
 }
 
-/// The errors of compiling the rules, except for those of a node that has one of `of_nodes` in it or below it.
-fn rule_errors(schema: &Value, path: &str, of_nodes: &Errors) -> Vec<FieldError> {
+/// The errors of compiling the rules, except for those of a node that has one of `node_errors` in it or below it.
+fn rule_errors(schema: &Value, path: &str, node_errors: &Errors) -> Vec<FieldError> {
     let mut errors = Errors::new();
     rules::compile(schema, &Path::new(path), &mut errors);
     let is_sound = |error: &FieldError| {
         let node = error.field.rsplit_once(".x-kubernetes-validations").map_or(path, |(node, _)| node);
-        !of_nodes.iter().any(|wrong| wrong.field.starts_with(node))
+        !node_errors.iter().any(|node_error| node_error.field.starts_with(node))
     };
     errors.into_vec().into_iter().filter(is_sound).collect()
 }
 
-fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
+fn root_with_status(validation: &At, schema: &At, errors: &mut Errors) {
     let kind = schema.get("type");
     // Upstream reports the first keyword that is not allowed, and these precede `type`.
     let precedes = ["id", "$schema", "$ref"].iter().any(|field| schema.get(field).is_set());
     if kind.is_set() && kind.text() != "object" && !precedes {
-        let only = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
-        return kind.invalid(e, only);
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
+        return kind.invalid(errors, detail);
     }
-    let inner = |field: &str| -> String {
+    let go_name = |field: &str| -> String {
         let extension = field.strip_prefix("x-kubernetes-").map(|rest| format!("X-{rest}"));
         let words = extension.unwrap_or_else(|| field.to_owned());
         words.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect()
     };
     let mut fields = schema.object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    if fields.any(|(field, _)| !ROOT_KEYWORDS.split_whitespace().any(|known| known == inner(field))) {
+    if fields.any(|(field, _)| !ROOT_KEYWORDS.split_whitespace().any(|known| known == go_name(field))) {
         let known: Vec<&str> = ROOT_KEYWORDS.split_whitespace().collect();
         let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
             known.join(" ")
         );
-        validation.get("openAPIV3Schema").invalid(e, detail);
+        validation.get("openAPIV3Schema").invalid(errors, detail);
     }
 }
 
@@ -106,8 +108,8 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
         });
         found
     };
-    if let Some(why) = ["not", "allOf", "anyOf", "oneOf"].into_iter().find_map(first_in) {
-        return Some(why);
+    if let Some(detail) = ["not", "allOf", "anyOf", "oneOf"].into_iter().find_map(first_in) {
+        return Some(detail);
     }
     if schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false)) {
         return Some(
@@ -159,173 +161,180 @@ fn below<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     }
 }
 
-fn walk(schema: &At, place: Context, e: &mut Errors) {
-    unsupported(schema, place, e);
-    extensions(schema, e);
-    lists(schema, e);
-    validations(schema, e);
+fn walk(schema: &At, context: Context, errors: &mut Errors) {
+    unsupported(schema, context, errors);
+    extensions(schema, errors);
+    lists(schema, errors);
+    validations(schema, errors);
     let embedded = schema.get("x-kubernetes-embedded-resource").flag();
     let properties = schema.get("properties");
     if properties.len_of_map() > 0 && schema.get("additionalProperties").is_set() {
-        let more = schema.get("additionalProperties");
-        if more.value() != Some(&Value::Bool(true)) {
-            more.forbidden(e, "additionalProperties and properties are mutual exclusive");
+        let additional = schema.get("additionalProperties");
+        if additional.value() != Some(&Value::Bool(true)) {
+            additional.forbidden(errors, "additionalProperties and properties are mutual exclusive");
         }
     }
     for (name, inner) in properties.entries() {
-        let metadata = (place.root || embedded) && matches!(name, "metadata" | "kind" | "apiVersion");
+        let metadata = (context.root || embedded) && matches!(name, "metadata" | "kind" | "apiVersion");
         let reason = format!("in top-level {name}");
-        let no_default = if metadata && place.root { Some(reason.as_str()) } else { place.no_default };
-        walk(&inner, Context { root: false, metadata: place.metadata || metadata, no_default }, e);
+        let no_default = if metadata && context.root { Some(reason.as_str()) } else { context.no_default };
+        walk(&inner, Context { root: false, metadata: context.metadata || metadata, no_default }, errors);
     }
     below(schema, &mut |inner, field| {
-        let map = place.metadata && field == "additionalProperties";
+        let map = context.metadata && field == "additionalProperties";
         let no_default = if map {
             Some("inside additionalProperties applying to object metadata")
         } else {
-            place.no_default
+            context.no_default
         };
         if field != "properties" {
-            walk(inner, Context { root: false, no_default, ..place }, e);
+            walk(inner, Context { root: false, no_default, ..context }, errors);
         }
     });
 }
 
-fn unsupported(schema: &At, place: Context, e: &mut Errors) {
+fn unsupported(schema: &At, context: Context, errors: &mut Errors) {
     let kind = schema.get("type");
     if !kind.is_empty() && !TYPES.contains(&kind.text()) {
-        kind.not_supported(e, &TYPES);
+        kind.not_supported(errors, &TYPES);
     }
-    if let Some(reason) = place.no_default.filter(|_| schema.get("default").is_set()) {
-        schema.get("default").forbidden(e, &format!("must not be set {reason}"));
+    if let Some(reason) = context.no_default.filter(|_| schema.get("default").is_set()) {
+        schema.get("default").forbidden(errors, &format!("must not be set {reason}"));
     }
     for field in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
         let may_be_empty = matches!(field, "patternProperties" | "definitions");
         if schema.get(field).is_set() && !(may_be_empty && schema.get(field).is_empty()) {
-            schema.get(field).forbidden(e, &format!("{field} is not supported"));
+            schema.get(field).forbidden(errors, &format!("{field} is not supported"));
         }
     }
     if kind.text() == "null" {
-        kind.forbidden(e, "type cannot be set to null, use nullable as an alternative");
+        kind.forbidden(errors, "type cannot be set to null, use nullable as an alternative");
     }
     if !schema.get("items").array().is_empty() {
-        schema.get("items").forbidden(e, "items must be a schema object and not an array");
+        schema.get("items").forbidden(errors, "items must be a schema object and not an array");
     }
-    if place.metadata && schema.get("x-kubernetes-embedded-resource").flag() {
-        schema.get("x-kubernetes-embedded-resource").forbidden(e, "must not be used inside of resource meta");
+    if context.metadata && schema.get("x-kubernetes-embedded-resource").flag() {
+        schema
+            .get("x-kubernetes-embedded-resource")
+            .forbidden(errors, "must not be used inside of resource meta");
     }
     if schema.get("uniqueItems").flag() {
-        let why = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        schema.get("uniqueItems").forbidden(e, why);
+        let detail = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
+        schema.get("uniqueItems").forbidden(errors, detail);
     }
 }
 
 /// Checks the `type` that another keyword requires.
-fn must_be(schema: &At, wanted: &str, why: &str, e: &mut Errors) -> bool {
+fn must_be(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bool {
     let kind = schema.get("type");
     let detail = format!("must be {wanted} if {why} is specified");
     match kind.text() {
         text if text == wanted => return true,
-        "" => kind.required(e, &detail),
-        _ => kind.invalid(e, detail),
+        "" => kind.required(errors, &detail),
+        _ => kind.invalid(errors, detail),
     }
     false
 }
 
-fn extensions(schema: &At, e: &mut Errors) {
+fn extensions(schema: &At, errors: &mut Errors) {
     let keep = schema.get("x-kubernetes-preserve-unknown-fields");
     if keep.value() == Some(&Value::Bool(false)) {
-        keep.invalid(e, "must be true or undefined");
+        keep.invalid(errors, "must be true or undefined");
     }
     let map = schema.get("x-kubernetes-map-type");
     if map.is_set() {
-        must_be(schema, "object", "x-kubernetes-map-type", e);
+        must_be(schema, "object", "x-kubernetes-map-type", errors);
         if !matches!(map.text(), "atomic" | "granular") {
-            map.not_supported(e, &["atomic", "granular"]);
+            map.not_supported(errors, &["atomic", "granular"]);
         }
     }
 }
 
-fn lists(schema: &At, e: &mut Errors) {
-    let (list, keys, items) =
-        (schema.get("x-kubernetes-list-type"), schema.get("x-kubernetes-list-map-keys"), schema.get("items"));
+fn lists(schema: &At, errors: &mut Errors) {
+    let list = schema.get("x-kubernetes-list-type");
+    let keys = schema.get("x-kubernetes-list-map-keys");
+    let items = schema.get("items");
     let must_be_map = "must be map if x-kubernetes-list-map-keys is non-empty";
     if list.is_set() {
-        let is_list = must_be(schema, "array", "x-kubernetes-list-type", e);
+        let is_list = must_be(schema, "array", "x-kubernetes-list-type", errors);
         if is_list && list.text() == "set" {
-            set_items(&items, e);
+            set_items(&items, errors);
         }
         if !matches!(list.text(), "atomic" | "set" | "map") {
-            list.not_supported(e, &["atomic", "set", "map"]);
+            list.not_supported(errors, &["atomic", "set", "map"]);
         }
         if !keys.is_empty() && list.text() != "map" {
-            list.invalid(e, must_be_map);
+            list.invalid(errors, must_be_map);
         }
     } else if !keys.is_empty() {
-        list.required(e, must_be_map);
+        list.required(errors, must_be_map);
     }
     if list.text() == "map" {
-        keyed_items(&keys, &items, e);
+        keyed_items(&keys, &items, errors);
     }
     if matches!(list.text(), "map" | "set") && items.get("nullable").flag() {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", list.text());
-        items.get("nullable").forbidden(e, &detail);
+        items.get("nullable").forbidden(errors, &detail);
     }
     if list.text() == "map" {
-        keys_are_present(&keys, &items, e);
+        keys_are_present(&keys, &items, errors);
     }
 }
 
-fn set_items(items: &At, e: &mut Errors) {
-    let whole = "must be atomic as item of a list with x-kubernetes-list-type=set";
+fn set_items(items: &At, errors: &mut Errors) {
+    let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let list = items.get("x-kubernetes-list-type");
     let map = items.get("x-kubernetes-map-type");
     match items.get("type").text() {
-        "array" if list.is_set() && list.text() != "atomic" => list.invalid(e, whole),
+        "array" if list.is_set() && list.text() != "atomic" => list.invalid(errors, detail),
         "object" if map.text() != "atomic" => {
             // Upstream shows the list type here.
-            map.invalid_as(e, list.value().cloned().unwrap_or_default(), whole);
+            map.invalid_as(errors, list.value().cloned().unwrap_or_default(), detail);
         }
         _ => {}
     }
 }
 
-fn keyed_items(keys: &At, items: &At, e: &mut Errors) {
+fn keyed_items(keys: &At, items: &At, errors: &mut Errors) {
     if keys.is_empty() {
-        keys.required(e, "must not be empty if x-kubernetes-list-type is map");
+        keys.required(errors, "must not be empty if x-kubernetes-list-type is map");
     }
     if !items.is_set() {
-        return items.required(e, "must have a schema if x-kubernetes-list-type is map");
+        return items.required(errors, "must have a schema if x-kubernetes-list-type is map");
     }
     if items.object().is_none() {
         // Upstream shows its internal type.
         let shown = json!({"Schema": null, "JSONSchemas": items.value()});
-        return items.invalid_as(e, shown, "must only have a single schema if x-kubernetes-list-type is map");
+        return items.invalid_as(
+            errors,
+            shown,
+            "must only have a single schema if x-kubernetes-list-type is map",
+        );
     }
     let kind = items.get("type");
     if kind.text() != "object" {
-        return kind.invalid_text(e, "must be object if parent array's x-kubernetes-list-type is map");
+        return kind.invalid_text(errors, "must be object if parent array's x-kubernetes-list-type is map");
     }
     let properties = items.get("properties");
     let mut seen = Vec::new();
     for key in keys.texts() {
         let property = properties.key(key);
         if !property.is_set() {
-            keys.invalid(e, "entries must all be names of item properties");
+            keys.invalid(errors, "entries must all be names of item properties");
         }
         if matches!(property.get("type").text(), "array" | "object") {
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            property.get("type").invalid_as(e, kind.text(), detail);
+            property.get("type").invalid_as(errors, kind.text(), detail);
         }
         if seen.contains(&key) {
-            keys.invalid(e, "must not contain duplicate entries");
+            keys.invalid(errors, "must not contain duplicate entries");
         }
         seen.push(key);
     }
 }
 
 /// Every item of a map list has a value for each key.
-fn keys_are_present(keys: &At, items: &At, e: &mut Errors) {
+fn keys_are_present(keys: &At, items: &At, errors: &mut Errors) {
     let properties = items.get("properties");
     let required = items.get("required");
     for key in keys.texts() {
@@ -334,50 +343,50 @@ fn keys_are_present(keys: &At, items: &At, e: &mut Errors) {
         if property.is_set() && !known {
             let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
                           property";
-            property.get("default").required(e, detail);
+            property.get("default").required(errors, detail);
         }
         if property.get("nullable").flag() {
             let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            property.get("nullable").forbidden(e, detail);
+            property.get("nullable").forbidden(errors, detail);
         }
     }
 }
 
 /// The fields of `x-kubernetes-validations`. Rules are compiled once the rest is valid.
-fn validations(schema: &At, e: &mut Errors) {
+fn validations(schema: &At, errors: &mut Errors) {
     let all = schema.get("x-kubernetes-validations");
     for rule in all.items() {
         let source = rule.get("rule");
         let message = rule.get("message");
         let breaks = |text: &str| text.trim().contains(['\n', '\r']);
         if source.text().trim().is_empty() {
-            source.required(e, "rule is not specified");
+            source.required(errors, "rule is not specified");
         } else if !message.is_empty() && message.text().trim().is_empty() {
-            message.invalid(e, "must be non-empty if specified");
+            message.invalid(errors, "must be non-empty if specified");
         } else if breaks(message.text()) {
-            message.invalid(e, "must not contain line breaks");
+            message.invalid(errors, "must not contain line breaks");
         } else if breaks(source.text()) && message.is_empty() {
-            message.required(e, "message must be specified if rule contains line breaks");
+            message.required(errors, "message must be specified if rule contains line breaks");
         }
         let expression = rule.get("messageExpression");
         if !expression.is_empty() && expression.text().trim().is_empty() {
-            expression.required(e, "messageExpression must be non-empty if specified");
+            expression.required(errors, "messageExpression must be non-empty if specified");
         }
         let reason = rule.get("reason");
         let path = rule.get("fieldPath");
         if reason.is_set() && !REASONS.contains(&reason.text()) {
-            reason.not_supported(e, &REASONS);
+            reason.not_supported(errors, &REASONS);
         }
         if !path.is_empty() && path.text().trim().is_empty() {
-            path.invalid(e, "must be non-empty if specified");
+            path.invalid(errors, "must be non-empty if specified");
         }
         if path.text().contains(['\n', '\r']) {
-            path.invalid(e, "must not contain line breaks");
+            path.invalid(errors, "must not contain line breaks");
         }
         let resolves =
             schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
         if !resolves && unsupported_keyword(schema).is_none() {
-            path.invalid(e, "must be a valid path");
+            path.invalid(errors, "must be a valid path");
         }
     }
 }

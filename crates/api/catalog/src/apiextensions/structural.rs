@@ -18,36 +18,36 @@ enum Level {
 /// The logical junctors that take a list of schemas.
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
-pub fn validate(schema: &At, e: &mut Errors) {
-    let mut wrong = Errors::new();
-    invariants(schema, Level::Root, &mut wrong);
-    junctors_are_declared(schema, schema, &mut wrong);
-    let mut wrong = wrong.into_vec();
-    wrong.stable_sort_by_cached_key(ToString::to_string);
-    e.extend(wrong);
+pub fn validate(schema: &At, errors: &mut Errors) {
+    let mut violations = Errors::new();
+    invariants(schema, Level::Root, &mut violations);
+    junctors_are_declared(schema, schema, &mut violations);
+    let mut violations = violations.into_vec();
+    violations.stable_sort_by_cached_key(ToString::to_string);
+    errors.extend(violations);
 }
 
 /// Checks that `schema` declares every field and item that the junctors of `checks` restrict.
-fn junctors_are_declared(checks: &At, schema: &At, e: &mut Errors) {
-    is_declared(&checks.get("not"), schema, e);
+fn junctors_are_declared(checks: &At, schema: &At, errors: &mut Errors) {
+    is_declared(&checks.get("not"), schema, errors);
     for junctor in JUNCTORS {
         for one in checks.get(junctor).items() {
-            is_declared(&one, schema, e);
+            is_declared(&one, schema, errors);
         }
     }
 }
 
-fn is_declared(checks: &At, schema: &At, e: &mut Errors) {
+fn is_declared(checks: &At, schema: &At, errors: &mut Errors) {
     if checks.object().is_none() {
         return;
     }
     if schema.object().is_none() {
-        return schema.required(e, &format!("because it is defined in {}", checks.path()));
+        return schema.required(errors, &format!("because it is defined in {}", checks.path()));
     }
-    junctors_are_declared(checks, schema, e);
-    is_declared(&checks.get("items"), &schema.get("items"), e);
+    junctors_are_declared(checks, schema, errors);
+    is_declared(&checks.get("items"), &schema.get("items"), errors);
     for (name, property) in checks.get("properties").entries() {
-        is_declared(&property, &schema.get("properties").key(name), e);
+        is_declared(&property, &schema.get("properties").key(name), errors);
     }
 }
 
@@ -55,61 +55,61 @@ fn flag(schema: &At, extension: &str) -> bool {
     schema.get(&format!("x-kubernetes-{extension}")).flag()
 }
 
-fn invariants(schema: &At, level: Level, e: &mut Errors) {
+fn invariants(schema: &At, level: Level, errors: &mut Errors) {
     let kind = schema.get("type");
     let items = schema.get("items");
     let properties = schema.get("properties");
     if kind.text() == "array" && items.object().is_none() {
-        items.required(e, "must be specified");
+        items.required(errors, "must be specified");
     }
     if items.object().is_some() {
-        invariants(&items, Level::Item, e);
+        invariants(&items, Level::Item, errors);
     }
     for (_, property) in properties.entries() {
-        invariants(&property, Level::Field, e);
+        invariants(&property, Level::Field, errors);
     }
     let values = schema.get("additionalProperties");
     if values.is_set() && level == Level::Root {
-        values.forbidden(e, "must not be used at the root");
+        values.forbidden(errors, "must not be used at the root");
     }
     if values.object().is_some() {
-        invariants(&values, Level::Field, e);
+        invariants(&values, Level::Field, errors);
     }
-    let keep = flag(schema, "preserve-unknown-fields");
+    let preserves_unknown = flag(schema, "preserve-unknown-fields");
     let embedded = flag(schema, "embedded-resource");
-    let either = flag(schema, "int-or-string");
+    let is_int_or_string = flag(schema, "int-or-string");
     for extension in ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"] {
-        if either && schema.get(extension).flag() {
-            schema.get(extension).invalid(e, "must be false if x-kubernetes-int-or-string is true");
+        if is_int_or_string && schema.get(extension).flag() {
+            schema.get(extension).invalid(errors, "must be false if x-kubernetes-int-or-string is true");
         }
     }
-    values_of(schema, exception(schema), level, e);
-    type_is_declared(schema, level, e);
+    values_of(schema, exception(schema), level, errors);
+    type_is_declared(schema, level, errors);
     if embedded && values.is_set() {
-        values.forbidden(e, "must not be used if x-kubernetes-embedded-resource is set");
+        values.forbidden(errors, "must not be used if x-kubernetes-embedded-resource is set");
     }
     if level == Level::Root || embedded {
-        metadata(&properties, level, e);
+        metadata(&properties, level, errors);
     }
-    if embedded && !keep && properties.len_of_map() == 0 {
+    if embedded && !preserves_unknown && properties.len_of_map() == 0 {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
                       x-kubernetes-preserve-unknown-fields";
-        properties.required(e, detail);
+        properties.required(errors, detail);
     }
 }
 
-fn type_is_declared(schema: &At, level: Level, e: &mut Errors) {
+fn type_is_declared(schema: &At, level: Level, errors: &mut Errors) {
     let kind = schema.get("type");
     if flag(schema, "embedded-resource") && kind.text() != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
         if kind.is_empty() {
-            kind.required(e, detail);
+            kind.required(errors, detail);
         } else {
-            kind.invalid(e, detail);
+            kind.invalid(errors, detail);
         }
     } else if kind.is_empty() && !flag(schema, "int-or-string") && !flag(schema, "preserve-unknown-fields") {
         kind.required(
-            e,
+            errors,
             match level {
                 Level::Root => "must not be empty at the root",
                 Level::Item => "must not be empty for specified array items",
@@ -118,31 +118,31 @@ fn type_is_declared(schema: &At, level: Level, e: &mut Errors) {
         );
     }
     if level == Level::Root && !kind.is_empty() && kind.text() != "object" {
-        kind.invalid(e, "must be object at the root");
+        kind.invalid(errors, "must be object at the root");
     }
 }
 
 /// `kind`, `apiVersion` and `metadata` can hardly be restricted.
-fn metadata(properties: &At, level: Level, e: &mut Errors) {
+fn metadata(properties: &At, level: Level, errors: &mut Errors) {
     for (field, wanted) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
         let property = properties.key(field);
         if property.is_set() && property.get("type").text() != wanted {
-            property.get("type").invalid_text(e, format!("must be {wanted}"));
+            property.get("type").invalid_text(errors, format!("must be {wanted}"));
         }
     }
     let metadata = properties.key("metadata");
     if level != Level::Root || !metadata.is_set() {
         return;
     }
-    let more = metadata.entries().any(|(keyword, value)| {
+    let has_other_keywords = metadata.entries().any(|(keyword, value)| {
         let harmless = matches!(keyword, "type" | "default" | "properties" | "example" | "externalDocs");
         !harmless && (is_specified(keyword, &value) || (keyword == "additionalProperties" && value.is_set()))
     });
     let names = metadata.get("properties");
-    let others = names.entries().any(|(name, _)| !matches!(name, "name" | "generateName"));
-    if more || others {
+    let has_other_properties = names.entries().any(|(name, _)| !matches!(name, "name" | "generateName"));
+    if has_other_keywords || has_other_properties {
         let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-        metadata.forbidden(e, detail);
+        metadata.forbidden(errors, detail);
     }
 }
 
@@ -171,23 +171,23 @@ fn exception(schema: &At) -> Exception {
 }
 
 /// The value validations: junctors and `pattern`.
-fn values_of(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
+fn values_of(schema: &At, exception: Exception, level: Level, errors: &mut Errors) {
     for junctor in JUNCTORS {
         let all = schema.get(junctor);
         for (index, one) in all.items().enumerate() {
             if junctor != "anyOf" || !exception.any_of {
                 let any_of = exception.first_all_of && (junctor, index) == ("allOf", 0);
-                nested(&one, Exception { any_of, first_all_of: false }, level, e);
+                nested(&one, Exception { any_of, first_all_of: false }, level, errors);
             }
         }
     }
     let not = schema.get("not");
     if not.is_set() {
-        nested(&not, Exception::default(), level, e);
+        nested(&not, Exception::default(), level, errors);
     }
     let pattern = schema.get("pattern");
-    if let Err(why) = Pattern::new(pattern.text()) {
-        pattern.invalid(e, format!("must be a valid regular expression, but isn't: {why}"));
+    if let Err(error) = Pattern::new(pattern.text()) {
+        pattern.invalid(errors, format!("must be a valid regular expression, but isn't: {error}"));
     }
 }
 
@@ -208,23 +208,23 @@ const FORBIDDEN: [(&str, &str); 13] = [
     ("x-kubernetes-map-type", "must be undefined to be structural"),
 ];
 
-fn nested(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
-    values_of(schema, exception, level, e);
+fn nested(schema: &At, exception: Exception, level: Level, errors: &mut Errors) {
+    values_of(schema, exception, level, errors);
     let items = schema.get("items");
     if items.object().is_some() {
-        nested(&items, Exception::default(), level, e);
+        nested(&items, Exception::default(), level, errors);
     }
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        nested(&property, Exception::default(), Level::Field, e);
+        nested(&property, Exception::default(), Level::Field, errors);
         if name == "metadata" {
-            property.forbidden(e, "must not be specified in a nested context");
+            property.forbidden(errors, "must not be specified in a nested context");
         }
     }
     for (field, detail) in FORBIDDEN {
         let value = schema.get(field);
         if is_specified(field, &value) {
-            value.forbidden(e, detail);
+            value.forbidden(errors, detail);
         }
     }
 }

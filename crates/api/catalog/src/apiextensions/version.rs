@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::schema;
@@ -14,23 +15,42 @@ const COLUMN_FORMATS: &str = "byte,date,date-time,double,float,int32,int64,passw
 const MAX_SELECTABLE_FIELDS: usize = 8;
 const MAX_WARNING_BYTES: usize = 256;
 
-/// A per-version field: its name, its error path when it is equal in all versions, and its validator.
-type Part = (&'static str, &'static str, fn(&At, &Value, &mut Errors));
+/// A field that each version of a CRD has.
+struct VersionField {
+    name: &'static str,
+    /// The path in errors when the field is equal in all versions.
+    shared_path: &'static str,
+    validate: fn(field: &At, version: &Value, &mut Errors),
+}
 
-const PARTS: [Part; 3] = [
-    ("schema", "spec.validation", schema::validate),
-    ("subresources", "spec.subresources", |at, _, e| subresources(at, e)),
-    ("additionalPrinterColumns", "spec.additionalPrinterColumns", |at, _, e| columns(at, e)),
+const VERSION_FIELDS: [VersionField; 3] = [
+    VersionField { name: "schema", shared_path: "spec.validation", validate: schema::validate },
+    VersionField {
+        name: "subresources",
+        shared_path: "spec.subresources",
+        validate: |at, _, errors| subresources(at, errors),
+    },
+    VersionField {
+        name: "additionalPrinterColumns",
+        shared_path: "spec.additionalPrinterColumns",
+        validate: |at, _, errors| columns(at, errors),
+    },
 ];
-const SELECTABLE: Part = ("selectableFields", "spec.selectableFields", selectable_fields);
-const SELECTABLE_WITHOUT_SCHEMA: Part =
-    (SELECTABLE.0, SELECTABLE.1, |fields, _, e| selectable_fields(fields, &Value::Null, e));
+const SELECTABLE: VersionField = VersionField {
+    name: "selectableFields",
+    shared_path: "spec.selectableFields",
+    validate: selectable_fields,
+};
+const SELECTABLE_WITHOUT_SCHEMA: VersionField = VersionField {
+    validate: |fields, _, errors| selectable_fields(fields, &Value::Null, errors),
+    ..SELECTABLE
+};
 
 /// Validates all versions. Fields that equal those in `old` are skipped.
-pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
+pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
     for (version, schema) in versions.items().zip(versions.array().iter().map(|one| &one["schema"])) {
         if schema["openAPIV3Schema"].is_null() {
-            version.get("schema").get("openAPIV3Schema").required(e, "");
+            version.get("schema").get("openAPIV3Schema").required(errors, "");
         }
     }
     let mut names = BTreeSet::new();
@@ -38,34 +58,34 @@ pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
     for version in versions.items() {
         let name = version.get("name");
         unique &= names.insert(name.text());
-        let wrong = names::is_dns1035_label(name.text());
-        if !wrong.is_empty() {
-            name.invalid_text(e, wrong.join(","));
+        let messages = names::is_dns1035_label(name.text());
+        if !messages.is_empty() {
+            name.invalid_text(errors, messages.join(","));
         }
-        deprecation(&version, e);
+        deprecation(&version, errors);
     }
     // Upstream names the first version a second time.
-    let first = versions.array().first().map(|first| first["name"].as_str().unwrap_or_default());
-    let wrong = first.filter(|name| !name.is_empty()).map(names::is_dns1035_label).unwrap_or_default();
-    if !wrong.is_empty() {
-        e.invalid(&Path::new("spec.version"), first, wrong.join(","));
+    let first = versions.array().first().map(|first| first["name"].str_or_empty());
+    let messages = first.filter(|name| !name.is_empty()).map(names::is_dns1035_label).unwrap_or_default();
+    if !messages.is_empty() {
+        errors.invalid(&Path::new("spec.version"), first, messages.join(","));
     }
-    for part in PARTS {
-        each(versions, old, part, e);
+    for field in VERSION_FIELDS {
+        each(versions, old, field, errors);
     }
     // Upstream looks for the schema of selectable fields only at their own level, in the version or at the top of
     // `spec`. A stored CRD that has them at different levels may keep that.
     let stored = old.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     if are_apart(versions.array()) && !are_apart(stored) {
-        each(versions, None, SELECTABLE_WITHOUT_SCHEMA, e);
+        each(versions, None, SELECTABLE_WITHOUT_SCHEMA, errors);
     } else {
-        each(versions, old, SELECTABLE, e);
+        each(versions, old, SELECTABLE, errors);
     }
     if !unique {
-        versions.invalid(e, "must contain unique version names");
+        versions.invalid(errors, "must contain unique version names");
     }
     if versions.array().iter().filter(|version| version["storage"] == true).count() != 1 {
-        versions.invalid(e, "must have exactly one version marked as storage version");
+        versions.invalid(errors, "must have exactly one version marked as storage version");
     }
 }
 
@@ -80,9 +100,10 @@ fn are_apart(versions: &[Value]) -> bool {
         && is_shared(versions, "selectableFields") != is_shared(versions, "schema")
 }
 
-fn each(versions: &At, old: Option<&Value>, (field, top, check): Part, e: &mut Errors) {
+fn each(versions: &At, old: Option<&Value>, field: VersionField, errors: &mut Errors) {
+    let VersionField { name: field, shared_path, validate: check } = field;
     let all = versions.array();
-    let alike = is_shared(all, field);
+    let same_in_all = is_shared(all, field);
     for (version, value) in versions.items().zip(all) {
         let before = old.and_then(Value::as_array).into_iter().flatten();
         let before =
@@ -93,92 +114,92 @@ fn each(versions: &At, old: Option<&Value>, (field, top, check): Part, e: &mut E
             continue;
         }
         // A schema that all versions share is restricted by the status subresource of any. Upstream finds others by name.
-        let owner = match (field, alike) {
+        let owner = match (field, same_in_all) {
             ("schema", true) => all.iter().find(|other| has_status(other)),
             ("schema", false) => all.iter().find(|other| other["name"] == value["name"]),
             _ => None,
         };
-        if alike {
-            return check(&At::named(top, &value[field]), owner.unwrap_or(value), e);
+        if same_in_all {
+            return check(&At::named(shared_path, &value[field]), owner.unwrap_or(value), errors);
         }
-        check(&version.get(field), owner.unwrap_or(value), e);
+        check(&version.get(field), owner.unwrap_or(value), errors);
     }
 }
 
-fn deprecation(version: &At, e: &mut Errors) {
+fn deprecation(version: &At, errors: &mut Errors) {
     let warning = version.get("deprecationWarning");
     if !warning.is_set() {
         return;
     }
     if !version.get("deprecated").flag() {
-        return warning.invalid(e, "can only be set for deprecated versions");
+        return warning.invalid(errors, "can only be set for deprecated versions");
     }
     let text = warning.text();
     if text.len() > MAX_WARNING_BYTES {
-        warning.invalid(e, format!("must be <= {MAX_WARNING_BYTES} characters long"));
+        warning.invalid(errors, format!("must be <= {MAX_WARNING_BYTES} characters long"));
     }
     if text.is_empty() {
-        warning.invalid(e, "must not be an empty string");
+        warning.invalid(errors, "must not be an empty string");
     }
     let unprintable = text.char_indices().find(|(_, letter)| !api_machinery::field::is_printable(*letter));
     if let Some((index, _)) = unprintable {
         let detail = "must only contain printable UTF-8 characters; non-printable character found at index";
-        warning.invalid(e, format!("{detail} {index}"));
+        warning.invalid(errors, format!("{detail} {index}"));
     }
 }
 
 /// Reports a path that does not look like `.a.b`, and returns whether it does.
-fn is_simple_path(path: &At, e: &mut Errors) -> bool {
-    if !path.must_be_set(e) {
+fn is_simple_path(path: &At, errors: &mut Errors) -> bool {
+    if !path.must_be_set(errors) {
         return false;
     }
     let simple = path.text().starts_with('.');
     if !simple {
-        path.invalid(e, "must be a simple json path starting with .");
+        path.invalid(errors, "must be a simple json path starting with .");
     }
     simple
 }
 
-fn subresources(subresources: &At, e: &mut Errors) {
+fn subresources(subresources: &At, errors: &mut Errors) {
     let scale = subresources.get("scale");
     if !scale.is_set() {
         return;
     }
     for (field, below) in [("specReplicasPath", ".spec"), ("statusReplicasPath", ".status")] {
         let path = scale.get(field);
-        if is_simple_path(&path, e) && !path.text().starts_with(&format!("{below}.")) {
-            path.invalid(e, format!("should be a json path under {below}"));
+        if is_simple_path(&path, errors) && !path.text().starts_with(&format!("{below}.")) {
+            path.invalid(errors, format!("should be a json path under {below}"));
         }
     }
     let selector = scale.get("labelSelectorPath");
     let text = selector.text();
     let below = text.starts_with(".spec.") || text.starts_with(".status.");
-    if !text.is_empty() && is_simple_path(&selector, e) && !below {
-        selector.invalid(e, "should be a json path under either .spec or .status");
+    if !text.is_empty() && is_simple_path(&selector, errors) && !below {
+        selector.invalid(errors, "should be a json path under either .spec or .status");
     }
 }
 
-fn columns(columns: &At, e: &mut Errors) {
+fn columns(columns: &At, errors: &mut Errors) {
     for column in columns.items() {
-        column.get("name").must_be_set(e);
+        column.get("name").must_be_set(errors);
         let kind = column.get("type");
         let format = column.get("format");
         let path = column.get("jsonPath");
         let types = format!("must be one of {COLUMN_TYPES}");
         if kind.is_empty() {
-            kind.required(e, &types);
+            kind.required(errors, &types);
         } else if !COLUMN_TYPES.split(',').any(|known| known == kind.text()) {
-            kind.invalid(e, types);
+            kind.invalid(errors, types);
         }
         if !format.is_empty() && !COLUMN_FORMATS.split(',').any(|known| known == format.text()) {
-            format.invalid(e, format!("must be one of {COLUMN_FORMATS}"));
+            format.invalid(errors, format!("must be one of {COLUMN_FORMATS}"));
         }
         // Upstream's name of the field.
-        is_simple_path(&column.at("JSONPath", path.value()), e);
+        is_simple_path(&column.at("JSONPath", path.value()), errors);
     }
 }
 
-fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
+fn selectable_fields(fields: &At, version: &Value, errors: &mut Errors) {
     let schema = &version["schema"]["openAPIV3Schema"];
     if fields.is_empty() {
         return;
@@ -189,58 +210,71 @@ fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
         } else {
             "validations.schema is included"
         };
-        return fields.invalid_as(e, "", format!("may only be set when {condition}"));
+        return fields.invalid_as(errors, "", format!("may only be set when {condition}"));
     }
     if let Some(why) = schema::unsupported_keyword(&At::root(schema)) {
         let path = fields.path().replace("selectableFields", "schema.openAPIV3Schema");
-        e.invalid(&Path::new(&path), "", why);
+        errors.invalid(&Path::new(&path), "", why);
     }
     let mut seen = BTreeSet::new();
     for field in fields.items() {
         let path = field.get("jsonPath");
-        if !path.must_be_set(e) {
+        if !path.must_be_set(errors) {
             continue;
         }
         let found = match found(schema, path.text()) {
             Ok(found) => found,
             Err(problem) => {
-                path.invalid(e, format!("is an invalid path: {problem}"));
+                path.invalid(errors, format!("is an invalid path: {problem}"));
                 continue;
             }
         };
         if path.text().trim_start_matches('.').split('.').next() == Some("metadata") {
-            path.invalid(e, "must not point to fields in metadata");
+            path.invalid(errors, "must not point to fields in metadata");
         }
         if !matches!(found["type"].as_str(), Some("string" | "boolean" | "integer")) {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with \
                           formats are allowed.";
-            path.invalid(e, detail);
+            path.invalid(errors, detail);
         }
         if !seen.insert(path.text()) {
-            path.duplicate(e);
+            path.duplicate(errors);
         }
     }
     if seen.len() > MAX_SELECTABLE_FIELDS {
-        fields.too_many(e, seen.len(), MAX_SELECTABLE_FIELDS);
+        fields.too_many(errors, seen.len(), MAX_SELECTABLE_FIELDS);
     }
 }
 
+/// An invalid `jsonPath` of a selectable field, with upstream's message.
+#[derive(Debug, thiserror::Error)]
+enum JsonPathError {
+    #[error("unexpected end of JSON path")]
+    UnexpectedEnd,
+    #[error("array notation is not allowed")]
+    ArrayNotation,
+    #[error("expected [ or . but got: {0}")]
+    UnexpectedToken(String),
+    #[error("does not refer to a valid field")]
+    UnknownField,
+}
+
 /// The schema at a path of `.name` steps, each a property or a key of a map.
-fn found<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, String> {
+fn found<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, JsonPathError> {
     fn token(path: &str) -> (&str, &str) {
         path.split_at(path.find(['.', '[', ']']).map_or(path.len(), |end| end.max(1)))
     }
     while !path.is_empty() {
         let name;
         (name, path) = match token(path) {
-            (".", "") => return Err("unexpected end of JSON path".to_owned()),
+            (".", "") => return Err(JsonPathError::UnexpectedEnd),
             (".", rest) => token(rest),
-            ("[", _) => return Err("array notation is not allowed".to_owned()),
-            (other, _) => return Err(format!("expected [ or . but got: {other}")),
+            ("[", _) => return Err(JsonPathError::ArrayNotation),
+            (other, _) => return Err(JsonPathError::UnexpectedToken(other.to_owned())),
         };
         let inner =
             schema.get("properties").map_or(&schema["additionalProperties"], |properties| &properties[name]);
-        schema = Some(inner).filter(|inner| !inner.is_null()).ok_or("does not refer to a valid field")?;
+        schema = Some(inner).filter(|inner| !inner.is_null()).ok_or(JsonPathError::UnknownField)?;
     }
     Ok(schema)
 }

@@ -6,15 +6,15 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed};
 use crate::fill::text;
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Controller", "string", 0, computed(|r, _| controller(r))),
-        ("Revision", "string", 0, Cell::Path(".revision".into())),
-        ("Age", "string", 0, Cell::Age),
+        column("Controller", "string", computed(|revision, _| controller(revision))),
+        column("Revision", "string", Cell::Path(".revision".into())),
+        column("Age", "string", Cell::Age),
     ])
 }
 
@@ -28,22 +28,22 @@ fn controller(revision: &Value) -> Value {
     }
 }
 
-pub(crate) fn validate(revision: &Value, e: &mut Errors) {
-    check::not_negative(&At::root(revision).get("revision"), e);
+pub(crate) fn validate(revision: &Value, errors: &mut Errors) {
+    check::not_negative(&At::root(revision).get("revision"), errors);
 }
 
-pub(crate) fn validate_create(revision: &Value, e: &mut Errors) {
+pub(crate) fn validate_create(revision: &Value, errors: &mut Errors) {
     let data = At::named("data", &revision["data"]);
     if data.object().is_none() {
         data.required(
-            e,
+            errors,
             if data.is_set() { "data must be a valid JSON object" } else { "data is mandatory" },
         );
     }
 }
 
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
-    check::immutable(&new.get("data"), &old.get("data"), e);
+    check::immutable(&new.get("data"), &old.get("data"), errors);
 }

@@ -7,42 +7,46 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, fill, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, labels, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        (
+        column(
             "Desired",
             "integer",
-            0,
-            computed(|d, _| Value::from(number(&d["status"]["desiredNumberScheduled"]))),
+            computed(|set, _| Value::from(number(&set["status"]["desiredNumberScheduled"]))),
         ),
-        (
+        column(
             "Current",
             "integer",
-            0,
-            computed(|d, _| Value::from(number(&d["status"]["currentNumberScheduled"]))),
+            computed(|set, _| Value::from(number(&set["status"]["currentNumberScheduled"]))),
         ),
-        ("Ready", "integer", 0, computed(|d, _| Value::from(number(&d["status"]["numberReady"])))),
-        (
+        column("Ready", "integer", computed(|set, _| Value::from(number(&set["status"]["numberReady"])))),
+        column(
             "Up-to-date",
             "integer",
-            0,
-            computed(|d, _| Value::from(number(&d["status"]["updatedNumberScheduled"]))),
+            computed(|set, _| Value::from(number(&set["status"]["updatedNumberScheduled"]))),
         ),
-        ("Available", "integer", 0, computed(|d, _| Value::from(number(&d["status"]["numberAvailable"])))),
-        (
+        column(
+            "Available",
+            "integer",
+            computed(|set, _| Value::from(number(&set["status"]["numberAvailable"]))),
+        ),
+        column(
             "Node Selector",
             "string",
-            0,
-            computed(|d, _| labels(&d["spec"]["template"]["spec"]["nodeSelector"])),
+            computed(|set, _| labels(&set["spec"]["template"]["spec"]["nodeSelector"])),
         ),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|d, _| container_names(&d["spec"]["template"]["spec"]))),
-        ("Images", "string", 1, computed(|d, _| images(&d["spec"]["template"]["spec"]))),
-        ("Selector", "string", 1, computed(|d, _| selector(&d["spec"]["selector"]))),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Containers",
+            "string",
+            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+        ),
+        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
+        wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
     ])
 }
 
@@ -91,18 +95,21 @@ const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub(crate) fn conversion_error(object: &Value) -> Option<String> {
     let text = meta::annotation(object, TEMPLATE_GENERATION)?;
-    let why = match text.parse::<i64>().err()?.kind() {
+    let detail = match text.parse::<i64>().err()?.kind() {
         std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => "value out of range",
         _ => "invalid syntax",
     };
-    Some(format!("strconv.ParseInt: parsing {}: {why}", api_machinery::field::go_quote(text)))
+    Some(format!("strconv.ParseInt: parsing {}: {detail}", api_machinery::field::go_quote(text)))
 }
 
 /// For what does not pass [`conversion_error`]: an apply, and the changes of webhooks.
-pub(crate) fn validate_template_generation(object: &Value, e: &mut Errors) {
+pub(crate) fn validate_template_generation(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     if meta::annotation(object, TEMPLATE_GENERATION).is_some_and(|value| value.parse::<i64>().is_err()) {
-        root.get("metadata").get("annotations").key(TEMPLATE_GENERATION).invalid(e, "must be an integer");
+        root.get("metadata")
+            .get("annotations")
+            .key(TEMPLATE_GENERATION)
+            .invalid(errors, "must be an integer");
     }
 }
 
@@ -124,36 +131,36 @@ fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     }
 }
 
-pub(crate) fn validate(set: &Value, e: &mut Errors) {
-    validate_template_generation(set, e);
+pub(crate) fn validate(set: &Value, errors: &mut Errors) {
+    validate_template_generation(set, errors);
     let root = At::root(set);
     let spec = root.get("spec");
-    super::selector_and_template(&spec, "DaemonSet", e);
-    check::not_negative(&spec.get("minReadySeconds"), e);
-    check::not_negative(&spec.get("revisionHistoryLimit"), e);
+    super::selector_and_template(&spec, "DaemonSet", errors);
+    check::not_negative(&spec.get("minReadySeconds"), errors);
+    check::not_negative(&spec.get("revisionHistoryLimit"), errors);
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").text() {
         "OnDelete" => {}
         "RollingUpdate" if !strategy.get("rollingUpdate").is_set() => {
-            strategy.get("rollingUpdate").required(e, "")
+            strategy.get("rollingUpdate").required(errors, "")
         }
-        "RollingUpdate" => rolling_update(&strategy.get("rollingUpdate"), e),
-        _ => strategy.not_supported_as(e, strategy.value().cloned(), &["RollingUpdate", "OnDelete"]),
+        "RollingUpdate" => rolling_update(&strategy.get("rollingUpdate"), errors),
+        _ => strategy.not_supported_as(errors, strategy.value().cloned(), &["RollingUpdate", "OnDelete"]),
     }
 }
 
 /// Exactly one of `maxUnavailable` and `maxSurge` is in use.
-fn rolling_update(rolling: &At, e: &mut Errors) {
+fn rolling_update(rolling: &At, errors: &mut Errors) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
     for at in [&unavailable, &surge] {
-        check::int_or_percent(at, e);
-        check::at_most_all(at, e);
+        check::int_or_percent(at, errors);
+        check::at_most_all(at, errors);
     }
     let zero = |at: &At| check::int_or_percent_value(at) == 0;
     match (zero(&unavailable), zero(&surge)) {
-        (false, false) => surge.invalid(e, "may not be set when maxUnavailable is non-zero"),
-        (true, true) => unavailable.required(e, "cannot be 0 when maxSurge is 0"),
+        (false, false) => surge.invalid(errors, "may not be set when maxUnavailable is non-zero"),
+        (true, true) => unavailable.required(errors, "cannot be 0 when maxSurge is 0"),
         _ => {}
     }
 }

@@ -8,19 +8,39 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed, reading};
+use crate::entry::{column, columns, computed, reading, wide_column};
 use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
 use crate::print::{container_names, images, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
-        ("Ready", "string", 0, computed(ready)),
-        ("Up-to-date", "string", 0, computed(|d, _| Value::from(number(&d["status"]["updatedReplicas"])))),
-        ("Available", "string", 0, computed(|d, _| Value::from(number(&d["status"]["availableReplicas"])))),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|d, _| container_names(&d["spec"]["template"]["spec"]))),
-        ("Images", "string", 1, computed(|d, _| images(&d["spec"]["template"]["spec"]))),
-        ("Selector", "string", 1, computed(|d, _| selector(&d["spec"]["selector"]))),
+        column("Ready", "string", computed(ready)),
+        column(
+            "Up-to-date",
+            "string",
+            computed(|deployment, _| Value::from(number(&deployment["status"]["updatedReplicas"]))),
+        ),
+        column(
+            "Available",
+            "string",
+            computed(|deployment, _| Value::from(number(&deployment["status"]["availableReplicas"]))),
+        ),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Containers",
+            "string",
+            computed(|deployment, _| container_names(&deployment["spec"]["template"]["spec"])),
+        ),
+        wide_column(
+            "Images",
+            "string",
+            computed(|deployment, _| images(&deployment["spec"]["template"]["spec"])),
+        ),
+        wide_column(
+            "Selector",
+            "string",
+            computed(|deployment, _| selector(&deployment["spec"]["selector"])),
+        ),
     ]);
     reading(
         &[
@@ -78,59 +98,65 @@ pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
-pub(crate) fn validate(deployment: &Value, e: &mut Errors) {
+pub(crate) fn validate(deployment: &Value, errors: &mut Errors) {
     let root = At::root(deployment);
     let spec = root.get("spec");
-    check::not_negative(&spec.get("replicas"), e);
-    super::selector_and_template(&spec, "ReplicaSet", e);
-    strategy(&spec.get("strategy"), e);
-    check::not_negative(&spec.get("minReadySeconds"), e);
-    check::not_negative(&spec.get("revisionHistoryLimit"), e);
-    rollback(&root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"), &spec, e);
+    check::not_negative(&spec.get("replicas"), errors);
+    super::selector_and_template(&spec, "ReplicaSet", errors);
+    strategy(&spec.get("strategy"), errors);
+    check::not_negative(&spec.get("minReadySeconds"), errors);
+    check::not_negative(&spec.get("revisionHistoryLimit"), errors);
+    rollback(
+        &root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"),
+        &spec,
+        errors,
+    );
     let deadline = spec.get("progressDeadlineSeconds");
     let ready = spec.get("minReadySeconds");
-    check::not_negative(&deadline, e);
+    check::not_negative(&deadline, errors);
     if let Some(seconds) = deadline.int()
         && seconds <= ready.int().unwrap_or(0)
     {
-        deadline.invalid(e, "must be greater than minReadySeconds");
+        deadline.invalid(errors, "must be greater than minReadySeconds");
     }
 }
 
 /// The annotation stands for a field of earlier API versions, which upstream's error names.
-fn rollback(annotation: &At, spec: &At, e: &mut Errors) {
+fn rollback(annotation: &At, spec: &At, errors: &mut Errors) {
     match annotation.text().parse::<i64>() {
-        Ok(revision @ ..0) => spec.get("rollback").get("version").invalid_as(e, revision, check::NEGATIVE),
-        Err(_) if !annotation.is_empty() => annotation.invalid(e, "must be an integer"),
+        Ok(revision @ ..0) => {
+            spec.get("rollback").get("version").invalid_as(errors, revision, check::NEGATIVE)
+        }
+        Err(_) if !annotation.is_empty() => annotation.invalid(errors, "must be an integer"),
         _ => {}
     }
 }
 
-fn strategy(strategy: &At, e: &mut Errors) {
+fn strategy(strategy: &At, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "Recreate" if rolling.is_set() => {
-            rolling.forbidden(e, "may not be specified when strategy `type` is 'Recreate'");
+            rolling.forbidden(errors, "may not be specified when strategy `type` is 'Recreate'");
         }
         "Recreate" => {}
         "RollingUpdate" if !rolling.is_set() => {
-            rolling.required(e, "this should be defaulted and never be nil");
+            rolling.required(errors, "this should be defaulted and never be nil");
         }
-        "RollingUpdate" => rolling_update(&rolling, e),
-        "" => strategy.get("type").required(e, ""),
-        _ => strategy.not_supported_as(e, strategy.value().cloned(), &["Recreate", "RollingUpdate"]),
+        "RollingUpdate" => rolling_update(&rolling, errors),
+        "" => strategy.get("type").required(errors, ""),
+        _ => strategy.not_supported_as(errors, strategy.value().cloned(), &["Recreate", "RollingUpdate"]),
     }
 }
 
 /// `maxUnavailable` and `maxSurge`, not both zero.
-fn rolling_update(rolling: &At, e: &mut Errors) {
+fn rolling_update(rolling: &At, errors: &mut Errors) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
-    check::int_or_percent(&unavailable, e);
-    check::int_or_percent(&surge, e);
+    check::int_or_percent(&unavailable, errors);
+    check::int_or_percent(&surge, errors);
     let zero = |at: &At| check::int_or_percent_value(at) == 0;
     if zero(&unavailable) && zero(&surge) {
-        unavailable.invalid(e, "may not be 0 when `maxSurge` is 0");
+        unavailable.invalid(errors, "may not be 0 when `maxSurge` is 0");
     }
-    check::at_most_all(&unavailable, e);
+    check::at_most_all(&unavailable, errors);
 }

@@ -56,9 +56,9 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
             section: Some(&pod::section::TEMPLATE),
             validate: daemon_set::validate,
             validate_update: validate_selector_update,
-            validate_status_update: |new, old, e| {
-                daemon_set::validate_template_generation(new, e);
-                counts(new, old, &daemon_set::COUNTS, &[], "", e);
+            validate_status_update: |new, old, errors| {
+                daemon_set::validate_template_generation(new, errors);
+                counts(new, old, &daemon_set::COUNTS, &[], "", errors);
             },
             prepare_create: daemon_set::prepare_create,
             derive: &daemon_set::DERIVED,
@@ -80,9 +80,9 @@ fn deployment(apps: &GroupVersion) -> Resource {
             section: Some(&pod::section::REPLICA_TEMPLATE),
             validate: deployment::validate,
             validate_update: validate_selector_update,
-            validate_status_update: |new, old, e| {
+            validate_status_update: |new, old, errors| {
                 let of_replicas = ["updatedReplicas", "readyReplicas", "availableReplicas"];
-                counts(new, old, &["replicas", "unavailableReplicas"], &of_replicas, "readyReplicas", e);
+                counts(new, old, &["replicas", "unavailableReplicas"], &of_replicas, "readyReplicas", errors);
             },
             prepare_create: |object| set(object, "status", json!({})),
             prepare_update: deployment::prepare_update,
@@ -149,10 +149,10 @@ fn stateful_set(apps: &GroupVersion) -> Resource {
             validate: stateful_set::validate,
             validate_create: stateful_set::validate_create,
             validate_update: stateful_set::validate_update,
-            validate_status_update: |new, old, e| {
+            validate_status_update: |new, old, errors| {
                 let of_replicas =
                     ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
-                counts(new, old, &["replicas"], &of_replicas, "status.readyReplicas", e);
+                counts(new, old, &["replicas"], &of_replicas, "status.readyReplicas", errors);
             },
             prepare_create: |object| set(object, "status", json!({"replicas": 0, "availableReplicas": 0})),
             name: api_machinery::names::dns_label_name,
@@ -166,12 +166,12 @@ pub(crate) fn empty_replica_status(object: &mut Value) {
     set(object, "status", json!({"replicas": 0}));
 }
 
-pub(crate) fn validate_selector_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_selector_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
-    check::immutable(&spec.get("selector"), &before.get("selector"), e);
+    let old_spec = old.get("spec");
+    check::immutable(&spec.get("selector"), &old_spec.get("selector"), errors);
 }
 
 pub(crate) fn template_defaults(object: &mut Value) {
@@ -182,59 +182,60 @@ pub(crate) fn template_defaults(object: &mut Value) {
 
 /// Validates a non-empty selector that matches the template's labels, and the template. Most kinds skip the template if
 /// the selector is invalid.
-pub(crate) fn selector_and_template(spec: &At, kind: &str, e: &mut Errors) {
+pub(crate) fn selector_and_template(spec: &At, kind: &str, errors: &mut Errors) {
     let selector = spec.get("selector");
     let template = spec.get("template");
-    let before = e.len();
-    check::label_selector(&selector, e);
-    if e.len() > before {
+    let error_count = errors.len();
+    check::label_selector(&selector, errors);
+    if errors.len() > error_count {
         match kind {
-            "DaemonSet" => template_of_controller(&template, kind, e),
+            "DaemonSet" => template_of_controller(&template, kind, errors),
             "StatefulSet" => {
-                selector.invalid(e, "");
-                keeps_running(&template, kind, e);
+                selector.invalid(errors, "");
+                keeps_running(&template, kind, errors);
             }
-            _ => selector.invalid(e, "invalid label selector"),
+            _ => selector.invalid(errors, "invalid label selector"),
         }
         return;
     }
     if !selector.is_set() {
         if kind != "DaemonSet" {
-            selector.required(e, "");
+            selector.required(errors, "");
         }
-        does_not_match(&template, e);
+        does_not_match(&template, errors);
     } else if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
-        let of = if kind == "ReplicaSet" { "deployment".to_owned() } else { kind.to_lowercase() };
-        selector.invalid_as(e, json!({}), format!("empty selector is invalid for {of}"));
+        // Upstream's message says "deployment" for ReplicaSets too.
+        let kind_name = if kind == "ReplicaSet" { "deployment".to_owned() } else { kind.to_lowercase() };
+        selector.invalid_as(errors, json!({}), format!("empty selector is invalid for {kind_name}"));
     } else {
         let metadata = template.get("metadata");
         let parsed = api_machinery::selector::LabelSelector::from_object(selector.value());
         if parsed.is_ok_and(|parsed| !parsed.matches(metadata.get("labels").object())) {
-            does_not_match(&template, e);
+            does_not_match(&template, errors);
         }
     }
-    template_of_controller(&template, kind, e);
+    template_of_controller(&template, kind, errors);
 }
 
-fn does_not_match(template: &At, e: &mut Errors) {
+fn does_not_match(template: &At, errors: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
-    labels.invalid(e, "`selector` does not match template `labels`");
+    labels.invalid(errors, "`selector` does not match template `labels`");
 }
 
 /// The pod template of a replicating controller: `restartPolicy` is Always, and there is no deadline.
-pub(crate) fn template_of_controller(template: &At, kind: &str, e: &mut Errors) {
-    pod::validate::template(template, e);
-    keeps_running(template, kind, e);
+pub(crate) fn template_of_controller(template: &At, kind: &str, errors: &mut Errors) {
+    pod::validate::template(template, errors);
+    keeps_running(template, kind, errors);
 }
 
-fn keeps_running(template: &At, kind: &str, e: &mut Errors) {
+fn keeps_running(template: &At, kind: &str, errors: &mut Errors) {
     let spec = template.get("spec");
     let policy = spec.get("restartPolicy");
-    check::one_of(&policy, &["Always"], e);
+    check::one_of(&policy, &["Always"], errors);
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline.is_set() {
-        deadline.forbidden(e, &format!("activeDeadlineSeconds in {kind} is not Supported"));
+        deadline.forbidden(errors, &format!("activeDeadlineSeconds in {kind} is not Supported"));
     }
 }
 
@@ -242,29 +243,32 @@ fn keeps_running(template: &At, kind: &str, e: &mut Errors) {
 pub(crate) fn counts(
     new: &Value,
     old: &Value,
-    all: &[&str],
+    counters: &[&str],
     of_replicas: &[&str],
-    ready: &str,
-    e: &mut Errors,
+    ready_field_name: &str,
+    errors: &mut Errors,
 ) {
-    let (root, before) = (At::root(new), At::root(old));
+    let root = At::root(new);
+    let old_root = At::root(old);
     let status = root.get("status");
-    let was = before.get("status");
+    let old_status = old_root.get("status");
     let count = |field| status.get(field).int().unwrap_or(0);
-    for field in
-        all.iter().chain(of_replicas).chain(&["observedGeneration", "collisionCount", "terminatingReplicas"])
-    {
-        check::not_negative(&status.get(field), e);
+    for field in counters.iter().chain(of_replicas).chain(&[
+        "observedGeneration",
+        "collisionCount",
+        "terminatingReplicas",
+    ]) {
+        check::not_negative(&status.get(field), errors);
     }
     for field in of_replicas.iter().filter(|field| count(field) > count("replicas")) {
-        status.get(field).invalid_as(e, count(field), "cannot be greater than status.replicas");
+        status.get(field).invalid_as(errors, count(field), "cannot be greater than status.replicas");
     }
-    if !ready.is_empty() && count("availableReplicas") > count("readyReplicas") {
-        let detail = format!("cannot be greater than {ready}");
-        status.get("availableReplicas").invalid_as(e, count("availableReplicas"), detail);
+    if !ready_field_name.is_empty() && count("availableReplicas") > count("readyReplicas") {
+        let detail = format!("cannot be greater than {ready_field_name}");
+        status.get("availableReplicas").invalid_as(errors, count("availableReplicas"), detail);
     }
     let collisions = status.get("collisionCount");
-    if collisions.int() < was.get("collisionCount").int() {
-        collisions.invalid_as(e, count("collisionCount"), "cannot be decremented");
+    if collisions.int() < old_status.get("collisionCount").int() {
+        collisions.invalid_as(errors, count("collisionCount"), "cannot be decremented");
     }
 }

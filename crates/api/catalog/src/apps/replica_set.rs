@@ -6,19 +6,23 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed, reading};
+use crate::entry::{column, columns, computed, reading, wide_column};
 use crate::fill::{Fill, fill, get, object_at, set};
 use crate::print::{container_names, images, number};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
-        ("Desired", "integer", 0, computed(|r, _| Value::from(number(&r["spec"]["replicas"])))),
-        ("Current", "integer", 0, computed(|r, _| Value::from(number(&r["status"]["replicas"])))),
-        ("Ready", "integer", 0, computed(|r, _| Value::from(number(&r["status"]["readyReplicas"])))),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|r, _| container_names(&r["spec"]["template"]["spec"]))),
-        ("Images", "string", 1, computed(|r, _| images(&r["spec"]["template"]["spec"]))),
-        ("Selector", "string", 1, computed(|r, _| selector(&r["spec"]["selector"]))),
+        column("Desired", "integer", computed(|set, _| Value::from(number(&set["spec"]["replicas"])))),
+        column("Current", "integer", computed(|set, _| Value::from(number(&set["status"]["replicas"])))),
+        column("Ready", "integer", computed(|set, _| Value::from(number(&set["status"]["readyReplicas"])))),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Containers",
+            "string",
+            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+        ),
+        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
+        wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
     ]);
     reading(
         &[
@@ -47,17 +51,17 @@ pub(crate) fn default(set: &mut Value) {
     }
 }
 
-pub(crate) fn validate(set: &Value, e: &mut Errors) {
+pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     let root = At::root(set);
     let spec = root.get("spec");
-    check::not_negative(&spec.get("replicas"), e);
-    check::not_negative(&spec.get("minReadySeconds"), e);
-    super::selector_and_template(&spec, "ReplicaSet", e);
+    check::not_negative(&spec.get("replicas"), errors);
+    check::not_negative(&spec.get("minReadySeconds"), errors);
+    super::selector_and_template(&spec, "ReplicaSet", errors);
 }
 
-pub(crate) fn validate_status(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_status(new: &Value, old: &Value, errors: &mut Errors) {
     let of_replicas = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-    super::counts(new, old, &["replicas"], &of_replicas, "readyReplicas", e);
+    super::counts(new, old, &["replicas"], &of_replicas, "readyReplicas", errors);
 }
 
 /// A replication controller's selector is its template's labels, and its labels too, if it has none.
@@ -81,23 +85,23 @@ pub(crate) fn controller_defaults(controller: &mut Value) {
     }
 }
 
-pub(crate) fn validate_controller(controller: &Value, e: &mut Errors) {
+pub(crate) fn validate_controller(controller: &Value, errors: &mut Errors) {
     let root = At::root(controller);
     let spec = root.get("spec");
-    check::not_negative(&spec.get("replicas"), e);
-    check::not_negative(&spec.get("minReadySeconds"), e);
+    check::not_negative(&spec.get("replicas"), errors);
+    check::not_negative(&spec.get("minReadySeconds"), errors);
     let selector = spec.get("selector");
     let template = spec.get("template");
-    if selector.must_be_set(e) {
+    if selector.must_be_set(errors) {
         let metadata = template.get("metadata");
         let labels = metadata.get("labels");
         let matches = selector.entries().all(|(key, value)| labels.key(key).value() == value.value());
         if template.is_set() && !matches {
-            labels.invalid(e, "`selector` does not match template `labels`");
+            labels.invalid(errors, "`selector` does not match template `labels`");
         }
     }
     if !template.is_set() {
-        return template.required(e, "");
+        return template.required(errors, "");
     }
-    super::template_of_controller(&template, "ReplicationController", e);
+    super::template_of_controller(&template, "ReplicationController", errors);
 }

@@ -9,16 +9,20 @@ use small_code::StableSort;
 use crate::at::At;
 use crate::check;
 use crate::core::{claim_defaults, mirror_data_source};
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, number};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Ready", "string", 0, computed(ready)),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|s, _| container_names(&s["spec"]["template"]["spec"]))),
-        ("Images", "string", 1, computed(|s, _| images(&s["spec"]["template"]["spec"]))),
+        column("Ready", "string", computed(ready)),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Containers",
+            "string",
+            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+        ),
+        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
     ])
 }
 
@@ -82,55 +86,55 @@ fn with_effective_template(set: &Value) -> Value {
 }
 
 /// These fields are immutable, so they are checked once.
-pub(crate) fn validate_create(set: &Value, e: &mut Errors) {
+pub(crate) fn validate_create(set: &Value, errors: &mut Errors) {
     let spec = At::named("spec", &set["spec"]);
     for claim in spec.get("volumeClaimTemplates").items() {
-        crate::core::claim_spec(&claim.get("spec"), e);
+        crate::core::claim_spec(&claim.get("spec"), errors);
     }
-    check::name(&spec.get("serviceName"), api_machinery::names::is_dns1123_label, e);
+    check::name(&spec.get("serviceName"), api_machinery::names::is_dns1123_label, errors);
 }
 
-pub(crate) fn validate(set: &Value, e: &mut Errors) {
+pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     let set = with_effective_template(set);
     let root = At::root(&set);
     let spec = root.get("spec");
     let management = spec.get("podManagementPolicy");
     match management.text() {
-        "" => management.required(e, ""),
+        "" => management.required(errors, ""),
         "OrderedReady" | "Parallel" => {}
-        _ => management.invalid(e, "must be 'OrderedReady' or 'Parallel'"),
+        _ => management.invalid(errors, "must be 'OrderedReady' or 'Parallel'"),
     }
-    strategy(&spec.get("updateStrategy"), e);
-    check::not_negative(&spec.get("replicas"), e);
-    check::not_negative(&spec.get("minReadySeconds"), e);
+    strategy(&spec.get("updateStrategy"), errors);
+    check::not_negative(&spec.get("replicas"), errors);
+    check::not_negative(&spec.get("minReadySeconds"), errors);
     let ordinals = spec.get("ordinals");
-    check::not_negative(&ordinals.get("start"), e);
+    check::not_negative(&ordinals.get("start"), errors);
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for field in ["whenDeleted", "whenScaled"] {
-        check::one_of(&retention.get(field), &["Retain", "Delete"], e);
+        check::one_of(&retention.get(field), &["Retain", "Delete"], errors);
     }
-    super::selector_and_template(&spec, "StatefulSet", e);
+    super::selector_and_template(&spec, "StatefulSet", errors);
 }
 
-fn strategy(strategy: &At, e: &mut Errors) {
+fn strategy(strategy: &At, errors: &mut Errors) {
     let kind = strategy.get("type");
     let rolling = strategy.get("rollingUpdate");
     match kind.text() {
-        "" => kind.required(e, ""),
+        "" => kind.required(errors, ""),
         "OnDelete" if rolling.is_set() => {
-            rolling.invalid(e, "only allowed for updateStrategy 'RollingUpdate'");
+            rolling.invalid(errors, "only allowed for updateStrategy 'RollingUpdate'");
         }
         "OnDelete" => {}
         "RollingUpdate" => {
-            check::not_negative(&rolling.get("partition"), e);
+            check::not_negative(&rolling.get("partition"), errors);
             let unavailable = rolling.get("maxUnavailable");
-            check::int_or_percent(&unavailable, e);
-            check::at_most_all(&unavailable, e);
+            check::int_or_percent(&unavailable, errors);
+            check::at_most_all(&unavailable, errors);
             if unavailable.is_set() && check::int_or_percent_value(&unavailable) == 0 {
-                unavailable.invalid(e, "cannot be 0");
+                unavailable.invalid(errors, "cannot be 0");
             }
         }
-        _ => strategy.invalid(e, "must be 'RollingUpdate' or 'OnDelete'"),
+        _ => strategy.invalid(errors, "must be 'RollingUpdate' or 'OnDelete'"),
     }
 }
 
@@ -145,7 +149,7 @@ const MUTABLE: [&str; 7] = [
     "updateStrategy",
 ];
 
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let spec = root.get("spec");
     let rest = |object: &Value| {
@@ -154,10 +158,12 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
             map.retain(|field, _| !MUTABLE.contains(&field.as_str()));
         }
         // Earlier releases stored claim templates with both forms of their data source.
-        each_mut(&mut spec, "volumeClaimTemplates").for_each(|claim| mirror_data_source(claim, &Value::Null));
+        for claim in each_mut(&mut spec, "volumeClaimTemplates") {
+            mirror_data_source(claim, &Value::Null);
+        }
         spec
     };
     if !check::equivalent(Some(&rest(new)), Some(&rest(old))) {
-        spec.forbidden(e, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
+        spec.forbidden(errors, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
     }
 }

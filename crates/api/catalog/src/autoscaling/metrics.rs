@@ -78,11 +78,11 @@ pub(super) enum Part {
 
 impl Source {
     fn names(&self, part: Part) -> impl Iterator<Item = (String, String)> {
-        self.names.iter().map(move |(old, way)| match way.strip_prefix("target.") {
+        self.names.iter().map(move |(v1_name, v2_path)| match v2_path.strip_prefix("target.") {
             Some(rest) if part == Part::Current => {
-                (old.replacen("target", "current", 1), format!("current.{rest}"))
+                (v1_name.replacen("target", "current", 1), format!("current.{rest}"))
             }
-            _ => ((*old).to_owned(), (*way).to_owned()),
+            _ => ((*v1_name).to_owned(), (*v2_path).to_owned()),
         })
     }
 }
@@ -91,10 +91,10 @@ impl Source {
 pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
     let source = source(text(metric, "type"))?;
     let mut fields = Map::new();
-    for (old, way) in source.names(part) {
-        let way: Vec<&str> = way.split('.').collect();
-        if let Some(value) = at(&metric[source.field], &way) {
-            fields.insert(old, value.clone());
+    for (v1_name, v2_path) in source.names(part) {
+        let v2_path: Vec<&str> = v2_path.split('.').collect();
+        if let Some(value) = at(&metric[source.field], &v2_path) {
+            fields.insert(v1_name, value.clone());
         }
     }
     // This quantity is not a pointer in `v1`.
@@ -110,10 +110,10 @@ pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
 pub(super) fn to_v2(metric: &Value, part: Part) -> Option<Value> {
     let source = source(text(metric, "type"))?;
     let mut fields = json!({});
-    for (old, way) in source.names(part) {
-        let (parents, last) = way.rsplit_once('.').unwrap_or(("", &way));
+    for (v1_name, v2_path) in source.names(part) {
+        let (parents, last) = v2_path.rsplit_once('.').unwrap_or(("", &v2_path));
         let parents: Vec<&str> = parents.split('.').filter(|step| !step.is_empty()).collect();
-        if let Some(value) = at(&metric[source.field], &[&*old])
+        if let Some(value) = at(&metric[source.field], &[&*v1_name])
             && let Some(parent) = object_at(&mut fields, &parents)
         {
             set(parent, last, value.clone());

@@ -12,7 +12,7 @@ use api_machinery::resource::{Cell, Column, Resource, Rules};
 use api_machinery::schema::Arena;
 use serde_json::{Value, json};
 
-use crate::entry::{GroupVersion, columns, computed, texts, with_status};
+use crate::entry::{GroupVersion, column, columns, computed, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, set};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -20,7 +20,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         GroupVersion { arena, group: "autoscaling", version: "v2", package: "io.k8s.api.autoscaling.v2" };
     let v1 =
         GroupVersion { arena, group: "autoscaling", version: "v1", package: "io.k8s.api.autoscaling.v1" };
-    let autoscaler = |family: &GroupVersion| Resource {
+    let autoscaler = |group_version: &GroupVersion| Resource {
         short_names: texts(&["hpa"]),
         categories: texts(&["all"]),
         subresources: with_status(),
@@ -34,19 +34,19 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             validate_status_update: validate::status,
             ..Rules::default()
         },
-        ..family.kind("HorizontalPodAutoscaler", "horizontalpodautoscalers")
+        ..group_version.kind("HorizontalPodAutoscaler", "horizontalpodautoscalers")
     };
     vec![autoscaler(&v2), Resource { view_of: Some(view::VIEW), ..autoscaler(&v1) }]
 }
 
 fn table() -> Vec<Column> {
     columns(&[
-        ("Reference", "string", 0, computed(print::reference)),
-        ("Targets", "string", 0, computed(print::targets)),
-        ("MinPods", "string", 0, computed(print::least)),
-        ("MaxPods", "string", 0, computed(print::most)),
-        ("Replicas", "string", 0, computed(print::replicas)),
-        ("Age", "string", 0, Cell::Age),
+        column("Reference", "string", computed(print::reference)),
+        column("Targets", "string", computed(print::targets)),
+        column("MinPods", "string", computed(print::least)),
+        column("MaxPods", "string", computed(print::most)),
+        column("Replicas", "string", computed(print::replicas)),
+        column("Age", "string", Cell::Age),
     ])
 }
 

@@ -1,6 +1,7 @@
 //! Table cells of HorizontalPodAutoscalers.
 
 use api_machinery::quantity::Quantity;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -18,7 +19,7 @@ pub(super) fn reference(autoscaler: &Value, _: Timestamp) -> Value {
 
 pub(super) fn least(autoscaler: &Value, _: Timestamp) -> Value {
     match get(&autoscaler["spec"], "minReplicas") {
-        Some(least) => Value::from(least.to_string()),
+        Some(min_replicas) => Value::from(min_replicas.to_string()),
         None => Value::from("<unset>"),
     }
 }
@@ -33,7 +34,7 @@ pub(super) fn replicas(autoscaler: &Value, _: Timestamp) -> Value {
 
 pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
     let current = &autoscaler["status"]["currentMetrics"];
-    let specs = autoscaler["spec"]["metrics"].as_array().map(Vec::as_slice).unwrap_or(&[]);
+    let specs = autoscaler["spec"]["metrics"].array_or_empty();
     let all: Vec<String> =
         specs.iter().enumerate().map(|(index, spec)| target(spec, &current[index])).collect();
     match all.len() {
@@ -50,15 +51,15 @@ fn target(spec: &Value, status: &Value) -> String {
     let Some(kind) = source(text(spec, "type")) else { return "<unknown type>".to_owned() };
     let source = &spec[kind.field];
     let current = &status[kind.field]["current"];
-    let aim = &source["target"];
-    let average = get(aim, "averageValue").is_some();
+    let target = &source["target"];
+    let average = get(target, "averageValue").is_some();
     match kind.field {
         "resource" | "containerResource" if average => {
             format!(
                 "{}: {}/{}",
                 text(source, "name"),
                 amount(current, "averageValue"),
-                amount(aim, "averageValue")
+                amount(target, "averageValue")
             )
         }
         "resource" | "containerResource" => {
@@ -66,11 +67,18 @@ fn target(spec: &Value, status: &Value) -> String {
                 Some(percent) => format!("{percent}%"),
                 None => unknown.to_owned(),
             };
-            format!("{}: {}/{}", text(source, "name"), percent(current, "<unknown>"), percent(aim, "<auto>"))
+            format!(
+                "{}: {}/{}",
+                text(source, "name"),
+                percent(current, "<unknown>"),
+                percent(target, "<auto>")
+            )
         }
-        "pods" => format!("{}/{}", amount(current, "averageValue"), amount(aim, "averageValue")),
-        _ if average => format!("{}/{} (avg)", amount(current, "averageValue"), amount(aim, "averageValue")),
-        _ => format!("{}/{}", amount(current, "value"), amount(aim, "value")),
+        "pods" => format!("{}/{}", amount(current, "averageValue"), amount(target, "averageValue")),
+        _ if average => {
+            format!("{}/{} (avg)", amount(current, "averageValue"), amount(target, "averageValue"))
+        }
+        _ => format!("{}/{}", amount(current, "value"), amount(target, "value")),
     }
 }
 

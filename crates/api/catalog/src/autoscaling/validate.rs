@@ -11,70 +11,71 @@ use crate::check::{self, resources};
 const MAX_STABILIZATION_WINDOW_SECONDS: i64 = 3600;
 const MAX_PERIOD_SECONDS: i64 = 1800;
 
-pub(super) fn autoscaler(autoscaler: &Value, e: &mut Errors) {
+pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
     let root = At::root(autoscaler);
     let spec = root.get("spec");
-    let least = spec.get("minReplicas");
-    let most = spec.get("maxReplicas");
-    if least.int().is_some_and(|n| n < 0) {
-        least.invalid(e, "must be greater than or equal to 0");
+    let min_replicas = spec.get("minReplicas");
+    let max_replicas = spec.get("maxReplicas");
+    if min_replicas.int().is_some_and(|n| n < 0) {
+        min_replicas.invalid(errors, "must be greater than or equal to 0");
     }
-    let highest = most.int().unwrap_or(0);
+    let highest = max_replicas.int().unwrap_or(0);
     if highest < 1 {
-        most.invalid_as(e, highest, "must be greater than 0");
+        max_replicas.invalid_as(errors, highest, "must be greater than 0");
     }
-    if least.int().is_some_and(|n| n > highest) {
-        most.invalid_as(e, highest, "must be greater than or equal to `minReplicas`");
+    if min_replicas.int().is_some_and(|n| n > highest) {
+        max_replicas.invalid_as(errors, highest, "must be greater than or equal to `minReplicas`");
     }
     let target = spec.get("scaleTargetRef");
-    reference(&target, target.get("kind").text() != "ReplicationController", e);
+    reference(&target, target.get("kind").text() != "ReplicationController", errors);
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
-        source(&metric, e);
+        source(&metric, errors);
     }
     // Pod metrics do not exist at zero replicas.
     let known_without_pods = |metric: At| matches!(metric.get("type").text(), "Object" | "External");
-    if least.int() == Some(0) && !metrics.items().any(known_without_pods) {
-        let why = "must specify at least one Object or External metric to support scaling to zero replicas";
-        metrics.forbidden(e, why);
+    if min_replicas.int() == Some(0) && !metrics.items().any(known_without_pods) {
+        let detail =
+            "must specify at least one Object or External metric to support scaling to zero replicas";
+        metrics.forbidden(errors, detail);
     }
     let behavior = spec.get("behavior");
     for direction in ["scaleUp", "scaleDown"] {
         let rules = behavior.get(direction);
         if rules.is_set() {
-            scaling_rules(&rules, e);
+            scaling_rules(&rules, errors);
         }
     }
 }
 
-pub(super) fn status(new: &Value, _: &Value, e: &mut Errors) {
+pub(super) fn status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
-    check::not_negative(&status.get("currentReplicas"), e);
-    check::not_negative(&status.get("desiredReplicas"), e);
+    check::not_negative(&status.get("currentReplicas"), errors);
+    check::not_negative(&status.get("desiredReplicas"), errors);
 }
 
-fn reference(at: &At, needs_group: bool, e: &mut Errors) {
-    check::required_name(&at.get("kind"), names::is_path_segment, e);
-    check::required_name(&at.get("name"), names::is_path_segment, e);
+fn reference(at: &At, needs_group: bool, errors: &mut Errors) {
+    check::required_name(&at.get("kind"), names::is_path_segment, errors);
+    check::required_name(&at.get("name"), names::is_path_segment, errors);
     let version = at.get("apiVersion");
     if version.text().matches('/').count() > 1 {
-        version.invalid(e, format!("unexpected GroupVersion string: {}", version.text()));
+        version.invalid(errors, format!("unexpected GroupVersion string: {}", version.text()));
     } else if needs_group && version.text().split_once('/').is_none_or(|(group, _)| group.is_empty()) {
-        version.invalid_text(e, "apiVersion must specify API group");
+        version.invalid_text(errors, "apiVersion must specify API group");
     }
 }
 
 /// Exactly the source that `type` names must be set.
-fn source(metric: &At, e: &mut Errors) {
+fn source(metric: &At, errors: &mut Errors) {
     let kind = metric.get("type");
     if kind.is_empty() {
-        kind.required(e, "must specify a metric source type");
+        kind.required(errors, "must specify a metric source type");
     }
     let expected = metrics::source(kind.text()).map(|source| source.field);
     let types = SOURCES.map(|source| source.kind);
     if expected.is_none() {
-        kind.not_supported(e, &types);
+        kind.not_supported(errors, &types);
     }
     // Upstream validates the first source in this order, whichever the type names.
     let order = ["object", "external", "pods", "resource", "containerResource"];
@@ -82,105 +83,107 @@ fn source(metric: &At, e: &mut Errors) {
     if let Some(&field) = present.first() {
         let source = metric.get(field);
         match field {
-            "object" => object(&source, e),
-            "external" => external(&source, e),
-            "pods" => pods(&source, e),
-            _ => resource(&source, field == "containerResource", e),
+            "object" => object(&source, errors),
+            "external" => external(&source, errors),
+            "pods" => pods(&source, errors),
+            _ => resource(&source, field == "containerResource", errors),
         }
     }
     match expected {
         Some(field) if present.contains(&field) => {}
-        Some(field) => metric.get(field).required(e, "must populate information for the given metric source"),
+        Some(field) => {
+            metric.get(field).required(errors, "must populate information for the given metric source")
+        }
         // Upstream reports it twice.
-        None => kind.not_supported(e, &types),
+        None => kind.not_supported(errors, &types),
     }
     for other in present.iter().filter(|other| present.len() > 1 && Some(**other) != expected) {
-        metric.get(other).forbidden(e, "must populate the given metric source only");
+        metric.get(other).forbidden(errors, "must populate the given metric source only");
     }
 }
 
-fn object(source: &At, e: &mut Errors) {
-    reference(&source.get("describedObject"), false, e);
-    identifier(&source.get("metric"), e);
+fn object(source: &At, errors: &mut Errors) {
+    reference(&source.get("describedObject"), false, errors);
+    identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, e);
+    aim(&target, errors);
     if !target.get("value").is_set() && !target.get("averageValue").is_set() {
-        target.get("averageValue").required(e, "must set either a target value or averageValue");
+        target.get("averageValue").required(errors, "must set either a target value or averageValue");
     }
 }
 
-fn external(source: &At, e: &mut Errors) {
-    identifier(&source.get("metric"), e);
+fn external(source: &At, errors: &mut Errors) {
+    identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, e);
+    aim(&target, errors);
     match (target.get("value").is_set(), target.get("averageValue").is_set()) {
         (false, false) => target
             .get("averageValue")
-            .required(e, "must set either a target value for metric or a per-pod target"),
+            .required(errors, "must set either a target value for metric or a per-pod target"),
         (true, true) => target
             .get("value")
-            .forbidden(e, "may not set both a target value for metric and a per-pod target"),
+            .forbidden(errors, "may not set both a target value for metric and a per-pod target"),
         _ => {}
     }
 }
 
-fn pods(source: &At, e: &mut Errors) {
-    identifier(&source.get("metric"), e);
+fn pods(source: &At, errors: &mut Errors) {
+    identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, e);
+    aim(&target, errors);
     if !target.get("averageValue").is_set() {
-        target.get("averageValue").required(e, "must specify a positive target averageValue");
+        target.get("averageValue").required(errors, "must specify a positive target averageValue");
     }
 }
 
-fn resource(source: &At, of_container: bool, e: &mut Errors) {
+fn resource(source: &At, of_container: bool, errors: &mut Errors) {
     if source.get("name").is_empty() {
-        source.get("name").required(e, "must specify a resource name");
+        source.get("name").required(errors, "must specify a resource name");
     } else if of_container {
-        resources::container_name(&source.get("name"), source.get("name").text(), e);
+        resources::container_name(&source.get("name"), source.get("name").text(), errors);
     }
     if of_container && source.get("container").is_empty() {
-        source.get("container").required(e, "must specify a container");
+        source.get("container").required(errors, "must specify a container");
     }
-    check::name(&source.get("container"), names::is_dns1123_label, e);
+    check::name(&source.get("container"), names::is_dns1123_label, errors);
     let target = source.get("target");
-    aim(&target, e);
+    aim(&target, errors);
     match (target.get("averageUtilization").is_set(), target.get("averageValue").is_set()) {
         (false, false) => target
             .get("averageUtilization")
-            .required(e, "must set either a target raw value or a target utilization"),
+            .required(errors, "must set either a target raw value or a target utilization"),
         (true, true) => target
             .get("averageValue")
-            .forbidden(e, "may not set both a target raw value and a target utilization"),
+            .forbidden(errors, "may not set both a target raw value and a target utilization"),
         _ => {}
     }
 }
 
-fn identifier(metric: &At, e: &mut Errors) {
+fn identifier(metric: &At, errors: &mut Errors) {
     let name = metric.get("name");
     if name.is_empty() {
-        name.required(e, "must specify a metric name");
+        name.required(errors, "must specify a metric name");
     } else {
-        name.all_invalid(e, names::is_path_segment(name.text()));
+        name.all_invalid(errors, names::is_path_segment(name.text()));
     }
 }
 
-fn aim(target: &At, e: &mut Errors) {
+fn aim(target: &At, errors: &mut Errors) {
     let kind = target.get("type");
     if kind.is_empty() {
-        kind.required(e, "must specify a metric target type");
+        kind.required(errors, "must specify a metric target type");
     }
     if !["Utilization", "Value", "AverageValue"].contains(&kind.text()) {
-        kind.invalid_text(e, "must be either Utilization, Value, or AverageValue");
+        kind.invalid_text(errors, "must be either Utilization, Value, or AverageValue");
     }
     for field in ["value", "averageValue"] {
         let amount = target.get(field);
         if amount.is_set() && !is_positive(&amount) {
-            amount.invalid(e, "must be positive");
+            amount.invalid(errors, "must be positive");
         }
     }
     if target.get("averageUtilization").int().is_some_and(|percent| percent < 1) {
-        target.get("averageUtilization").invalid(e, "must be greater than 0");
+        target.get("averageUtilization").invalid(errors, "must be greater than 0");
     }
 }
 
@@ -188,38 +191,38 @@ fn is_positive(amount: &At) -> bool {
     resources::parse(amount).is_some_and(|amount| !amount.is_zero() && !amount.is_negative())
 }
 
-fn scaling_rules(rules: &At, e: &mut Errors) {
+fn scaling_rules(rules: &At, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     if window.int().is_some_and(|seconds| seconds < 0) {
-        window.invalid(e, "must be greater than or equal to zero");
+        window.invalid(errors, "must be greater than or equal to zero");
     }
     if window.int().is_some_and(|seconds| seconds > MAX_STABILIZATION_WINDOW_SECONDS) {
-        window.invalid(e, format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"));
+        window.invalid(errors, format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"));
     }
-    check::one_of(&rules.get("selectPolicy"), &["Disabled", "Max", "Min"], e);
+    check::one_of(&rules.get("selectPolicy"), &["Disabled", "Max", "Min"], errors);
     let tolerance = rules.get("tolerance");
     if resources::parse(&tolerance).is_some_and(|tolerance| tolerance.is_negative()) {
-        tolerance.invalid(e, check::NEGATIVE);
+        tolerance.invalid(errors, check::NEGATIVE);
     }
     let policies = rules.get("policies");
     if policies.is_empty() {
-        policies.required(e, "must specify at least one Policy");
+        policies.required(errors, "must specify at least one Policy");
     }
     for policy in policies.items() {
         let kind = policy.get("type");
         if !["Pods", "Percent"].contains(&kind.text()) {
-            kind.not_supported(e, &["Percent", "Pods"]);
+            kind.not_supported(errors, &["Percent", "Pods"]);
         }
         for field in ["value", "periodSeconds"] {
             let number = policy.get(field);
             if number.int().unwrap_or(0) <= 0 {
-                number.invalid_as(e, number.int().unwrap_or(0), "must be greater than zero");
+                number.invalid_as(errors, number.int().unwrap_or(0), "must be greater than zero");
             }
         }
         if policy.get("periodSeconds").int().is_some_and(|seconds| seconds > MAX_PERIOD_SECONDS) {
             policy
                 .get("periodSeconds")
-                .invalid(e, format!("must be less than or equal to {MAX_PERIOD_SECONDS}"));
+                .invalid(errors, format!("must be less than or equal to {MAX_PERIOD_SECONDS}"));
         }
     }
 }

@@ -63,10 +63,10 @@ fn to_stored(autoscaler: &mut Value) {
 }
 
 fn from_stored(autoscaler: &mut Value) {
-    let mut notes = Map::new();
-    let mut note = |key: &str, value: Value| {
+    let mut v2_annotations = Map::new();
+    let mut annotate = |key: &str, value: Value| {
         if value.as_array().is_none_or(|all| !all.is_empty()) {
-            notes.insert(key.to_owned(), Value::from(annotation::encode(&value)));
+            v2_annotations.insert(key.to_owned(), Value::from(annotation::encode(&value)));
         }
     };
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
@@ -75,9 +75,9 @@ fn from_stored(autoscaler: &mut Value) {
             let cpu = metrics.remove(index);
             set(spec, CPU_TARGET, cpu["resource"]["target"]["averageUtilization"].clone());
         }
-        note(METRICS, metrics.iter().filter_map(|metric| to_v1(metric, Part::Target)).collect());
+        annotate(METRICS, metrics.iter().filter_map(|metric| to_v1(metric, Part::Target)).collect());
         if let Some(behavior) = remove(spec, "behavior").filter(Value::is_object) {
-            note(BEHAVIOR, renamed(&behavior, &capitalized));
+            annotate(BEHAVIOR, renamed(&behavior, &capitalized));
         }
     }
     if let Some(status) = at_mut(autoscaler, &["status"]) {
@@ -87,13 +87,13 @@ fn from_stored(autoscaler: &mut Value) {
         if let Some(percent) = cpu.find_map(|cpu| at(cpu, &["resource", "current", "averageUtilization"])) {
             set(status, CPU_CURRENT, percent.clone());
         }
-        note(CURRENT, current.iter().filter_map(|metric| to_v1(metric, Part::Current)).collect());
-        note(CONDITIONS, Value::from(list(remove(status, "conditions"))));
+        annotate(CURRENT, current.iter().filter_map(|metric| to_v1(metric, Part::Current)).collect());
+        annotate(CONDITIONS, Value::from(list(remove(status, "conditions"))));
     }
-    if !notes.is_empty()
+    if !v2_annotations.is_empty()
         && let Some(Value::Object(annotations)) = object_at(autoscaler, &["metadata", "annotations"])
     {
-        annotations.extend(notes);
+        annotations.extend(v2_annotations);
     }
     set(autoscaler, "apiVersion", "autoscaling/v1");
 }
@@ -121,8 +121,8 @@ fn converted<'a>(
 
 fn take(autoscaler: &mut Value, key: &str) -> Option<Value> {
     let annotations = at_mut(autoscaler, &["metadata", "annotations"])?;
-    let note = remove(annotations, key)?;
-    serde_json::from_str(note.as_str()?).ok()
+    let annotation = remove(annotations, key)?;
+    serde_json::from_str(annotation.as_str()?).ok()
 }
 
 /// The behavior annotation uses Go's capitalized field names.

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, fill, get, object_at};
 use crate::print::{NONE, container_names, images, or_none, selector, since};
 
@@ -18,20 +18,23 @@ const MAX_NAME: usize = 52;
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Schedule", "string", 0, Cell::Path(".spec.schedule".into())),
-        ("Timezone", "string", 0, computed(|j, _| or_none(crate::fill::text(&j["spec"], "timeZone")))),
-        ("Suspend", "boolean", 0, computed(suspended)),
-        (
+        column("Schedule", "string", Cell::Path(".spec.schedule".into())),
+        column("Timezone", "string", computed(|job, _| or_none(crate::fill::text(&job["spec"], "timeZone")))),
+        column("Suspend", "boolean", computed(suspended)),
+        column(
             "Active",
             "integer",
-            0,
-            computed(|j, _| Value::from(j["status"]["active"].as_array().map_or(0, Vec::len))),
+            computed(|job, _| Value::from(job["status"]["active"].as_array().map_or(0, Vec::len))),
         ),
-        ("Last Schedule", "string", 0, computed(last)),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|j, _| container_names(template(j)))),
-        ("Images", "string", 1, computed(|j, _| images(template(j)))),
-        ("Selector", "string", 1, computed(|j, _| selector(&j["spec"]["jobTemplate"]["spec"]["selector"]))),
+        column("Last Schedule", "string", computed(last)),
+        column("Age", "string", Cell::Age),
+        wide_column("Containers", "string", computed(|job, _| container_names(template(job)))),
+        wide_column("Images", "string", computed(|job, _| images(template(job)))),
+        wide_column(
+            "Selector",
+            "string",
+            computed(|job, _| selector(&job["spec"]["jobTemplate"]["spec"]["selector"])),
+        ),
     ])
 }
 
@@ -71,58 +74,61 @@ pub(crate) fn default(job: &mut Value) {
     object_at(spec, &["jobTemplate", "metadata"]);
 }
 
-pub(crate) fn validate(job: &Value, e: &mut Errors) {
+pub(crate) fn validate(job: &Value, errors: &mut Errors) {
     let root = At::root(job);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
     if metadata.get("name").text().len() > MAX_NAME {
-        metadata.get("name").invalid(e, "must be no more than 52 characters");
+        metadata.get("name").invalid(errors, "must be no more than 52 characters");
     }
     let schedule = spec.get("schedule");
-    if schedule.must_be_set(e) {
-        check_schedule(&schedule, e);
+    if schedule.must_be_set(errors) {
+        check_schedule(&schedule, errors);
     }
-    check::not_negative(&spec.get("startingDeadlineSeconds"), e);
-    check::required_one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], e);
-    check::not_negative(&spec.get("successfulJobsHistoryLimit"), e);
-    check::not_negative(&spec.get("failedJobsHistoryLimit"), e);
+    check::not_negative(&spec.get("startingDeadlineSeconds"), errors);
+    check::required_one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], errors);
+    check::not_negative(&spec.get("successfulJobsHistoryLimit"), errors);
+    check::not_negative(&spec.get("failedJobsHistoryLimit"), errors);
     let zone = spec.get("timeZone");
     if zone.is_set() {
-        check_zone(&zone, e);
+        check_zone(&zone, errors);
     }
     let template = spec.get("jobTemplate");
     let job = template.get("spec");
-    super::job_spec::validate(&job, e);
+    super::job_spec::validate(&job, errors);
     if job.get("selector").is_set() {
-        job.get("selector").invalid(e, "`selector` will be auto-generated");
+        job.get("selector").invalid(errors, "`selector` will be auto-generated");
     }
     if job.get("manualSelector").flag() {
-        job.get("manualSelector").not_supported_as(e, true, &["nil", "false"]);
+        job.get("manualSelector").not_supported_as(errors, true, &["nil", "false"]);
     }
 }
 
 /// The schedule must not contain a time zone, and `timeZone` must be a known one.
-fn check_schedule(at: &At, e: &mut Errors) {
+fn check_schedule(at: &At, errors: &mut Errors) {
     let text = at.text();
     if text.contains("TZ") {
-        return at.invalid(e, "cannot use TZ or CRON_TZ in schedule, use timeZone field instead");
+        return at.invalid(errors, "cannot use TZ or CRON_TZ in schedule, use timeZone field instead");
     }
     if let Err(problem) = Schedule::parse(text) {
-        at.invalid(e, problem);
+        at.invalid(errors, problem);
     }
 }
 
-fn check_zone(at: &At, e: &mut Errors) {
+fn check_zone(at: &At, errors: &mut Errors) {
     let name = at.text();
     if name.is_empty() {
-        at.invalid(e, "timeZone must be nil or non-empty string");
+        at.invalid(errors, "timeZone must be nil or non-empty string");
         return;
     }
     if name.eq_ignore_ascii_case("Local") {
-        at.invalid(e, "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones");
+        at.invalid(
+            errors,
+            "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones",
+        );
     }
     // `Local` differs between hosts. The lookup ignores case; upstream's does not.
     if name != "Local" && !TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name)) {
-        at.invalid(e, format!("unknown time zone {name}"));
+        at.invalid(errors, format!("unknown time zone {name}"));
     }
 }

@@ -2,35 +2,60 @@
 
 use api_machinery::field::go_quote;
 
+/// Consecutive indexes, both ends included.
+#[derive(Clone, Copy)]
+pub(super) struct Interval {
+    pub first: i64,
+    pub last: i64,
+}
+
+/// A malformed set of indexes, with upstream's message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum IndexesError {
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NotIncreasing { previous: i64, current: i64 },
+    #[error("too large index: {}", go_quote(.0))]
+    TooLarge(String),
+    #[error("cannot convert string to integer for index: {}", go_quote(.0))]
+    NotAnInteger(String),
+    #[error(
+        "the fragment {} violates the requirement that an index interval can have at most two parts separated by '-'",
+        go_quote(.0)
+    )]
+    TooManyParts(String),
+}
+
 /// The intervals of the set, which must be increasing and below `completions`.
-pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
-    let mut intervals: Vec<(i64, i64)> = Vec::new();
-    for fragment in text.split(',').filter(|_| !text.is_empty()) {
-        let (first, last) = interval(fragment, completions)?;
-        if let Some((_, previous)) = intervals.last().filter(|(_, previous)| *previous >= first) {
-            return Err(format!("non-increasing order, previous: {previous}, current: {first}"));
+pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<Interval>, IndexesError> {
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut intervals: Vec<Interval> = Vec::new();
+    for fragment in text.split(',') {
+        let next = interval(fragment, completions)?;
+        if let Some(previous) = intervals.last()
+            && previous.last >= next.first
+        {
+            return Err(IndexesError::NotIncreasing { previous: previous.last, current: next.first });
         }
-        intervals.push((first, last));
+        intervals.push(next);
     }
     Ok(intervals)
 }
 
-fn interval(fragment: &str, completions: i64) -> Result<(i64, i64), String> {
+fn interval(fragment: &str, completions: i64) -> Result<Interval, IndexesError> {
     let index = |text: &str| match text.parse::<i64>() {
         Ok(index) if index < completions => Ok(index),
-        Ok(_) => Err(format!("too large index: {}", go_quote(text))),
-        Err(_) => Err(format!("cannot convert string to integer for index: {}", go_quote(text))),
+        Ok(_) => Err(IndexesError::TooLarge(text.to_owned())),
+        Err(_) => Err(IndexesError::NotAnInteger(text.to_owned())),
     };
     match fragment.split('-').collect::<Vec<_>>()[..] {
-        [only] => index(only).map(|index| (index, index)),
+        [only] => index(only).map(|index| Interval { first: index, last: index }),
         [first, last] => match (index(first)?, index(last)?) {
-            (first, last) if first < last => Ok((first, last)),
-            (first, last) => Err(format!("non-increasing order, previous: {first}, current: {last}")),
+            (first, last) if first < last => Ok(Interval { first, last }),
+            (previous, current) => Err(IndexesError::NotIncreasing { previous, current }),
         },
-        _ => Err(format!(
-            "the fragment {} violates the requirement that an index interval can have at most two parts separated by '-'",
-            go_quote(fragment)
-        )),
+        _ => Err(IndexesError::TooManyParts(fragment.to_owned())),
     }
 }
 
@@ -41,12 +66,12 @@ pub(super) fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
     loop {
         let a = *one.peek()?;
         let b = *other.peek()?;
-        if a.1 < b.0 {
+        if a.last < b.first {
             one.next();
-        } else if b.1 < a.0 {
+        } else if b.last < a.first {
             other.next();
         } else {
-            return Some(a.0.max(b.0));
+            return Some(a.first.max(b.first));
         }
     }
 }

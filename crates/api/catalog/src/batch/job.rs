@@ -5,31 +5,38 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::{Cell, Column};
 use api_machinery::selector::LabelSelector;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
 use crate::core::pod;
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, object_at, remove, set, set_if_absent, text};
 use crate::print::{container_names, images, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Status", "string", 0, computed(state)),
-        ("Completions", "string", 0, computed(completions)),
-        ("Duration", "string", 0, computed(took)),
-        ("Age", "string", 0, Cell::Age),
-        ("Containers", "string", 1, computed(|j, _| container_names(&j["spec"]["template"]["spec"]))),
-        ("Images", "string", 1, computed(|j, _| images(&j["spec"]["template"]["spec"]))),
-        ("Selector", "string", 1, computed(|j, _| selector(&j["spec"]["selector"]))),
+        column("Status", "string", computed(state)),
+        column("Completions", "string", computed(completions)),
+        column("Duration", "string", computed(took)),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Containers",
+            "string",
+            computed(|job, _| container_names(&job["spec"]["template"]["spec"])),
+        ),
+        wide_column("Images", "string", computed(|job, _| images(&job["spec"]["template"]["spec"]))),
+        wide_column("Selector", "string", computed(|job, _| selector(&job["spec"]["selector"]))),
     ])
 }
 
 fn state(job: &Value, _: Timestamp) -> Value {
-    let conditions = || job["status"]["conditions"].as_array().into_iter().flatten();
-    let has = |kind: &str| conditions().any(|c| text(c, "type") == kind && text(c, "status") == "True");
+    let conditions = || job["status"]["conditions"].array_or_empty().iter();
+    let has = |kind: &str| {
+        conditions().any(|condition| text(condition, "type") == kind && text(condition, "status") == "True")
+    };
     let word = match () {
         () if has("Complete") => "Complete",
         () if has("Failed") => "Failed",
@@ -123,7 +130,7 @@ fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str)
 }
 
 /// Unless the selector is manual, it and the template's labels are the generated ones.
-fn generated_selector(job: &Value, has_prefixed_labels: bool, e: &mut Errors) {
+fn generated_selector(job: &Value, has_prefixed_labels: bool, errors: &mut Errors) {
     let spec = At::named("spec", &job["spec"]);
     let selector = spec.get("selector");
     let template = spec.get("template");
@@ -136,35 +143,37 @@ fn generated_selector(job: &Value, has_prefixed_labels: bool, e: &mut Errors) {
     expected.retain(|(key, _)| has_prefixed_labels || !key.contains('/'));
     for &(key, value) in &expected {
         match labels.key(key).value() {
-            None => labels.key(key).required(e, &format!("must be '{value}'")),
+            None => labels.key(key).required(errors, &format!("must be '{value}'")),
             Some(found) if found == value => {}
-            Some(_) => labels.key(key).invalid_as(e, labels.value().cloned(), format!("must be '{value}'")),
+            Some(_) => {
+                labels.key(key).invalid_as(errors, labels.value().cloned(), format!("must be '{value}'"))
+            }
         }
     }
     let value_of = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
     if LabelSelector::from_object(selector.value()).is_ok_and(|parsed| !parsed.matches_with(value_of)) {
-        selector.invalid(e, "`selector` not auto-generated");
+        selector.invalid(errors, "`selector` not auto-generated");
     }
 }
 
-pub(crate) fn validate_create(job: &Value, e: &mut Errors) {
-    generated_selector(job, true, e);
+pub(crate) fn validate_create(job: &Value, errors: &mut Errors) {
+    generated_selector(job, true, errors);
 }
 
 /// A Job keeps the selector and labels that it was stored with. It needs the prefixed labels only if it had them.
-fn generated_selector_update(new: &Value, old: &Value, e: &mut Errors) {
+fn generated_selector_update(new: &Value, old: &Value, errors: &mut Errors) {
     let spec = &new["spec"];
-    let before = &old["spec"];
-    let labels = &before["template"]["metadata"]["labels"];
-    if spec["selector"] != before["selector"]
+    let old_spec = &old["spec"];
+    let labels = &old_spec["template"]["metadata"]["labels"];
+    if spec["selector"] != old_spec["selector"]
         || spec["template"]["metadata"]["labels"] != *labels
-        || before["manualSelector"] == true
+        || old_spec["manualSelector"] == true
     {
-        generated_selector(new, labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(), e);
+        generated_selector(new, labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(), errors);
     }
 }
 
-pub(crate) fn validate(job: &Value, e: &mut Errors) {
+pub(crate) fn validate(job: &Value, errors: &mut Errors) {
     let root = At::root(job);
     let spec = root.get("spec");
     let selector = spec.get("selector");
@@ -173,15 +182,15 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
     let labels = metadata.get("labels");
     let parsed = LabelSelector::from_object(selector.value());
     let manual = spec.get("manualSelector").flag();
-    super::job_spec::validate(&spec, e);
+    super::job_spec::validate(&spec, errors);
     // Without a UID, the selector has not been generated yet.
     if selector.is_set() || manual || !meta::uid(job).is_empty() {
         if !selector.is_set() {
-            selector.required(e, "");
+            selector.required(errors, "");
         }
-        check::label_selector(&selector, e);
+        check::label_selector(&selector, errors);
         if !selector.is_set() || parsed.is_ok_and(|parsed| !parsed.matches(labels.object())) {
-            labels.invalid(e, "`selector` does not match template `labels`");
+            labels.invalid(errors, "`selector` does not match template `labels`");
         }
     }
     let indexed = spec.get("completionMode").text() == "Indexed";
@@ -189,7 +198,7 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
         let hostname = format!("{}-{}", meta::name(job), completions - 1);
         if !api_machinery::names::is_dns1123_label(&hostname).is_empty() {
             let detail = format!("will not able to create pod with invalid DNS label: {hostname}");
-            root.get("metadata").get("name").invalid_text(e, detail);
+            root.get("metadata").get("name").invalid_text(errors, detail);
         }
     }
 }
@@ -198,29 +207,29 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
 const IMMUTABLE_FIELDS: [&str; 6] =
     ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy", "selector"];
 
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    generated_selector_update(new, old, e);
+pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
+    generated_selector_update(new, old, errors);
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
+    let old_spec = old.get("spec");
     for field in IMMUTABLE_FIELDS {
-        check::immutable(&spec.get(field), &before.get(field), e);
+        check::immutable(&spec.get(field), &old_spec.get(field), errors);
     }
     if spec.get("completionMode").text() != "Indexed" {
-        check::immutable(&spec.get("completions"), &before.get("completions"), e);
+        check::immutable(&spec.get("completions"), &old_spec.get("completions"), errors);
     } else if let Some(completions) = spec.get("completions").int()
-        && ![before.get("completions").int(), spec.get("parallelism").int()].contains(&Some(completions))
+        && ![old_spec.get("completions").int(), spec.get("parallelism").int()].contains(&Some(completions))
     {
-        spec.get("completions").invalid(e, "can only be modified in tandem with spec.parallelism");
+        spec.get("completions").invalid(errors, "can only be modified in tandem with spec.parallelism");
     }
     let started = old.get("status").get("startTime").is_set();
-    let suspended = before.get("suspend").flag() && !started;
+    let suspended = old_spec.get("suspend").flag() && !started;
     let template = spec.get("template");
-    let template_before = before.get("template");
+    let template_before = old_spec.get("template");
     let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
     if !check::equivalent(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
-        template.invalid(e, check::IMMUTABLE);
+        template.invalid(errors, check::IMMUTABLE);
     }
 }
 
@@ -242,7 +251,9 @@ fn without_mutable_fields(template: &Value, suspended: bool) -> Value {
             remove(spec, "affinity");
         }
         for list in ["containers", "initContainers"] {
-            each_mut(spec, list).for_each(|container| set(container, "resources", Value::Null));
+            for container in each_mut(spec, list) {
+                set(container, "resources", Value::Null);
+            }
         }
     }
     template

@@ -27,7 +27,7 @@ pub(super) fn default_failure_policy(spec: &mut Value) {
     }
 }
 
-pub(super) fn validate(spec: &At, e: &mut Errors) {
+pub(super) fn validate(spec: &At, errors: &mut Errors) {
     for field in [
         "parallelism",
         "completions",
@@ -37,185 +37,187 @@ pub(super) fn validate(spec: &At, e: &mut Errors) {
         "backoffLimitPerIndex",
         "maxFailedIndexes",
     ] {
-        check::not_negative(&spec.get(field), e);
+        check::not_negative(&spec.get(field), errors);
     }
     if spec.get("maxFailedIndexes").is_set() && !spec.get("backoffLimitPerIndex").is_set() {
-        spec.get("backoffLimitPerIndex").required(e, "when maxFailedIndexes is specified");
+        spec.get("backoffLimitPerIndex").required(errors, "when maxFailedIndexes is specified");
     }
     let manager = spec.get("managedBy");
     if manager.is_set() {
-        crate::networking::domain_prefixed_path(&manager, e);
+        crate::networking::domain_prefixed_path(&manager, errors);
         if manager.text().len() > MAX_MANAGED_BY {
-            manager.too_long(e, MAX_MANAGED_BY);
+            manager.too_long(errors, MAX_MANAGED_BY);
         }
     }
-    completion_mode(spec, e);
+    completion_mode(spec, errors);
     let failure = spec.get("podFailurePolicy");
     let success = spec.get("successPolicy");
-    at_most(&failure.get("rules"), MAX_RULES, e);
-    failure.get("rules").items().for_each(|rule| failure_rule(&rule, spec, e));
+    at_most(&failure.get("rules"), MAX_RULES, errors);
+    for rule in failure.get("rules").items() {
+        failure_rule(&rule, spec, errors);
+    }
     match spec.get("completionMode").text() {
         _ if !success.is_set() => {}
-        "Indexed" => success_rules(&success.get("rules"), spec.get("completions").int().unwrap_or(0), e),
-        _ => success.invalid(e, NEEDS_INDEXED),
+        "Indexed" => success_rules(&success.get("rules"), spec.get("completions").int().unwrap_or(0), errors),
+        _ => success.invalid(errors, NEEDS_INDEXED),
     }
     let replacements: &[&str] =
         if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    check::one_of(&spec.get("podReplacementPolicy"), replacements, e);
+    check::one_of(&spec.get("podReplacementPolicy"), replacements, errors);
     let template = spec.get("template");
-    pod::validate::template(&template, e);
+    pod::validate::template(&template, errors);
     let pod = template.get("spec");
     let policy = pod.get("restartPolicy");
     match policy.text() {
         // The default of pods does not suit a Job, which has none of its own.
-        "" | "Always" => policy.required_value(e, &["OnFailure", "Never"]),
+        "" | "Always" => policy.required_value(errors, &["OnFailure", "Never"]),
         "OnFailure" if failure.is_set() => {
-            policy.invalid(e, "only \"Never\" is supported when podFailurePolicy is specified")
+            policy.invalid(errors, "only \"Never\" is supported when podFailurePolicy is specified")
         }
-        _ => check::one_of(&policy, &["OnFailure", "Never"], e),
+        _ => check::one_of(&policy, &["OnFailure", "Never"], errors),
     }
 }
 
-fn at_most(list: &At, most: usize, e: &mut Errors) {
-    if list.len() > most {
-        list.too_many(e, list.len(), most);
+fn at_most(list: &At, max: usize, errors: &mut Errors) {
+    if list.len() > max {
+        list.too_many(errors, list.len(), max);
     }
 }
 
-fn completion_mode(spec: &At, e: &mut Errors) {
+fn completion_mode(spec: &At, errors: &mut Errors) {
     let mode = spec.get("completionMode");
     let completions = spec.get("completions");
     let parallelism = spec.get("parallelism");
     let per_index = spec.get("backoffLimitPerIndex");
-    let failed = spec.get("maxFailedIndexes");
-    check::one_of(&mode, &["NonIndexed", "Indexed"], e);
+    let max_failed = spec.get("maxFailedIndexes");
+    check::one_of(&mode, &["NonIndexed", "Indexed"], errors);
     if !mode.is_set() || mode.text() == "NonIndexed" {
-        [&per_index, &failed]
-            .into_iter()
-            .filter(|at| at.is_set())
-            .for_each(|at| at.invalid(e, NEEDS_INDEXED));
+        for at in [&per_index, &max_failed].into_iter().filter(|at| at.is_set()) {
+            at.invalid(errors, NEEDS_INDEXED);
+        }
     }
     if mode.text() != "Indexed" {
         return;
     }
-    let above = |at: &At, most: i64| at.int().is_some_and(|count| count > most);
+    let above = |at: &At, max: i64| at.int().is_some_and(|count| count > max);
     if !completions.is_set() {
-        completions.required(e, "when completion mode is Indexed");
+        completions.required(errors, "when completion mode is Indexed");
     }
     if above(&parallelism, MAX_INDEXED) {
         parallelism.invalid(
-            e,
+            errors,
             format!("must be less than or equal to {MAX_INDEXED} when completion mode is Indexed"),
         );
     }
-    if completions.int().is_some_and(|completions| above(&failed, completions)) {
-        failed.invalid(e, "must be less than or equal to completions");
+    if completions.int().is_some_and(|completions| above(&max_failed, completions)) {
+        max_failed.invalid(errors, "must be less than or equal to completions");
     }
-    if above(&failed, MAX_INDEXED) {
-        failed.invalid(e, format!("must be less than or equal to {MAX_INDEXED}"));
+    if above(&max_failed, MAX_INDEXED) {
+        max_failed.invalid(errors, format!("must be less than or equal to {MAX_INDEXED}"));
     }
     if above(&completions, MAX_INDEXED) && per_index.is_set() {
-        if !failed.is_set() {
-            failed.required(e, &format!("must be specified when completions is above {MAX_INDEXED}"));
+        if !max_failed.is_set() {
+            max_failed
+                .required(errors, &format!("must be specified when completions is above {MAX_INDEXED}"));
         }
         for count in
-            [&parallelism, &failed].into_iter().filter(|count| above(count, MAX_WITH_MANY_COMPLETIONS))
+            [&parallelism, &max_failed].into_iter().filter(|count| above(count, MAX_WITH_MANY_COMPLETIONS))
         {
-            count.invalid(e, format!("must be less than or equal to {MAX_WITH_MANY_COMPLETIONS} when completions are above {MAX_INDEXED} and used with backoff limit per index"));
+            count.invalid(errors, format!("must be less than or equal to {MAX_WITH_MANY_COMPLETIONS} when completions are above {MAX_INDEXED} and used with backoff limit per index"));
         }
     }
 }
 
 /// As [`check::required_one_of`], with the values in the message of a missing one.
-fn required_choice(at: &At, supported: &[&str], e: &mut Errors) {
+fn required_choice(at: &At, supported: &[&str], errors: &mut Errors) {
     if at.is_empty() {
-        return at.required(e, &format!("valid values: [\"{}\"]", supported.join("\" \"")));
+        return at.required(errors, &format!("valid values: [\"{}\"]", supported.join("\" \"")));
     }
-    check::one_of(at, supported, e);
+    check::one_of(at, supported, errors);
 }
 
-fn failure_rule(rule: &At, spec: &At, e: &mut Errors) {
+fn failure_rule(rule: &At, spec: &At, errors: &mut Errors) {
     let action = rule.get("action");
     let codes = rule.get("onExitCodes");
     let conditions = rule.get("onPodConditions");
-    required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], e);
+    required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], errors);
     if action.text() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set() {
-        action.invalid(e, "requires the backoffLimitPerIndex to be set");
+        action.invalid(errors, "requires the backoffLimitPerIndex to be set");
     }
     if codes.is_set() {
-        exit_codes(&codes, &spec.get("template").get("spec"), e);
+        exit_codes(&codes, &spec.get("template").get("spec"), errors);
     }
-    at_most(&conditions, MAX_RULES, e);
+    at_most(&conditions, MAX_RULES, errors);
     for pattern in conditions.items() {
-        pod::scheduling::qualified(&pattern.get("type"), e);
-        required_choice(&pattern.get("status"), &["False", "True", "Unknown"], e);
+        pod::scheduling::qualified(&pattern.get("type"), errors);
+        required_choice(&pattern.get("status"), &["False", "True", "Unknown"], errors);
     }
     match (codes.is_set(), !conditions.is_empty()) {
-        (true, true) => {
-            rule.invalid_without_value(e, "specifying both OnExitCodes and OnPodConditions is not supported")
-        }
-        (false, false) => {
-            rule.invalid_without_value(e, "specifying one of OnExitCodes and OnPodConditions is required")
-        }
+        (true, true) => rule.invalid_without_value(
+            errors,
+            "specifying both OnExitCodes and OnPodConditions is not supported",
+        ),
+        (false, false) => rule
+            .invalid_without_value(errors, "specifying one of OnExitCodes and OnPodConditions is required"),
         _ => {}
     }
 }
 
-fn exit_codes(codes: &At, pod: &At, e: &mut Errors) {
+fn exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
     let operator = codes.get("operator");
     let container = codes.get("containerName");
     let values = codes.get("values");
-    required_choice(&operator, &["In", "NotIn"], e);
+    required_choice(&operator, &["In", "NotIn"], errors);
     let named_in = |list: &str| pod.get(list).array().iter().any(|one| one["name"] == container.text());
     if container.is_set() && !named_in("containers") && !named_in("initContainers") {
-        container.invalid(e, "must be one of the container or initContainer names in the pod template");
+        container.invalid(errors, "must be one of the container or initContainer names in the pod template");
     }
     if values.is_empty() {
-        values.invalid(e, "at least one value is required");
+        values.invalid(errors, "at least one value is required");
     }
-    at_most(&values, MAX_EXIT_CODES, e);
+    at_most(&values, MAX_EXIT_CODES, errors);
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
-            value.invalid(e, "must not be 0 for the In operator");
+            value.invalid(errors, "must not be 0 for the In operator");
         }
         if !seen.insert(value.int()) {
-            value.duplicate(e);
+            value.duplicate(errors);
         }
     }
     if !values.array().iter().map(Value::as_i64).is_sorted() {
-        values.invalid(e, "must be ordered");
+        values.invalid(errors, "must be ordered");
     }
 }
 
-fn success_rules(rules: &At, completions: i64, e: &mut Errors) {
+fn success_rules(rules: &At, completions: i64, errors: &mut Errors) {
     if rules.is_empty() {
-        rules.required(e, "at least one rules must be specified when the successPolicy is specified");
+        rules.required(errors, "at least one rules must be specified when the successPolicy is specified");
     }
-    at_most(rules, MAX_RULES, e);
+    at_most(rules, MAX_RULES, errors);
     for rule in rules.items() {
         let count = rule.get("succeededCount");
         let listed = rule.get("succeededIndexes");
         if !count.is_set() && !listed.is_set() {
-            rule.required(e, "at least one of succeededCount or succeededIndexes must be specified");
+            rule.required(errors, "at least one of succeededCount or succeededIndexes must be specified");
         }
         if listed.text().len() > MAX_SUCCEEDED_INDEXES {
-            listed.too_long(e, MAX_SUCCEEDED_INDEXES);
+            listed.too_long(errors, MAX_SUCCEEDED_INDEXES);
         }
         let intervals = indexes::parse(listed.text(), completions).unwrap_or_else(|problem| {
-            listed.invalid(e, format!("error parsing succeededIndexes: {problem}"));
+            listed.invalid(errors, format!("error parsing succeededIndexes: {problem}"));
             Vec::new()
         });
-        let total: i64 = intervals.iter().map(|(first, last)| last - first + 1).sum();
-        check::not_negative(&count, e);
+        let total: i64 = intervals.iter().map(|interval| interval.last - interval.first + 1).sum();
+        check::not_negative(&count, errors);
         if count.int() > Some(completions) {
             count.invalid(
-                e,
+                errors,
                 format!("must be less than or equal to {completions} (the number of specified completions)"),
             );
         }
         if listed.is_set() && count.int() > Some(total) {
-            count.invalid(e, format!("must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)"));
+            count.invalid(errors, format!("must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)"));
         }
     }
 }

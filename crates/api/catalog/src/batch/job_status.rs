@@ -21,47 +21,48 @@ fn has(job: &Value, kind: &str) -> bool {
         .any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
-pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, old_root) = (At::root(new), At::root(old));
+pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
+    let root = At::root(new);
+    let old_root = At::root(old);
     let spec = root.get("spec");
     let status = root.get("status");
-    let before = old_root.get("status");
-    counts(&spec, &status, &before, e);
-    conditions(&status.get("conditions"), new, old, e);
-    times(&status, &before, new, old, e);
-    index_sets(&spec, &status, e);
+    let old_status = old_root.get("status");
+    counts(&spec, &status, &old_status, errors);
+    conditions(&status.get("conditions"), new, old, errors);
+    times(&status, &old_status, new, old, errors);
+    index_sets(&spec, &status, errors);
     let uncounted = status.get("uncountedTerminatedPods");
     let mut seen = BTreeSet::new();
     for list in ["succeeded", "failed"] {
         for uid in uncounted.get(list).items() {
             if uid.is_empty() {
-                uid.invalid_text(e, "must not be empty");
+                uid.invalid_text(errors, "must not be empty");
             } else if !seen.insert(uid.text()) {
-                uid.duplicate(e);
+                uid.duplicate(errors);
             }
         }
     }
     if has(new, COMPLETE) || has(new, FAILED) {
         for field in ["active", "terminating"].into_iter().filter(|field| status.get(field).int() > Some(0)) {
-            status.get(field).invalid(e, format!("{field}>0 is invalid for finished job"));
+            status.get(field).invalid(errors, format!("{field}>0 is invalid for finished job"));
         }
         let never_started = spec.get("suspend").flag() && spec.get("completions").int() == Some(0);
         if !status.get("startTime").is_set() && !never_started {
-            status.get("startTime").required(e, "startTime is required for finished job");
+            status.get("startTime").required(errors, "startTime is required for finished job");
         }
         if !uncounted.get("succeeded").is_empty() || !uncounted.get("failed").is_empty() {
-            uncounted.invalid(e, "must be empty for finished job");
+            uncounted.invalid(errors, "must be empty for finished job");
         }
     }
 }
 
-fn counts(spec: &At, status: &At, before: &At, e: &mut Errors) {
+fn counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
     let count = |status: &At, field: &str| status.get(field).int().unwrap_or(0);
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
-        check::not_negative(&status.get(field), e);
+        check::not_negative(&status.get(field), errors);
     }
     if status.get("ready").int() > Some(count(status, "active")) {
-        status.get("ready").invalid(e, "cannot set more ready pods than active");
+        status.get("ready").invalid(errors, "cannot set more ready pods than active");
     }
     // Scaling an elastic Indexed Job down drops completed indexes.
     let elastic = spec.get("completionMode").text() == "Indexed"
@@ -69,7 +70,7 @@ fn counts(spec: &At, status: &At, before: &At, e: &mut Errors) {
     for field in ["failed", "succeeded"] {
         if count(status, field) < count(before, field) && !(elastic && field == "succeeded") {
             status.get(field).invalid_as(
-                e,
+                errors,
                 count(status, field),
                 format!("cannot decrease the {field} counter"),
             );
@@ -77,8 +78,8 @@ fn counts(spec: &At, status: &At, before: &At, e: &mut Errors) {
     }
 }
 
-fn conditions(list: &At, new: &Value, old: &Value, e: &mut Errors) {
-    let mut refuse = |detail: String| list.invalid_without_value(e, &format!("cannot {detail}"));
+fn conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors) {
+    let mut refuse = |detail: String| list.invalid_without_value(errors, &format!("cannot {detail}"));
     for (one, other) in [
         (COMPLETE, FAILED),
         (COMPLETE, FAILURE_TARGET),
@@ -111,46 +112,48 @@ fn conditions(list: &At, new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-fn times(status: &At, before: &At, new: &Value, old: &Value, e: &mut Errors) {
+fn times(status: &At, before: &At, new: &Value, old: &Value, errors: &mut Errors) {
     let start = status.get("startTime");
     let end = status.get("completionTime");
     match (end.is_set(), has(new, COMPLETE)) {
-        (true, false) => end.invalid(e, "cannot set completionTime when there is no Complete=True condition"),
-        (false, true) => end.required(e, "completionTime is required for Complete jobs"),
+        (true, false) => {
+            end.invalid(errors, "cannot set completionTime when there is no Complete=True condition")
+        }
+        (false, true) => end.required(errors, "completionTime is required for Complete jobs"),
         _ => {}
     }
     if clock::parse(start.text()).zip(clock::parse(end.text())).is_some_and(|(start, end)| end < start) {
-        end.invalid(e, "must be equal to or after `startTime`");
+        end.invalid(errors, "must be equal to or after `startTime`");
     }
     if end.is_set() && before.get("completionTime").is_set() {
-        check::immutable(&end, &before.get("completionTime"), e);
+        check::immutable(&end, &before.get("completionTime"), errors);
     }
     // Resuming a Job starts its clock again.
     let suspended = new["spec"]["suspend"] == true || has(old, "Suspended");
     if before.get("startTime").is_set() && start.value() != before.get("startTime").value() && !suspended {
-        start.required(e, "startTime cannot be removed for unsuspended job");
+        start.required(errors, "startTime cannot be removed for unsuspended job");
     }
 }
 
-fn index_sets(spec: &At, status: &At, e: &mut Errors) {
+fn index_sets(spec: &At, status: &At, errors: &mut Errors) {
     let completed = status.get("completedIndexes");
     let failed = status.get("failedIndexes");
     let per_index = spec.get("backoffLimitPerIndex").is_set();
     if let Some(completions) = spec.get("completions").int() {
         if let Err(problem) = indexes::parse(completed.text(), completions) {
-            completed.invalid(e, format!("error parsing completedIndexes: {problem}"));
+            completed.invalid(errors, format!("error parsing completedIndexes: {problem}"));
         }
         if per_index && let Err(problem) = indexes::parse(failed.text(), completions) {
-            failed.invalid(e, format!("error parsing failedIndexes: {problem}"));
+            failed.invalid(errors, format!("error parsing failedIndexes: {problem}"));
         }
         if let Some(index) = indexes::overlap(completed.text(), failed.text(), completions) {
-            failed.invalid(e, format!("failedIndexes and completedIndexes overlap at index: {index}"));
+            failed.invalid(errors, format!("failedIndexes and completedIndexes overlap at index: {index}"));
         }
     }
     if !completed.is_empty() && spec.get("completionMode").text() != "Indexed" {
-        completed.invalid(e, "cannot set non-empty completedIndexes when non-indexed completion mode");
+        completed.invalid(errors, "cannot set non-empty completedIndexes when non-indexed completion mode");
     }
     if failed.is_set() && !per_index {
-        failed.invalid(e, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
+        failed.invalid(errors, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
     }
 }

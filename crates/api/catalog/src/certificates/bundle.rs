@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, columns, computed, selectable};
+use crate::entry::{GroupVersion, column, columns, computed, selectable};
 use crate::fill::text;
 use crate::print::or_none;
 
@@ -19,25 +19,27 @@ const MAX_BYTES: usize = 1 << 20;
 /// Replaces the bundle in errors.
 const OMITTED: &str = "<value omitted>";
 
-pub(super) fn entry(family: &GroupVersion) -> Resource {
+pub(super) fn entry(group_version: &GroupVersion) -> Resource {
     let signer = computed(|bundle, _| or_none(text(&bundle["spec"], "signerName")));
     Resource {
         selectable: selectable(&["spec.signerName"]),
-        columns: columns(&[("SignerName", "string", 0, signer)]),
+        columns: columns(&[column("SignerName", "string", signer)]),
         rules: Rules {
             // The name rule depends on the signer.
             name: |_, _| Vec::new(),
             validate: names_and_signer,
-            validate_create: |bundle, e| anchors(&At::root(bundle).get("spec").get("trustBundle"), e),
+            validate_create: |bundle, errors| {
+                anchors(&At::root(bundle).get("spec").get("trustBundle"), errors)
+            },
             validate_update,
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("ClusterTrustBundle", "clustertrustbundles")
+        ..group_version.cluster_kind("ClusterTrustBundle", "clustertrustbundles")
     }
 }
 
-fn names_and_signer(bundle: &Value, e: &mut Errors) {
+fn names_and_signer(bundle: &Value, errors: &mut Errors) {
     let root = At::root(bundle);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
@@ -45,11 +47,11 @@ fn names_and_signer(bundle: &Value, e: &mut Errors) {
     for (field, prefix) in [("generateName", true), ("name", false)] {
         let name = metadata.get(field);
         if !name.is_empty() {
-            name.all_invalid(e, name_for(signer.text(), name.text(), prefix));
+            name.all_invalid(errors, name_for(signer.text(), name.text(), prefix));
         }
     }
     if !signer.is_empty() {
-        super::validate_signer(&signer, e);
+        super::validate_signer(&signer, errors);
     }
 }
 
@@ -76,41 +78,45 @@ fn name_for(signer: &str, name: &str, prefix: bool) -> Vec<String> {
     }
 }
 
-fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
+    let old_spec = old.get("spec");
     let bundle = spec.get("trustBundle");
-    if bundle.text() != before.get("trustBundle").text() {
-        anchors(&bundle, e);
+    if bundle.text() != old_spec.get("trustBundle").text() {
+        anchors(&bundle, errors);
     }
-    check::immutable(&spec.get("signerName"), &before.get("signerName"), e);
+    check::immutable(&spec.get("signerName"), &old_spec.get("signerName"), errors);
 }
 
 /// PEM-encoded CA certificates, without duplicates.
-fn anchors(bundle: &At, e: &mut Errors) {
+fn anchors(bundle: &At, errors: &mut Errors) {
     if bundle.text().len() > MAX_BYTES {
-        return bundle.too_long(e, MAX_BYTES);
+        return bundle.too_long(errors, MAX_BYTES);
     }
-    let before = e.len();
+    let error_count = errors.len();
     let blocks = pem::parse_many(bundle.text()).unwrap_or_default();
-    let mut places: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
-    for (place, block) in blocks.iter().enumerate() {
+    let mut indices: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
+    for (index, block) in blocks.iter().enumerate() {
         match fault(block) {
-            Some(fault) => bundle.invalid_as(e, OMITTED, format!("entry {place} {fault}")),
-            None => places.entry(block.contents()).or_default().push(place.to_string()),
+            Some(fault) => bundle.invalid_as(errors, OMITTED, format!("entry {index} {fault}")),
+            None => indices.entry(block.contents()).or_default().push(index.to_string()),
         }
     }
     // After an invalid block, these errors would be redundant.
-    if e.len() > before {
+    if errors.len() > error_count {
         return;
     }
-    if places.is_empty() {
-        bundle.invalid_as(e, OMITTED, "at least one trust anchor must be provided");
+    if indices.is_empty() {
+        bundle.invalid_as(errors, OMITTED, "at least one trust anchor must be provided");
     }
-    for places in places.values().filter(|places| places.len() > 1) {
-        bundle.invalid_as(e, OMITTED, format!("duplicate trust anchor (indices [{}])", places.join(" ")));
+    for indices in indices.values().filter(|indices| indices.len() > 1) {
+        bundle.invalid_as(
+            errors,
+            OMITTED,
+            format!("duplicate trust anchor (indices [{}])", indices.join(" ")),
+        );
     }
 }
 

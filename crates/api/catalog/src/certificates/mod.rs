@@ -24,7 +24,9 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, columns, computed, selectable, subresource, with_status};
+use crate::entry::{
+    GroupVersion, GroupVersionKind, column, columns, computed, selectable, subresource, with_status,
+};
 use crate::fill::text;
 use crate::print::or_none;
 
@@ -59,20 +61,25 @@ const USAGES: [&str; 23] = [
 ];
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = GroupVersion { arena, group: GROUP, version: "v1", package: "io.k8s.api.certificates.v1" };
+    let group_version =
+        GroupVersion { arena, group: GROUP, version: "v1", package: "io.k8s.api.certificates.v1" };
     let mut subresources = with_status();
-    subresources.others = vec![subresource("approval", (GROUP, "v1", KIND), Verbs::GET_PATCH_UPDATE)];
+    subresources.others = vec![subresource(
+        "approval",
+        GroupVersionKind { group: GROUP, version: "v1", kind: KIND },
+        Verbs::GET_PATCH_UPDATE,
+    )];
     vec![
         Resource {
             short_names: crate::entry::texts(&["csr"]),
             subresources,
             selectable: selectable(&["spec.signerName"]),
             columns: columns(&[
-                ("Age", "string", 0, Cell::Age),
-                ("SignerName", "string", 0, Cell::Path(".spec.signerName".into())),
-                ("Requestor", "string", 0, Cell::Path(".spec.username".into())),
-                ("RequestedDuration", "string", 0, computed(duration)),
-                ("Condition", "string", 0, computed(condition)),
+                column("Age", "string", Cell::Age),
+                column("SignerName", "string", Cell::Path(".spec.signerName".into())),
+                column("Requestor", "string", Cell::Path(".spec.username".into())),
+                column("RequestedDuration", "string", computed(duration)),
+                column("Condition", "string", computed(condition)),
             ]),
             rules: Rules {
                 // Any name that a request path can hold.
@@ -90,10 +97,10 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 parts: &[Part { name: "approval", prepare: prepare_approval, validate: validate_conditions }],
                 ..Rules::default()
             },
-            ..family.cluster_kind(KIND, "certificatesigningrequests")
+            ..group_version.cluster_kind(KIND, "certificatesigningrequests")
         },
-        bundle::entry(&family),
-        pod::entry(&family),
+        bundle::entry(&group_version),
+        pod::entry(&group_version),
     ]
 }
 
@@ -104,19 +111,19 @@ fn duration(request: &Value, _: Timestamp) -> Value {
 
 fn condition(request: &Value, _: Timestamp) -> Value {
     let has = |kind: &str| conditions(request).iter().any(|condition| text(condition, "type") == kind);
-    let mut words = match (has("Denied"), has("Approved")) {
+    let mut summary = match (has("Denied"), has("Approved")) {
         (true, _) => "Denied",
         (_, true) => "Approved",
         _ => "Pending",
     }
     .to_owned();
     if has("Failed") {
-        words.push_str(",Failed");
+        summary.push_str(",Failed");
     }
     if !text(&request["status"], "certificate").is_empty() {
-        words.push_str(",Issued");
+        summary.push_str(",Issued");
     }
-    words.into()
+    summary.into()
 }
 
 fn conditions(request: &Value) -> &[Value] {
@@ -163,100 +170,104 @@ fn prepare_approval(new: &mut Value, old: &Value) {
     set_conditions(new, all);
 }
 
-fn validate(request: &Value, e: &mut Errors) {
+fn validate(request: &Value, errors: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
-    if let Err(why) = request::check(spec.get("request").text()) {
-        spec.get("request").invalid(e, why);
+    if let Err(error) = request::check(spec.get("request").text()) {
+        spec.get("request").invalid(errors, error.to_string());
     }
     let usages = spec.get("usages");
-    usages.must_be_set(e);
+    usages.must_be_set(errors);
     let mut seen = std::collections::BTreeSet::new();
     for usage in usages.items() {
         if !USAGES.contains(&usage.text()) {
-            usage.not_supported(e, &USAGES);
+            usage.not_supported(errors, &USAGES);
         }
         if !seen.insert(usage.text()) {
-            usage.duplicate(e);
+            usage.duplicate(errors);
         }
     }
     let signer = spec.get("signerName");
     if signer.text() == "kubernetes.io/legacy-unknown" {
-        signer.invalid(e, "the legacy signerName is not allowed via this API version");
+        signer.invalid(errors, "the legacy signerName is not allowed via this API version");
     } else {
-        validate_signer(&signer, e);
+        validate_signer(&signer, errors);
     }
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < MIN_EXPIRATION_SECONDS) {
-        seconds.invalid(e, "may not specify a duration less than 600 seconds (10 minutes)");
+        seconds.invalid(errors, "may not specify a duration less than 600 seconds (10 minutes)");
     }
 }
 
 /// A signer name: a domain of at least two labels, a slash, and a dotted path.
-pub(crate) fn validate_signer(signer: &At, e: &mut Errors) {
+pub(crate) fn validate_signer(signer: &At, errors: &mut Errors) {
     const MAX_DOMAIN_BYTES: usize = 253;
     const MAX_BYTES: usize = 571;
-    if !signer.must_be_set(e) {
+    if !signer.must_be_set(errors) {
         return;
     }
     let Some((domain, path)) = signer.text().split_once('/').filter(|(_, path)| !path.contains('/')) else {
-        return signer
-            .invalid(e, "must be a fully qualified domain and path of the form 'example.com/signer-name'");
+        return signer.invalid(
+            errors,
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'",
+        );
     };
-    let report = |part: &str, invalid: Option<(&str, Vec<String>)>, e: &mut Errors| {
+    let report = |part: &str, invalid: Option<(&str, Vec<String>)>, errors: &mut Errors| {
         let Some((label, messages)) = invalid else { return };
         for message in messages {
-            signer.invalid_as(e, part, format!("validating label {}: {message}", go_quote(label)));
+            signer.invalid_as(errors, part, format!("validating label {}: {message}", go_quote(label)));
         }
     };
     if domain.len() > MAX_DOMAIN_BYTES {
-        signer.too_long(e, MAX_DOMAIN_BYTES);
+        signer.too_long(errors, MAX_DOMAIN_BYTES);
     }
-    report(domain, check::first_invalid_label(domain), e);
+    report(domain, check::first_invalid_label(domain), errors);
     if !domain.contains('.') {
-        signer.invalid_as(e, domain, "should be a domain with at least two segments separated by dots");
+        signer.invalid_as(errors, domain, "should be a domain with at least two segments separated by dots");
     }
     let mut labels = path.split('.').map(|label| (label, names::is_dns1123_subdomain(label)));
-    report(path, labels.find(|(_, messages)| !messages.is_empty()), e);
+    report(path, labels.find(|(_, messages)| !messages.is_empty()), errors);
     if signer.text().len() > MAX_BYTES {
-        signer.too_long(e, MAX_BYTES);
+        signer.too_long(errors, MAX_BYTES);
     }
 }
 
-fn validate_conditions(new: &Value, old: &Value, e: &mut Errors) {
+fn validate_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     let list = status.get("conditions");
     let mut seen = std::collections::BTreeSet::new();
     for condition in list.items() {
         let kind = condition.get("type");
-        kind.must_be_set(e);
+        kind.must_be_set(errors);
         if !seen.insert(kind.text()) {
-            kind.duplicate(e);
+            kind.duplicate(errors);
         }
         if DECISIONS.contains(&kind.text()) && DECISIONS.iter().all(|decision| seen.contains(decision)) {
-            list.invalid_as(e, kind.text(), "Approved and Denied conditions are mutually exclusive");
+            list.invalid_as(errors, kind.text(), "Approved and Denied conditions are mutually exclusive");
         }
         match kind.text() {
             "Approved" | "Denied" | "Failed" => {
-                check::required_one_of(&condition.get("status"), &["True"], e);
+                check::required_one_of(&condition.get("status"), &["True"], errors);
             }
-            _ => check::required_one_of(&condition.get("status"), &["False", "True", "Unknown"], e),
+            _ => check::required_one_of(&condition.get("status"), &["False", "True", "Unknown"], errors),
         }
     }
     for kind in conditions(old).iter().map(|condition| text(condition, "type")) {
         if matches!(kind, "Approved" | "Denied" | "Failed") && !seen.contains(kind) {
-            list.forbidden(e, &format!("updates may not remove a condition of type {kind:?}"));
+            list.forbidden(errors, &format!("updates may not remove a condition of type {kind:?}"));
         }
     }
 }
 
-fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
-    validate_conditions(new, old, e);
+fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
+    validate_conditions(new, old, errors);
     let root = At::root(new);
     let status = root.get("status");
     for kind in DECISIONS.into_iter().filter(|kind| of_type(new, kind).count() > of_type(old, kind).count()) {
-        status.get("conditions").forbidden(e, &format!("updates may not add a condition of type {kind:?}"));
+        status
+            .get("conditions")
+            .forbidden(errors, &format!("updates may not add a condition of type {kind:?}"));
     }
     let certificate = status.get("certificate");
     let before = old.pointer("/status/certificate").and_then(Value::as_str).unwrap_or_default();
@@ -264,14 +275,14 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
         return;
     }
     if !certificate.is_empty() {
-        certificates(&certificate, e);
+        certificates(&certificate, errors);
     }
     if !before.is_empty() {
-        certificate.forbidden(e, "updates may not modify existing certificate content");
+        certificate.forbidden(errors, "updates may not modify existing certificate content");
     }
 }
 
-fn certificates(certificate: &At, e: &mut Errors) {
+fn certificates(certificate: &At, errors: &mut Errors) {
     let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
     let fault = |block: &pem::Pem| {
         if block.tag() != "CERTIFICATE" {
@@ -288,7 +299,7 @@ fn certificates(certificate: &At, e: &mut Errors) {
         None => Some("must contain at least one CERTIFICATE PEM block".to_owned()),
     };
     if let Some(detail) = detail {
-        certificate.invalid_as(e, "<certificate data>", detail);
+        certificate.invalid_as(errors, "<certificate data>", detail);
     }
 }
 
@@ -330,8 +341,8 @@ mod tests {
         assert_eq!(approval["status"], json!({"conditions": [{"type": "Denied", "status": "True"}]}));
         let mut errors = Errors::new();
         validate_conditions(&approval, &old, &mut errors);
-        let words = format!("{errors:?}");
-        assert!(words.contains("may not remove a condition of type"), "{words}");
+        let summary = format!("{errors:?}");
+        assert!(summary.contains("may not remove a condition of type"), "{summary}");
     }
 
     #[test]

@@ -37,7 +37,7 @@ const REFRESH_MARGIN: SignedDuration = SignedDuration::from_mins(10);
 const OMITTED: &str = "<omitted>";
 const TERMINAL_CONDITIONS: [&str; 3] = ["Issued", "Denied", "Failed"];
 
-pub(super) fn entry(family: &GroupVersion) -> Resource {
+pub(super) fn entry(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         selectable: selectable(&["spec.nodeName"]),
@@ -48,108 +48,107 @@ pub(super) fn entry(family: &GroupVersion) -> Resource {
                 }
             },
             validate_create,
-            validate_update: |new, old, e| {
+            validate_update: |new, old, errors| {
                 let new = At::root(new);
                 let old = At::root(old);
-                check::immutable(&new.get("spec"), &old.get("spec"), e);
+                check::immutable(&new.get("spec"), &old.get("spec"), errors);
             },
             validate_status_update,
             prepare_status: keep_spec_and_metadata,
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.kind("PodCertificateRequest", "podcertificaterequests")
+        ..group_version.kind("PodCertificateRequest", "podcertificaterequests")
     }
 }
 
-fn validate_create(request: &Value, e: &mut Errors) {
+fn validate_create(request: &Value, errors: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
-    super::validate_signer(&spec.get("signerName"), e);
-    user_annotations(&spec.get("unverifiedUserAnnotations"), e);
+    super::validate_signer(&spec.get("signerName"), errors);
+    user_annotations(&spec.get("unverifiedUserAnnotations"), errors);
     for (name, uid) in
         [("podName", "podUID"), ("serviceAccountName", "serviceAccountUID"), ("nodeName", "nodeUID")]
     {
         let name = spec.get(name);
         let uid = spec.get(uid);
-        name.all_invalid(e, names::dns_subdomain_name(name.text(), false));
+        name.all_invalid(errors, names::dns_subdomain_name(name.text(), false));
         if uid.is_empty() {
-            uid.invalid_text(e, "must not be empty");
+            uid.invalid_text(errors, "must not be empty");
         }
         if uid.text().len() > MAX_UID_BYTES {
-            uid.too_long(e, MAX_UID_BYTES);
+            uid.too_long(errors, MAX_UID_BYTES);
         }
     }
-    let life = spec.get("maxExpirationSeconds");
-    let longest = longest_of(&spec.get("signerName"));
-    if !life.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=longest).contains(&seconds)) {
-        life.invalid(e, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {longest}]"));
+    let lifetime = spec.get("maxExpirationSeconds");
+    let max_lifetime = longest_of(&spec.get("signerName"));
+    if !lifetime.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=max_lifetime).contains(&seconds)) {
+        lifetime.invalid(errors, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"));
     }
-    proof(&spec.get("stubPKCS10Request"), e);
+    proof(&spec.get("stubPKCS10Request"), errors);
 }
 
 /// The maximum lifetime that may be requested from a signer.
 fn longest_of(signer: &At) -> i64 {
     let domain = signer.text().split('/').next().unwrap_or_default();
-    let own = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
-    if own { MAX_BUILT_IN_LIFETIME_SECONDS } else { MAX_LIFETIME_SECONDS }
+    let is_built_in = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
+    if is_built_in { MAX_BUILT_IN_LIFETIME_SECONDS } else { MAX_LIFETIME_SECONDS }
 }
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-pub(crate) fn projected(part: &At, e: &mut Errors) {
+pub(crate) fn projected(part: &At, errors: &mut Errors) {
     let signer = part.get("signerName");
     let kind = part.get("keyType");
-    let life = part.get("maxExpirationSeconds");
-    super::validate_signer(&signer, e);
-    user_annotations(&part.get("userAnnotations"), e);
+    let lifetime = part.get("maxExpirationSeconds");
+    super::validate_signer(&signer, errors);
+    user_annotations(&part.get("userAnnotations"), errors);
     if !KEY_TYPES.contains(&kind.text()) {
-        kind.not_supported(e, KEY_TYPES);
+        kind.not_supported(errors, KEY_TYPES);
     }
-    let longest = longest_of(&signer);
-    match life.int() {
-        Some(..MIN_LIFETIME_SECONDS) => {
-            life.invalid(e, format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}"))
-        }
-        Some(seconds) if seconds > longest => {
-            life.invalid(e, format!("if provided, maxExpirationSeconds must be <= {longest}"));
+    let max_lifetime = longest_of(&signer);
+    match lifetime.int() {
+        Some(..MIN_LIFETIME_SECONDS) => lifetime
+            .invalid(errors, format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}")),
+        Some(seconds) if seconds > max_lifetime => {
+            lifetime.invalid(errors, format!("if provided, maxExpirationSeconds must be <= {max_lifetime}"));
         }
         _ => {}
     }
 }
 
 /// User annotations need domain-prefixed keys and have a size limit.
-fn user_annotations(all: &At, e: &mut Errors) {
+fn user_annotations(all: &At, errors: &mut Errors) {
     let mut size = 0;
     for (key, value) in all.entries() {
         size += key.len() + value.text().len();
         let lower = key.to_lowercase();
         for message in names::is_qualified_name(&lower) {
-            all.invalid_as(e, lower.as_str(), message);
+            all.invalid_as(errors, lower.as_str(), message);
         }
         if !key.contains('/') {
-            all.invalid_as(e, lower.as_str(), "must be a domain-prefixed key (such as \"acme.io/foo\")");
+            all.invalid_as(errors, lower.as_str(), "must be a domain-prefixed key (such as \"acme.io/foo\")");
         }
     }
     if size > MAX_ANNOTATIONS {
-        all.too_long(e, MAX_ANNOTATIONS);
+        all.too_long(errors, MAX_ANNOTATIONS);
     }
 }
 
 /// Verifies the proof of possession of the private key.
-fn proof(request: &At, e: &mut Errors) {
+fn proof(request: &At, errors: &mut Errors) {
     let bytes = STANDARD.decode(request.text()).unwrap_or_default();
     if bytes.len() > MAX_REQUEST_BYTES {
-        return request.too_long(e, MAX_REQUEST_BYTES);
+        return request.too_long(errors, MAX_REQUEST_BYTES);
     }
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&bytes) else {
-        return request.invalid_as(e, OMITTED, "must be a valid PKCS#10 CSR");
+        return request.invalid_as(errors, OMITTED, "must be a valid PKCS#10 CSR");
     };
-    if let Err((shown, why)) = key(&parsed.certification_request_info.subject_pki) {
-        return request.invalid_as(e, shown, why);
+    if let Err((shown, detail)) = key(&parsed.certification_request_info.subject_pki) {
+        return request.invalid_as(errors, shown, detail);
     }
     if parsed.verify_signature().is_err() {
-        request.invalid_as(e, OMITTED, "invalid signature");
+        request.invalid_as(errors, OMITTED, "invalid signature");
     }
 }
 
@@ -186,69 +185,71 @@ fn reply(request: &Value) -> Option<&str> {
     given["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
 }
 
-fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
+fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
-    let before = e.len();
+    let error_count = errors.len();
     let conditions = status.get("conditions");
-    for (place, condition) in conditions.items().enumerate() {
+    for (index, condition) in conditions.items().enumerate() {
         let kind = condition.get("type");
         let state = condition.get("status");
         if !TERMINAL_CONDITIONS.contains(&kind.text()) {
-            kind.not_supported(e, &TERMINAL_CONDITIONS);
+            kind.not_supported(errors, &TERMINAL_CONDITIONS);
             continue;
         }
-        if place > 0 {
-            let why = "There may be at most one condition with type \"Issued\", \"Denied\", or \"Failed\"";
-            kind.invalid(e, why);
+        if index > 0 {
+            let detail = "There may be at most one condition with type \"Issued\", \"Denied\", or \"Failed\"";
+            kind.invalid(errors, detail);
         }
         if state.text() != "True" {
-            state.not_supported(e, &["True"]);
+            state.not_supported(errors, &["True"]);
         }
     }
-    check::conditions(&conditions, usize::MAX, e);
-    if e.len() > before {
+    check::conditions(&conditions, usize::MAX, errors);
+    if errors.len() > error_count {
         return;
     }
     let same = new.get("status") == old.get("status");
-    let others = || status.entries().any(|(field, value)| field != "conditions" && !value.is_empty());
+    let has_other_fields =
+        || status.entries().any(|(field, value)| field != "conditions" && !value.is_empty());
     match (reply(old), reply(new)) {
         (Some(_), _) if !same => {
-            let why = "immutable after PodCertificateRequest is issued, denied, or failed";
-            status.invalid_as(e, OMITTED, why);
+            let detail = "immutable after PodCertificateRequest is issued, denied, or failed";
+            status.invalid_as(errors, OMITTED, detail);
         }
-        (None, Some("Issued")) => issued(&status, &At::root(old).get("spec"), e),
-        (None, Some(_)) if others() => {
-            let why =
+        (None, Some("Issued")) => issued(&status, &At::root(old).get("spec"), errors),
+        (None, Some(_)) if has_other_fields() => {
+            let detail =
                 "non-condition status fields must be empty when denying or failing the PodCertificateRequest";
-            status.invalid_as(e, OMITTED, why);
+            status.invalid_as(errors, OMITTED, detail);
         }
         (None, None) if !same => {
-            let why = "status is immutable unless transitioning to \"Issued\", \"Denied\", or \"Failed\"";
-            status.invalid_as(e, OMITTED, why);
+            let detail = "status is immutable unless transitioning to \"Issued\", \"Denied\", or \"Failed\"";
+            status.invalid_as(errors, OMITTED, detail);
         }
         _ => {}
     }
 }
 
 /// The chain must be for the requested key, and the status times must match the certificate.
-fn issued(status: &At, spec: &At, e: &mut Errors) {
+fn issued(status: &At, spec: &At, errors: &mut Errors) {
     let chain = status.get("certificateChain");
     if chain.text().len() > MAX_CHAIN_BYTES {
-        return chain.too_long(e, MAX_CHAIN_BYTES);
+        return chain.too_long(errors, MAX_CHAIN_BYTES);
     }
     let blocks = pem::parse_many(chain.text()).unwrap_or_default();
     let Some(leaf) = blocks.first() else {
-        return chain.invalid(e, "issued certificate chain must contain at least one certificate");
+        return chain.invalid(errors, "issued certificate chain must contain at least one certificate");
     };
     if blocks.iter().any(|block| block.tag() != "CERTIFICATE") {
-        return chain.invalid(e, "issued certificate chain must consist entirely of CERTIFICATE PEM blocks");
+        return chain
+            .invalid(errors, "issued certificate chain must consist entirely of CERTIFICATE PEM blocks");
     }
     let Ok((_, leaf)) = x509_parser::parse_x509_certificate(leaf.contents()) else {
-        return chain.invalid(e, "leaf certificate does not parse as valid X.509");
+        return chain.invalid(errors, "leaf certificate does not parse as valid X.509");
     };
     if blocks.iter().any(|block| x509_parser::parse_x509_certificate(block.contents()).is_err()) {
-        return chain.invalid(e, "intermediate certificate does not parse as valid X.509");
+        return chain.invalid(errors, "intermediate certificate does not parse as valid X.509");
     }
     let request = STANDARD.decode(spec.get("stubPKCS10Request").text()).unwrap_or_default();
     let requested = X509CertificationRequest::from_der(&request);
@@ -256,32 +257,39 @@ fn issued(status: &At, spec: &At, e: &mut Errors) {
         requested.certification_request_info.subject_pki.raw == leaf.public_key().raw
     });
     if !requested {
-        return chain.invalid(e, "leaf certificate was not issued to the requested public key");
+        return chain.invalid(errors, "leaf certificate was not issued to the requested public key");
     }
     let validity = leaf.validity();
-    let begins = validity.not_before.timestamp();
-    let ends = validity.not_after.timestamp();
-    times(status, (begins, ends), e);
-    if ends - begins < MIN_LIFETIME_SECONDS {
-        chain.invalid_as(e, format!("{}s", ends - begins), "leaf certificate lifetime must be >= 1 hour");
+    let not_before = validity.not_before.timestamp();
+    let not_after = validity.not_after.timestamp();
+    times(status, not_before, not_after, errors);
+    if not_after - not_before < MIN_LIFETIME_SECONDS {
+        chain.invalid_as(
+            errors,
+            format!("{}s", not_after - not_before),
+            "leaf certificate lifetime must be >= 1 hour",
+        );
     }
-    let longest = spec.get("maxExpirationSeconds").int().unwrap_or(DAY);
-    if ends - begins > longest {
-        let why = format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({longest})");
-        chain.invalid_as(e, format!("{}s", ends - begins), why);
+    let max_lifetime = spec.get("maxExpirationSeconds").int().unwrap_or(DAY);
+    if not_after - not_before > max_lifetime {
+        let detail =
+            format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({max_lifetime})");
+        chain.invalid_as(errors, format!("{}s", not_after - not_before), detail);
     }
 }
 
-fn times(status: &At, (begins, ends): (i64, i64), e: &mut Errors) {
+fn times(status: &At, not_before: i64, not_after: i64, errors: &mut Errors) {
     let time = |field| clock::parse(status.get(field).text());
-    for (field, name, expected) in [("notBefore", "NotBefore", begins), ("notAfter", "NotAfter", ends)] {
+    for (field, name, expected) in
+        [("notBefore", "NotBefore", not_before), ("notAfter", "NotAfter", not_after)]
+    {
         match time(field) {
-            None => {
-                status.get(field).required(e, "must be present and consistent with the issued certificate")
-            }
+            None => status
+                .get(field)
+                .required(errors, "must be present and consistent with the issued certificate"),
             Some(at) if at.as_second() != expected => {
-                let why = format!("must be set to the {name} time encoded in the leaf certificate");
-                status.get(field).invalid(e, why);
+                let detail = format!("must be set to the {name} time encoded in the leaf certificate");
+                status.get(field).invalid(errors, detail);
             }
             Some(_) => {}
         }
@@ -290,14 +298,14 @@ fn times(status: &At, (begins, ends): (i64, i64), e: &mut Errors) {
     let (Some(at), Some(from), Some(until)) = (time("beginRefreshAt"), time("notBefore"), time("notAfter"))
     else {
         if refresh.is_empty() {
-            refresh.required(e, "must be present and in the range [notbefore+10min, notafter-10min]");
+            refresh.required(errors, "must be present and in the range [notbefore+10min, notafter-10min]");
         }
         return;
     };
     if at.duration_since(from) < REFRESH_MARGIN {
-        refresh.invalid(e, "must be at least 10 minutes after status.notBefore");
+        refresh.invalid(errors, "must be at least 10 minutes after status.notBefore");
     }
     if until.duration_since(at) < REFRESH_MARGIN {
-        refresh.invalid(e, "must be at least 10 minutes before status.notAfter");
+        refresh.invalid(errors, "must be at least 10 minutes before status.notAfter");
     }
 }

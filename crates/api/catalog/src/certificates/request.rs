@@ -8,17 +8,31 @@ use x509_parser::oid_registry::{OID_PKCS1_RSASSAPSS, OID_SIG_ED25519};
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
-/// Why a base64 string is not a PEM-encoded PKCS #10 request that its own key has signed.
-pub(super) fn check(encoded: &str) -> Result<(), String> {
-    let bytes = STANDARD.decode(encoded).map_err(|error| error.to_string())?;
+/// An invalid `spec.request`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CsrError {
+    #[error(transparent)]
+    Base64(#[from] base64::DecodeError),
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    WrongPemType,
+    #[error(transparent)]
+    Der(#[from] x509_parser::nom::Err<X509Error>),
+    #[error("asn1: syntax error: trailing data")]
+    TrailingData,
+    #[error("{0}")]
+    WrongSignature(&'static str),
+}
+
+/// Checks that a base64 string is a PEM-encoded PKCS #10 request that its own key has signed.
+pub(super) fn check(encoded: &str) -> Result<(), CsrError> {
+    let bytes = STANDARD.decode(encoded)?;
     let block = pem::parse(&bytes).ok().filter(|block| block.tag() == "CERTIFICATE REQUEST");
-    let block = block.ok_or("PEM block type must be CERTIFICATE REQUEST")?;
-    let (rest, request) =
-        X509CertificationRequest::from_der(block.contents()).map_err(|error| error.to_string())?;
+    let block = block.ok_or(CsrError::WrongPemType)?;
+    let (rest, request) = X509CertificationRequest::from_der(block.contents())?;
     if !rest.is_empty() {
-        return Err("asn1: syntax error: trailing data".to_owned());
+        return Err(CsrError::TrailingData);
     }
-    wrong_signature(&request).map_or(Ok(()), |message| Err(message.to_owned()))
+    wrong_signature(&request).map_or(Ok(()), |message| Err(CsrError::WrongSignature(message)))
 }
 
 /// Go's error for a signature that is known to be wrong. One that `ring` cannot verify may suit an external signer, and

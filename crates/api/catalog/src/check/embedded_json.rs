@@ -1,14 +1,29 @@
 //! JSON inside a string, such as an annotation or a Secret's data, with the errors of Go's `encoding/json`.
 
-use api_machinery::unmarshal::not_an_object;
+use api_machinery::unmarshal::json_type_name;
 use serde_json::{Map, Value};
 
 /// The nesting limit of `serde_json`.
 const MAX_DEPTH: usize = 128;
 const DIGITS: &[u8] = b"0123456789";
 
+/// JSON that Go cannot decode, with its message.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JsonError {
+    #[error("unexpected end of JSON input")]
+    UnexpectedEnd,
+    #[error("invalid character '{character}' {context}")]
+    InvalidCharacter { character: String, context: String },
+    #[error("invalid JSON")]
+    InvalidValue,
+    #[error("json: cannot unmarshal {found} into Go value of type {go_type}")]
+    WrongType { found: &'static str, go_type: String },
+    #[error("json: cannot unmarshal {found} into Go struct field {field} of type {go_type}")]
+    WrongFieldType { found: &'static str, field: String, go_type: String },
+}
+
 /// Decodes a document that must be an object or null. An error quotes at most one character of it.
-pub(crate) fn object(bytes: &[u8], go_type: &str) -> Result<Value, String> {
+pub(crate) fn object(bytes: &[u8], go_type: &str) -> Result<Value, JsonError> {
     match parse(bytes)? {
         value @ (Value::Object(_) | Value::Null) => Ok(value),
         other => Err(wrong_type(&other, go_type)),
@@ -17,7 +32,7 @@ pub(crate) fn object(bytes: &[u8], go_type: &str) -> Result<Value, String> {
 
 /// Decodes a list of the internal struct `name`. `fields` has the Go name and type of each string or integer field.
 /// The result has upstream's JSON names, and no empty strings.
-pub(crate) fn structs(text: &str, name: &str, fields: &[(&str, &str)]) -> Result<Value, String> {
+pub(crate) fn structs(text: &str, name: &str, fields: &[(&str, &str)]) -> Result<Value, JsonError> {
     let items = match parse(text.as_bytes())? {
         Value::Array(items) => items,
         Value::Null => Vec::new(),
@@ -26,7 +41,7 @@ pub(crate) fn structs(text: &str, name: &str, fields: &[(&str, &str)]) -> Result
     items.iter().map(|item| one_struct(item, name, fields)).collect()
 }
 
-fn one_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value, String> {
+fn one_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value, JsonError> {
     if !item.is_object() && !item.is_null() {
         return Err(wrong_type(item, &format!("core.{name}")));
     }
@@ -37,8 +52,11 @@ fn one_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value
         };
         let fits = if *go_type == "int64" { value.is_i64() } else { value.is_string() };
         if !fits {
-            let place = format!("Go struct field {name}.{field}");
-            return Err(wrong_type(value, go_type).replacen("Go value", &place, 1));
+            return Err(JsonError::WrongFieldType {
+                found: json_type_name(value),
+                field: format!("{name}.{field}"),
+                go_type: (*go_type).to_owned(),
+            });
         }
         if value.as_str() != Some("") {
             decoded.insert(field[..1].to_lowercase() + &field[1..], value.clone());
@@ -47,19 +65,16 @@ fn one_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value
     Ok(Value::Object(decoded))
 }
 
-fn wrong_type(value: &Value, go_type: &str) -> String {
-    match value {
-        Value::Object(_) => format!("json: cannot unmarshal object into Go value of type {go_type}"),
-        other => not_an_object(other, go_type),
-    }
+fn wrong_type(value: &Value, go_type: &str) -> JsonError {
+    JsonError::WrongType { found: json_type_name(value), go_type: go_type.to_owned() }
 }
 
-fn parse(bytes: &[u8]) -> Result<Value, String> {
+fn parse(bytes: &[u8]) -> Result<Value, JsonError> {
     serde_json::from_slice(bytes).map_err(|_| {
         // Go ends its input with a space, which an unfinished number or literal is then blamed on.
         let padded = [bytes, b" ".as_slice()].concat();
         // Well-formed JSON can still have invalid Unicode or a number out of range.
-        Scanner { rest: &padded }.document().err().unwrap_or_else(|| "invalid JSON".to_owned())
+        Scanner { rest: &padded }.document().err().unwrap_or(JsonError::InvalidValue)
     })
 }
 
@@ -69,14 +84,14 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    fn unexpected(&self, context: &str) -> String {
-        let shown = match self.rest.first().copied() {
-            None => return "unexpected end of JSON input".to_owned(),
+    fn unexpected(&self, context: &str) -> JsonError {
+        let character = match self.rest.first().copied() {
+            None => return JsonError::UnexpectedEnd,
             Some(b'"') => "\"".to_owned(),
             Some(byte @ 0xa1..) => char::from(byte).to_string(),
             Some(byte) => byte.escape_ascii().to_string(),
         };
-        format!("invalid character '{shown}' {context}")
+        JsonError::InvalidCharacter { character, context: context.to_owned() }
     }
 
     /// Consumes the next byte if it is one of these.
@@ -88,7 +103,7 @@ impl Scanner<'_> {
         found
     }
 
-    fn require(&mut self, bytes: &[u8], context: &str) -> Result<(), String> {
+    fn require(&mut self, bytes: &[u8], context: &str) -> Result<(), JsonError> {
         if self.accept(bytes) { Ok(()) } else { Err(self.unexpected(context)) }
     }
 
@@ -100,13 +115,13 @@ impl Scanner<'_> {
         self.skip(b" \t\r\n");
     }
 
-    fn document(&mut self) -> Result<(), String> {
+    fn document(&mut self) -> Result<(), JsonError> {
         self.value(0)?;
         if self.rest.is_empty() { Ok(()) } else { Err(self.unexpected("after top-level value")) }
     }
 
     /// A value and the space around it.
-    fn value(&mut self, depth: usize) -> Result<(), String> {
+    fn value(&mut self, depth: usize) -> Result<(), JsonError> {
         self.skip_space();
         match self.rest.first().copied() {
             Some(b'{' | b'[') if depth >= MAX_DEPTH => Err(self.unexpected("exceeded max depth")),
@@ -123,7 +138,7 @@ impl Scanner<'_> {
     }
 
     /// An object or an array, from its opening bracket to `close`.
-    fn members(&mut self, close: u8, after_member: &str, depth: usize) -> Result<(), String> {
+    fn members(&mut self, close: u8, after_member: &str, depth: usize) -> Result<(), JsonError> {
         self.accept(b"{[");
         self.skip_space();
         if self.accept(&[close]) {
@@ -143,13 +158,13 @@ impl Scanner<'_> {
         }
     }
 
-    fn literal(&mut self, word: &str) -> Result<(), String> {
+    fn literal(&mut self, word: &str) -> Result<(), JsonError> {
         word.bytes().try_for_each(|byte| {
             self.require(&[byte], &format!("in literal {word} (expecting '{}')", char::from(byte)))
         })
     }
 
-    fn number(&mut self) -> Result<(), String> {
+    fn number(&mut self) -> Result<(), JsonError> {
         self.accept(b"-");
         if !self.accept(b"0") {
             self.digits("in numeric literal")?;
@@ -164,13 +179,13 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn digits(&mut self, context: &str) -> Result<(), String> {
+    fn digits(&mut self, context: &str) -> Result<(), JsonError> {
         self.require(DIGITS, context)?;
         self.skip(DIGITS);
         Ok(())
     }
 
-    fn string(&mut self, context: &str) -> Result<(), String> {
+    fn string(&mut self, context: &str) -> Result<(), JsonError> {
         self.require(b"\"", context)?;
         while !self.accept(b"\"") {
             if self.accept(b"\\") {
@@ -184,7 +199,7 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn escape(&mut self) -> Result<(), String> {
+    fn escape(&mut self) -> Result<(), JsonError> {
         if !self.accept(b"u") {
             return self.require(b"bfnrt\\/\"", "in string escape code");
         }

@@ -70,11 +70,15 @@ pub(crate) fn cidr_problem(text: &str) -> Option<&'static str> {
 }
 
 /// Validates an IP address, and returns whether it is valid.
-pub(crate) fn ip(at: &At, e: &mut Errors) -> bool {
-    ip_problem(at.text()).inspect(|problem| at.invalid_text(e, *problem)).is_none()
+pub(crate) fn ip(at: &At, errors: &mut Errors) -> bool {
+    let Some(problem) = ip_problem(at.text()) else { return true };
+    at.invalid_text(errors, problem);
+    false
 }
 
 /// Validates a CIDR, and returns whether it is valid.
-pub(crate) fn cidr(at: &At, e: &mut Errors) -> bool {
-    cidr_problem(at.text()).inspect(|problem| at.invalid_text(e, *problem)).is_none()
+pub(crate) fn cidr(at: &At, errors: &mut Errors) -> bool {
+    let Some(problem) = cidr_problem(at.text()) else { return true };
+    at.invalid_text(errors, problem);
+    false
 }

@@ -28,54 +28,54 @@ pub const IMMUTABLE: &str = "field is immutable";
 /// A name validator, which returns error details.
 pub(crate) type NameCheck = fn(&str) -> Vec<String>;
 
-pub(crate) fn not_negative(at: &At, e: &mut Errors) {
+pub(crate) fn not_negative(at: &At, errors: &mut Errors) {
     if at.int().is_some_and(|n| n < 0) {
-        at.invalid(e, NEGATIVE);
+        at.invalid(errors, NEGATIVE);
     }
 }
 
-pub(crate) fn between(at: &At, low: i64, high: i64, e: &mut Errors) {
+pub(crate) fn between(at: &At, low: i64, high: i64, errors: &mut Errors) {
     if at.int().is_some_and(|n| n < low || n > high) {
-        at.invalid(e, names::inclusive_range(low, high));
+        at.invalid(errors, names::inclusive_range(low, high));
     }
 }
 
 /// An optional enum. An empty string counts as set: normalization keeps it only where upstream sees it too.
-pub(crate) fn one_of(at: &At, supported: &[&str], e: &mut Errors) {
+pub(crate) fn one_of(at: &At, supported: &[&str], errors: &mut Errors) {
     if at.is_set() && !supported.contains(&at.text()) {
-        at.not_supported(e, supported);
+        at.not_supported(errors, supported);
     }
 }
 
 /// An enum; an unset one is reported as an unsupported empty string.
-pub(crate) fn supported(at: &At, supported: &[&str], e: &mut Errors) {
+pub(crate) fn supported(at: &At, supported: &[&str], errors: &mut Errors) {
     if !supported.contains(&at.text()) {
-        at.not_supported(e, supported);
+        at.not_supported(errors, supported);
     }
 }
 
-pub(crate) fn required_one_of(at: &At, supported: &[&str], e: &mut Errors) {
-    if at.must_be_set(e) && !supported.contains(&at.text()) {
-        at.not_supported(e, supported);
+pub(crate) fn required_one_of(at: &At, supported: &[&str], errors: &mut Errors) {
+    if at.must_be_set(errors) && !supported.contains(&at.text()) {
+        at.not_supported(errors, supported);
     }
 }
 
-pub(crate) fn name(at: &At, check: NameCheck, e: &mut Errors) {
+pub(crate) fn name(at: &At, check: NameCheck, errors: &mut Errors) {
     if !at.is_empty() {
-        at.all_invalid(e, check(at.text()));
+        at.all_invalid(errors, check(at.text()));
     }
 }
 
 /// As [`name`], for a pointer field: an empty string is checked too.
-pub(crate) fn name_if_set(at: &At, check: NameCheck, e: &mut Errors) {
+pub(crate) fn name_if_set(at: &At, check: NameCheck, errors: &mut Errors) {
     if at.is_set() {
-        at.all_invalid(e, check(at.text()));
+        at.all_invalid(errors, check(at.text()));
     }
 }
 
-pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
-    if at.must_be_set(e) {
-        at.all_invalid(e, check(at.text()));
+pub(crate) fn required_name(at: &At, check: NameCheck, errors: &mut Errors) {
+    if at.must_be_set(errors) {
+        at.all_invalid(errors, check(at.text()));
     }
 }
 
@@ -86,47 +86,47 @@ pub(crate) fn first_invalid_label(name: &str) -> Option<(&str, Vec<String>)> {
         .find(|(_, messages)| !messages.is_empty())
 }
 
-pub(crate) fn labels(at: &At, e: &mut Errors) {
+pub(crate) fn labels(at: &At, errors: &mut Errors) {
     if let Some(map) = at.object() {
-        api_machinery::meta::validate_labels(map, &Path::new(&at.path()), e);
+        api_machinery::meta::validate_labels(map, &Path::new(&at.path()), errors);
     }
 }
 
 /// The metadata of a template for PVCs or ResourceClaims: labels and annotations only.
-pub(crate) fn template_metadata(metadata: &At, e: &mut Errors) {
+pub(crate) fn template_metadata(metadata: &At, errors: &mut Errors) {
     let annotations = metadata.get("annotations");
     if let Some(map) = annotations.object() {
-        api_machinery::meta::validate_annotations(map, &Path::new(&annotations.path()), e);
+        api_machinery::meta::validate_annotations(map, &Path::new(&annotations.path()), errors);
     }
-    labels(&metadata.get("labels"), e);
+    labels(&metadata.get("labels"), errors);
     for (field, value) in metadata.entries() {
         let is_set = !value.is_empty() || value.value().is_some_and(Value::is_array);
         if is_set && !matches!(field, "annotations" | "labels") {
-            metadata.get(if field == "uid" { "uID" } else { field }).forbidden(e, "cannot be set");
+            metadata.get(if field == "uid" { "uID" } else { field }).forbidden(errors, "cannot be set");
         }
     }
 }
 
-pub(crate) fn label_selector(at: &At, e: &mut Errors) {
+pub(crate) fn label_selector(at: &At, errors: &mut Errors) {
     if let Some(value) = at.value() {
-        selector::validate_label_selector(value, &Path::new(&at.path()), e);
+        selector::validate_label_selector(value, &Path::new(&at.path()), errors);
     }
 }
 
 /// A string field must be unique among the list's items.
-pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
+pub(crate) fn unique_field(list: &At, field: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
         let value = item.get(field);
         if !seen.insert(value.text()) {
-            value.duplicate_as(e, value.text());
+            value.duplicate_as(errors, value.text());
         }
     }
 }
 
-pub(crate) fn immutable(new: &At, old: &At, e: &mut Errors) {
+pub(crate) fn immutable(new: &At, old: &At, errors: &mut Errors) {
     if !unchanged(new.value(), old.value()) {
-        new.invalid(e, IMMUTABLE);
+        new.invalid(errors, IMMUTABLE);
     }
 }
 
@@ -156,13 +156,13 @@ pub(crate) fn identical(new: Option<&Value>, old: Option<&Value>) -> bool {
 }
 
 fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -> bool {
-    let blank = |v: &Value| match v {
+    let blank = |value: &Value| match value {
         Value::Null => true,
         Value::Array(a) => a.is_empty(),
         Value::Object(o) => ignore_empty_objects && o.is_empty(),
         _ => false,
     };
-    match (new.filter(|v| !blank(v)), old.filter(|v| !blank(v))) {
+    match (new.filter(|value| !blank(value)), old.filter(|value| !blank(value))) {
         (None, None) => true,
         (Some(new), Some(old)) if new == old => true,
         (Some(Value::Object(new)), Some(Value::Object(old))) => {
@@ -177,18 +177,18 @@ fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -
     }
 }
 
-pub(crate) fn port(at: &At, e: &mut Errors) {
+pub(crate) fn port(at: &At, errors: &mut Errors) {
     match at.value() {
-        Some(Value::String(name)) => at.all_invalid(e, names::is_valid_port_name(name)),
-        Some(Value::Number(_)) => port_number(at, e),
+        Some(Value::String(name)) => at.all_invalid(errors, names::is_valid_port_name(name)),
+        Some(Value::Number(_)) => port_number(at, errors),
         // Absent is 0 in Go.
-        _ => at.invalid_as(e, 0, names::inclusive_range(1, 65535)),
+        _ => at.invalid_as(errors, 0, names::inclusive_range(1, 65535)),
     }
 }
 
-pub(crate) fn port_number(at: &At, e: &mut Errors) {
+pub(crate) fn port_number(at: &At, errors: &mut Errors) {
     for message in names::is_valid_port_num(at.int().unwrap_or(0)) {
-        at.invalid_as(e, at.int().unwrap_or(0), message);
+        at.invalid_as(errors, at.int().unwrap_or(0), message);
     }
 }
 
@@ -204,22 +204,22 @@ pub(crate) fn int_or_percent_value(at: &At) -> i64 {
     percent_of(at).or(at.int()).or(at.text().parse().ok()).unwrap_or(0)
 }
 
-pub(crate) fn int_or_percent(at: &At, e: &mut Errors) {
+pub(crate) fn int_or_percent(at: &At, errors: &mut Errors) {
     match at.value() {
         None => {}
         Some(Value::String(_)) if percent_of(at).is_some() => {}
         Some(Value::String(_)) => at.invalid(
-            e,
+            errors,
             "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')",
         ),
-        _ => not_negative(at, e),
+        _ => not_negative(at, errors),
     }
 }
 
 /// A percentage is 100 at most.
-pub(crate) fn at_most_all(at: &At, e: &mut Errors) {
+pub(crate) fn at_most_all(at: &At, errors: &mut Errors) {
     if percent_of(at).is_some_and(|percent| percent > 100) {
-        at.invalid(e, "must not be greater than 100%");
+        at.invalid(errors, "must not be greater than 100%");
     }
 }
 
@@ -236,33 +236,33 @@ const MAX_REASON_BYTES: usize = 1 << 10;
 const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
 /// Conditions with unique types.
-pub(crate) fn conditions(list: &At, most: usize, e: &mut Errors) {
-    if list.len() > most {
-        list.too_many(e, list.len(), most);
+pub(crate) fn conditions(list: &At, max: usize, errors: &mut Errors) {
+    if list.len() > max {
+        list.too_many(errors, list.len(), max);
     }
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let kind = condition.get("type");
         let reason = condition.get("reason");
         if !seen.insert(kind.text()) {
-            kind.duplicate(e);
+            kind.duplicate(errors);
         }
-        kind.all_invalid(e, names::is_qualified_name(kind.text()));
+        kind.all_invalid(errors, names::is_qualified_name(kind.text()));
         let status = condition.get("status");
         if !["False", "True", "Unknown"].contains(&status.text()) {
-            status.not_supported(e, &["False", "True", "Unknown"]);
+            status.not_supported(errors, &["False", "True", "Unknown"]);
         }
         let generation = condition.get("observedGeneration");
         if generation.int().is_some_and(|generation| generation < 0) {
-            generation.invalid(e, "must be greater than or equal to zero");
+            generation.invalid(errors, "must be greater than or equal to zero");
         }
-        condition.get("lastTransitionTime").must_be_set(e);
-        if reason.must_be_set(e) && !is_reason(reason.text()) {
-            reason.invalid(e, REASON);
+        condition.get("lastTransitionTime").must_be_set(errors);
+        if reason.must_be_set(errors) && !is_reason(reason.text()) {
+            reason.invalid(errors, REASON);
         }
         for (text, longest) in [(&reason, MAX_REASON_BYTES), (&condition.get("message"), MAX_MESSAGE_BYTES)] {
             if text.text().len() > longest {
-                text.too_long(e, longest);
+                text.too_long(errors, longest);
             }
         }
     }

@@ -63,25 +63,25 @@ pub(crate) fn is_standard_for_quota(name: &str) -> bool {
     COUNTS.contains(&name) || AMOUNTS.contains(&name) || huge_pages
 }
 
-pub(crate) fn name(at: &At, name: &str, e: &mut Errors) {
+pub(crate) fn name(at: &At, name: &str, errors: &mut Errors) {
     let messages = names::is_qualified_name(name);
-    let sound = messages.is_empty();
+    let is_valid = messages.is_empty();
     for message in messages {
-        at.invalid_as(e, name, message);
+        at.invalid_as(errors, name, message);
     }
     let known = name == "storage" || is_standard_for_quota(name);
-    if sound && !name.contains('/') && !known {
-        at.invalid_as(e, name, "must be a standard resource type or fully qualified");
+    if is_valid && !name.contains('/') && !known {
+        at.invalid_as(errors, name, "must be a standard resource type or fully qualified");
     }
 }
 
-pub(crate) fn container_name(at: &At, name: &str, e: &mut Errors) {
-    self::name(at, name, e);
+pub(crate) fn container_name(at: &At, name: &str, errors: &mut Errors) {
+    self::name(at, name, errors);
     let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
     if !name.contains('/') && !standard {
-        at.invalid_as(e, name, "must be a standard resource for containers");
+        at.invalid_as(errors, name, "must be a standard resource for containers");
     } else if !is_native(name) && !is_extended(name) {
-        at.invalid_as(e, name, "doesn't follow extended resource name standard");
+        at.invalid_as(errors, name, "doesn't follow extended resource name standard");
     }
 }
 
@@ -89,85 +89,89 @@ pub(crate) fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
 }
 
-fn pod_level_name(at: &At, name: &str, e: &mut Errors) {
-    let before = e.len();
-    self::name(at, name, e);
-    if e.len() == before && !is_pod_level(name) {
-        at.not_supported_as(e, name, &["cpu", HUGE_PAGES, "memory"]);
+fn pod_level_name(at: &At, name: &str, errors: &mut Errors) {
+    let error_count = errors.len();
+    self::name(at, name, errors);
+    if errors.len() == error_count && !is_pod_level(name) {
+        at.not_supported_as(errors, name, &["cpu", HUGE_PAGES, "memory"]);
     }
 }
 
 /// A non-negative quantity, which must be whole for integer resources.
-pub(crate) fn quantity(at: &At, name: &str, e: &mut Errors) {
+pub(crate) fn quantity(at: &At, name: &str, errors: &mut Errors) {
     let Some(amount) = parse(at) else {
         return at.invalid(
-            e,
+            errors,
             "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
         );
     };
     if amount.is_negative() {
-        at.invalid_text_or_value(e, crate::check::NEGATIVE);
+        at.invalid_text_or_value(errors, crate::check::NEGATIVE);
     }
     if is_integer(name) && amount.nanos() % 1_000_000_000 != 0 {
-        at.invalid_text_or_value(e, INTEGER);
+        at.invalid_text_or_value(errors, INTEGER);
     }
 }
 
 /// An amount of huge pages is a multiple of their size.
-fn whole_pages(at: &At, name: &str, e: &mut Errors) {
+fn whole_pages(at: &At, name: &str, errors: &mut Errors) {
     let (Some(size), Some(amount)) = (name.strip_prefix(HUGE_PAGES), parse(at)) else { return };
     let size = Quantity::parse(size).ok().filter(|size| size.nanos() > 0 && size.millis() % 1000 == 0);
     if size.is_none_or(|size| amount.units() % size.units() != 0) {
-        at.invalid_as(e, amount.to_string(), format!("{amount} is not positive integer multiple of {name}"));
+        at.invalid_as(
+            errors,
+            amount.to_string(),
+            format!("{amount} is not positive integer multiple of {name}"),
+        );
     }
 }
 
-pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
+pub(crate) fn requirements(at: &At, pod_level: bool, errors: &mut Errors) {
     let requests = at.get("requests");
     let limits = at.get("limits");
-    let mut basic = false;
+    let mut has_cpu_or_memory = false;
     let check_name = if pod_level { pod_level_name } else { container_name };
     for (name, limit) in limits.entries() {
-        check_name(&limit, name, e);
-        quantity(&limit, name, e);
-        whole_pages(&limit, name, e);
-        basic |= matches!(name, "cpu" | "memory");
+        check_name(&limit, name, errors);
+        quantity(&limit, name, errors);
+        whole_pages(&limit, name, errors);
+        has_cpu_or_memory |= matches!(name, "cpu" | "memory");
     }
     for (name, request) in requests.entries() {
-        check_name(&request, name, e);
-        quantity(&request, name, e);
-        basic |= matches!(name, "cpu" | "memory");
-        against_limit(&requests, &request, name, &limits, e);
-        whole_pages(&request, name, e);
+        check_name(&request, name, errors);
+        quantity(&request, name, errors);
+        has_cpu_or_memory |= matches!(name, "cpu" | "memory");
+        against_limit(&requests, &request, name, &limits, errors);
+        whole_pages(&request, name, errors);
     }
-    let huge = |list: &At| list.entries().any(|(name, _)| name.starts_with(HUGE_PAGES));
-    if !basic && (huge(&limits) || huge(&requests)) {
-        at.forbidden(e, "HugePages require cpu or memory");
+    let has_huge_pages = |list: &At| list.entries().any(|(name, _)| name.starts_with(HUGE_PAGES));
+    if !has_cpu_or_memory && (has_huge_pages(&limits) || has_huge_pages(&requests)) {
+        at.forbidden(errors, "HugePages require cpu or memory");
     }
 }
 
 /// Upstream names the lists here, and not the entries.
-fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut Errors) {
+fn against_limit(requests: &At, request: &At, name: &str, limits: &At, errors: &mut Errors) {
     let limit = limits.key(name);
     let overcommit_ok = is_native(name) && !name.starts_with(HUGE_PAGES);
     match (parse(request), parse(&limit)) {
-        (Some(requested), Some(most)) if !overcommit_ok && requested != most => {
+        (Some(requested), Some(max)) if !overcommit_ok && requested != max => {
             let detail = format!("must be equal to {name} limit of {}", shown(&limit));
-            requests.invalid_as(e, shown(request), detail);
+            requests.invalid_as(errors, shown(request), detail);
         }
-        (Some(requested), Some(most)) if requested > most => {
+        (Some(requested), Some(max)) if requested > max => {
             let detail = format!("must be less than or equal to {name} limit of {}", shown(&limit));
-            requests.invalid_as(e, shown(request), detail);
+            requests.invalid_as(errors, shown(request), detail);
         }
         (Some(_), None) if !overcommit_ok => {
-            limits.required(e, "Limit must be set for non overcommitable resources")
+            limits.required(errors, "Limit must be set for non overcommitable resources")
         }
         _ => {}
     }
 }
 
 /// The resource claims that a container names must be among the pod's `declared` ones.
-pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
+pub(crate) fn known_claims(at: &At, declared: &At, errors: &mut Errors) {
     if at.get("claims").is_empty() {
         return;
     }
@@ -180,20 +184,20 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
         let name = claim.get("name").text();
         let request = claim.get("request").text();
         if name.is_empty() {
-            claim.required(e, "");
+            claim.required(errors, "");
             continue;
         }
-        let both = if request.is_empty() { name.to_owned() } else { format!("{name}/{request}") };
+        let claim_key = if request.is_empty() { name.to_owned() } else { format!("{name}/{request}") };
         if seen.contains(name) {
-            claim.duplicate_as(e, name);
+            claim.duplicate_as(errors, name);
         } else {
-            super::name(&claim.get("request"), names::is_dns1123_label, e);
+            super::name(&claim.get("request"), names::is_dns1123_label, errors);
             let prefix = format!("{name}/");
             // The first slash ends the name of an entry.
             let part_is_named = !name.contains('/')
                 && seen.range(prefix.clone()..).next().is_some_and(|key| key.starts_with(&prefix));
-            if !seen.insert(both.clone()) || request.is_empty() && part_is_named {
-                claim.duplicate_as(e, both);
+            if !seen.insert(claim_key.clone()) || request.is_empty() && part_is_named {
+                claim.duplicate_as(errors, claim_key);
             }
         }
         if declared.binary_search(&name).is_err() {
@@ -201,7 +205,7 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
                 [] => "must be one of the names in pod.spec.resourceClaims which is empty".to_owned(),
                 names => format!("must be one of the names in pod.spec.resourceClaims: {}", names.join(", ")),
             };
-            e.push(FieldError::new(
+            errors.push(FieldError::new(
                 ErrorKind::NotFound,
                 &Path::new(&claim.path()),
                 Some(&name.into()),

@@ -33,30 +33,34 @@ pub(crate) enum Rule {
 /// Fields and their constraints.
 pub(crate) type Table = [(&'static str, Rule)];
 
-pub(crate) fn follow(at: &At, table: &Table, e: &mut Errors) {
+pub(crate) fn follow(at: &At, table: &Table, errors: &mut Errors) {
     for (field, rule) in table {
-        rule.apply(&at.get(field), e);
+        rule.apply(&at.get(field), errors);
     }
 }
 
 impl Rule {
-    pub(crate) fn apply(&self, at: &At, e: &mut Errors) {
+    pub(crate) fn apply(&self, at: &At, errors: &mut Errors) {
         match self {
             Rule::Required => {
-                at.must_be_set(e);
+                at.must_be_set(errors);
             }
-            Rule::OneOf(supported) => one_of(at, supported, e),
-            Rule::RequiredOneOf(supported) => required_one_of(at, supported, e),
-            Rule::Name(check) => name(at, *check, e),
-            Rule::NameIfSet(check) => super::name_if_set(at, *check, e),
-            Rule::RequiredName(check) => required_name(at, *check, e),
-            Rule::NotNegative => not_negative(at, e),
-            Rule::Between(low, high) => between(at, *low, *high, e),
-            Rule::Labels => labels(at, e),
-            Rule::Selector => label_selector(at, e),
-            Rule::Object(table) if at.is_set() => follow(at, table, e),
-            Rule::Each(table) => at.items().for_each(|item| follow(&item, table, e)),
-            Rule::Check(check) if at.is_set() => check(at, e),
+            Rule::OneOf(supported) => one_of(at, supported, errors),
+            Rule::RequiredOneOf(supported) => required_one_of(at, supported, errors),
+            Rule::Name(check) => name(at, *check, errors),
+            Rule::NameIfSet(check) => super::name_if_set(at, *check, errors),
+            Rule::RequiredName(check) => required_name(at, *check, errors),
+            Rule::NotNegative => not_negative(at, errors),
+            Rule::Between(low, high) => between(at, *low, *high, errors),
+            Rule::Labels => labels(at, errors),
+            Rule::Selector => label_selector(at, errors),
+            Rule::Object(table) if at.is_set() => follow(at, table, errors),
+            Rule::Each(table) => {
+                for item in at.items() {
+                    follow(&item, table, errors);
+                }
+            }
+            Rule::Check(check) if at.is_set() => check(at, errors),
             Rule::Object(_) | Rule::Check(_) => {}
         }
     }

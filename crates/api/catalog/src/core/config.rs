@@ -2,6 +2,7 @@
 
 use api_machinery::field::Errors;
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
@@ -25,30 +26,30 @@ pub(crate) fn service_account_secrets(object: &Value, _: Timestamp) -> Value {
     Value::from(object["secrets"].as_array().map_or(0, Vec::len))
 }
 
-pub(crate) fn validate_config_map(object: &Value, e: &mut Errors) {
+pub(crate) fn validate_config_map(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let data = root.get("data");
     let binary = root.get("binaryData");
     let mut total = 0;
     for (name, value) in data.entries() {
-        value_key(&value, name, e);
+        value_key(&value, name, errors);
         if binary.has_key(name) {
-            value.invalid_as(e, name, "duplicate of key present in binaryData");
+            value.invalid_as(errors, name, "duplicate of key present in binaryData");
         }
         total += value.text().len();
     }
     for (name, value) in binary.entries() {
-        value_key(&value, name, e);
+        value_key(&value, name, errors);
         total += decoded_len(value.text());
     }
     if total > MAX_BYTES {
-        At::root(object).too_long(e, MAX_BYTES);
+        At::root(object).too_long(errors, MAX_BYTES);
     }
 }
 
-fn value_key(at: &At, name: &str, e: &mut Errors) {
+fn value_key(at: &At, name: &str, errors: &mut Errors) {
     for message in names::is_config_map_key(name) {
-        at.invalid_as(e, name, message);
+        at.invalid_as(errors, name, message);
     }
 }
 
@@ -57,22 +58,22 @@ fn decoded_len(text: &str) -> usize {
     (text.len() / 4 * 3).saturating_sub(padding)
 }
 
-pub(crate) fn validate_config_map_update(new: &Value, old: &Value, e: &mut Errors) {
-    frozen(new, old, &["data", "binaryData"], e);
+pub(crate) fn validate_config_map_update(new: &Value, old: &Value, errors: &mut Errors) {
+    frozen(new, old, &["data", "binaryData"], errors);
 }
 
 /// With `immutable: true`, neither the data nor that field may change.
-fn frozen(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
+fn frozen(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     if get(old, "immutable") != Some(&Value::Bool(true)) {
         return;
     }
     let new = At::root(new);
     if !new.get("immutable").flag() {
-        new.get("immutable").forbidden(e, "field is immutable when `immutable` is set");
+        new.get("immutable").forbidden(errors, "field is immutable when `immutable` is set");
     }
     for field in fields {
         if !identical(new.get(field).value(), get(old, field)) {
-            new.get(field).forbidden(e, "field is immutable when `immutable` is set");
+            new.get(field).forbidden(errors, "field is immutable when `immutable` is set");
         }
     }
 }
@@ -89,7 +90,7 @@ pub(crate) fn secret_defaults(object: &mut Value) {
     }
     let Some(data) = object.get_mut("data").and_then(Value::as_object_mut) else { return };
     for (key, value) in plain {
-        let bytes = value.as_str().unwrap_or("").as_bytes();
+        let bytes = value.str_or_empty().as_bytes();
         data.insert(key, Value::from(base64(bytes)));
     }
 }
@@ -110,22 +111,22 @@ const REQUIRED_KEYS: [(&str, &[&[&str]]); 5] = [
 
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account.name";
 
-pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
+pub(crate) fn validate_secret(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let data = root.get("data");
     let mut total = 0;
     for (name, value) in data.entries() {
-        value_key(&value, name, e);
+        value_key(&value, name, errors);
         total += decoded_len(value.text());
     }
     if total > MAX_BYTES {
-        data.too_long(e, MAX_BYTES);
+        data.too_long(errors, MAX_BYTES);
     }
     let kind = root.get("type");
     if kind.text() == "kubernetes.io/service-account-token" {
         let metadata = root.get("metadata");
         let annotations = metadata.get("annotations");
-        annotations.key(SERVICE_ACCOUNT).must_be_set(e);
+        annotations.key(SERVICE_ACCOUNT).must_be_set(errors);
     }
     let needed = REQUIRED_KEYS.iter().find(|(name, _)| *name == kind.text());
     for alternatives in needed.map(|(_, all)| *all).unwrap_or(&[]) {
@@ -133,32 +134,32 @@ pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
             |key: &&str| !data.has_key(key) || *key == "ssh-privatekey" && data.key(key).is_empty();
         if alternatives.iter().all(is_missing) {
             for key in *alternatives {
-                data.key(key).required(e, "");
+                data.key(key).required(errors, "");
             }
         }
     }
     if matches!(kind.text(), "kubernetes.io/dockercfg" | "kubernetes.io/dockerconfigjson") {
-        docker_config(&data, needed.map(|(_, all)| all[0][0]).unwrap_or(""), e);
+        docker_config(&data, needed.map(|(_, all)| all[0][0]).unwrap_or(""), errors);
     }
 }
 
-fn docker_config(data: &At, key: &str, e: &mut Errors) {
+fn docker_config(data: &At, key: &str, errors: &mut Errors) {
     use base64::Engine as _;
     let at = data.key(key);
     if !data.has_key(key) {
         return;
     }
     let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();
-    if let Err(why) = embedded_json::object(&bytes, "map[string]interface {}") {
-        at.invalid_as(e, "<secret contents redacted>", why);
+    if let Err(error) = embedded_json::object(&bytes, "map[string]interface {}") {
+        at.invalid_as(errors, "<secret contents redacted>", error.to_string());
     }
 }
 
-pub(crate) fn validate_secret_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_secret_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new_at = At::root(new);
     let old_at = At::root(old);
-    immutable(&new_at.get("type"), &old_at.get("type"), e);
-    frozen(new, old, &["data"], e);
+    immutable(&new_at.get("type"), &old_at.get("type"), errors);
+    frozen(new, old, &["data"], errors);
 }
 
 /// A ServiceAccount refers to its Secrets by name only.

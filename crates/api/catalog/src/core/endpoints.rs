@@ -2,6 +2,7 @@
 
 use api_machinery::field::Errors;
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -15,9 +16,9 @@ const MAX_LISTED: usize = 3;
 
 pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
     let mut all: Vec<String> = Vec::new();
-    for subset in endpoints["subsets"].as_array().into_iter().flatten() {
-        let addresses = || subset["addresses"].as_array().into_iter().flatten().map(|a| text(a, "ip"));
-        let ports = subset["ports"].as_array().map(Vec::as_slice).unwrap_or(&[]);
+    for subset in endpoints["subsets"].array_or_empty() {
+        let addresses = || subset["addresses"].array_or_empty().iter().map(|a| text(a, "ip"));
+        let ports = subset["ports"].array_or_empty();
         if ports.is_empty() {
             all.extend(addresses().map(str::to_owned));
         }
@@ -48,57 +49,57 @@ pub(crate) fn default(endpoints: &mut Value) {
     }
 }
 
-pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
+pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
     let root = At::root(endpoints);
     for subset in root.get("subsets").items() {
         let ready = subset.get("addresses");
-        let other = subset.get("notReadyAddresses");
-        if ready.is_empty() && other.is_empty() {
-            subset.required(e, "must specify `addresses` or `notReadyAddresses`");
+        let not_ready = subset.get("notReadyAddresses");
+        if ready.is_empty() && not_ready.is_empty() {
+            subset.required(errors, "must specify `addresses` or `notReadyAddresses`");
         }
-        for list in [&ready, &other] {
+        for list in [&ready, &not_ready] {
             for address in list.items() {
-                endpoint_ip(&address.get("ip"), e);
-                check::name(&address.get("hostname"), names::is_dns1123_label, e);
-                check::name_if_set(&address.get("nodeName"), names::is_dns1123_subdomain, e);
+                endpoint_ip(&address.get("ip"), errors);
+                check::name(&address.get("hostname"), names::is_dns1123_label, errors);
+                check::name_if_set(&address.get("nodeName"), names::is_dns1123_subdomain, errors);
             }
         }
         let ports = subset.get("ports");
         for port in ports.items() {
             let name = port.get("name");
             if ports.len() > 1 && name.is_empty() {
-                name.required(e, "");
+                name.required(errors, "");
             }
-            check::name(&name, names::is_dns1123_label, e);
-            check::port_number(&port.get("port"), e);
-            check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], e);
-            check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
+            check::name(&name, names::is_dns1123_label, errors);
+            check::port_number(&port.get("port"), errors);
+            check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], errors);
+            check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, errors);
         }
     }
 }
 
 /// An address that others can reach: no loopback, link-local or multicast.
-pub(crate) fn endpoint_ip(at: &At, e: &mut Errors) {
+pub(crate) fn endpoint_ip(at: &At, errors: &mut Errors) {
     use std::net::IpAddr;
-    check::ip(at, e);
+    check::ip(at, errors);
     let Some(ip) = check::parse_sloppy_ip(at.text()).map(|ip| ip.to_canonical()) else {
-        return at.invalid_text(e, "must be a valid IP address");
+        return at.invalid_text(errors, "must be a valid IP address");
     };
-    let mut wrong = |detail: &str| at.invalid(e, detail);
+    let mut report = |detail: &str| at.invalid(errors, detail);
     if ip.is_unspecified() {
-        wrong(&format!("may not be unspecified ({})", at.text()));
+        report(&format!("may not be unspecified ({})", at.text()));
     }
     if ip.is_loopback() {
-        wrong("may not be in the loopback range (127.0.0.0/8, ::1/128)");
+        report("may not be in the loopback range (127.0.0.0/8, ::1/128)");
     }
     let (link_local, link_multicast) = match ip {
         IpAddr::V4(v4) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(v6) => (v6.segments()[0] & 0xffc0 == 0xfe80, v6.segments()[0] & 0xff0f == 0xff02),
     };
     if link_local {
-        wrong("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+        report("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
     }
     if link_multicast {
-        wrong("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+        report("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
     }
 }

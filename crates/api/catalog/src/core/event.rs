@@ -8,26 +8,25 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed, selectable as plain};
+use crate::entry::{column, columns, computed, selectable as plain, wide_column};
 use crate::fill::{get, remove, set, text};
 use crate::print::{number, since};
 
 pub(crate) fn table() -> Vec<Column> {
     let mut all = columns(&[
-        ("Last Seen", "string", 0, computed(last_seen)),
-        ("Type", "string", 0, Cell::Path(".type".into())),
-        ("Reason", "string", 0, Cell::Path(".reason".into())),
-        ("Object", "string", 0, computed(object)),
-        (
+        column("Last Seen", "string", computed(last_seen)),
+        column("Type", "string", Cell::Path(".type".into())),
+        column("Reason", "string", Cell::Path(".reason".into())),
+        column("Object", "string", computed(object)),
+        wide_column(
             "Subobject",
             "string",
-            1,
             computed(|event, _| Value::from(text(&event["involvedObject"], "fieldPath"))),
         ),
-        ("Source", "string", 1, computed(source)),
-        ("Message", "string", 0, computed(|event, _| Value::from(text(event, "message").trim()))),
-        ("First Seen", "string", 1, computed(first_seen)),
-        ("Count", "string", 1, computed(count)),
+        wide_column("Source", "string", computed(source)),
+        column("Message", "string", computed(|event, _| Value::from(text(event, "message").trim()))),
+        wide_column("First Seen", "string", computed(first_seen)),
+        wide_column("Count", "string", computed(count)),
     ]);
     // The name column comes last.
     let mut name = all.remove(0);
@@ -66,10 +65,10 @@ fn count(event: &Value, _: Timestamp) -> Value {
 }
 
 fn object(event: &Value, _: Timestamp) -> Value {
-    let about = &event["involvedObject"];
-    match text(about, "name") {
-        "" => Value::from(text(about, "kind").to_lowercase()),
-        name => Value::from(format!("{}/{name}", text(about, "kind").to_lowercase())),
+    let involved = &event["involvedObject"];
+    match text(involved, "name") {
+        "" => Value::from(text(involved, "kind").to_lowercase()),
+        name => Value::from(format!("{}/{name}", text(involved, "kind").to_lowercase())),
     }
 }
 
@@ -131,102 +130,102 @@ const VIEW_FIELDS: [(&str, &str); 8] = [
 
 /// Events with `eventTime` must be complete; older ones need only a matching namespace. Upstream requires a type only
 /// in `events.k8s.io`.
-pub(crate) fn validate(event: &Value, e: &mut Errors) {
+pub(crate) fn validate(event: &Value, errors: &mut Errors) {
     let root = At::root(event);
     let metadata = root.get("metadata");
-    let about = root.get("involvedObject");
+    let involved = root.get("involvedObject");
     let namespace = metadata.get("namespace").text();
-    let of = about.get("namespace");
-    let timed = root.get("eventTime").is_set();
+    let involved_namespace = involved.get("namespace");
+    let has_event_time = root.get("eventTime").is_set();
     // Events of cluster-scoped objects are in `default`.
-    let fits = match of.text() {
-        "" => matches!(namespace, "default" | "") || timed && namespace == "kube-system",
-        home => timed || home == namespace,
+    let namespace_matches = match involved_namespace.text() {
+        "" => matches!(namespace, "default" | "") || has_event_time && namespace == "kube-system",
+        other => has_event_time || other == namespace,
     };
-    if !fits {
-        of.invalid_text(e, "does not match event.namespace");
+    if !namespace_matches {
+        involved_namespace.invalid_text(errors, "does not match event.namespace");
     }
-    if !timed {
+    if !has_event_time {
         return;
     }
-    for (field, most) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
+    for (field, max) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
         let at = root.get(field);
         if field != "message" {
-            at.must_be_set(e);
+            at.must_be_set(errors);
         }
-        if at.text().len() > most {
-            at.invalid_as(e, "", format!("can have at most {most} characters"));
+        if at.text().len() > max {
+            at.invalid_as(errors, "", format!("can have at most {max} characters"));
         }
     }
 }
 
 /// Errors name the field as the version of the request does.
-fn reporting_controller(event: &Value, name: &str, e: &mut Errors) {
+fn reporting_controller(event: &Value, name: &str, errors: &mut Errors) {
     let controller = At::named(name, &event["reportingComponent"]);
     if get(event, "eventTime").is_some() {
-        controller.must_be_set(e);
-        controller.all_invalid(e, names::is_qualified_name(controller.text()));
+        controller.must_be_set(errors);
+        controller.all_invalid(errors, names::is_qualified_name(controller.text()));
     }
 }
 
-pub(crate) fn validate_create(event: &Value, e: &mut Errors) {
-    reporting_controller(event, "reportingComponent", e);
+pub(crate) fn validate_create(event: &Value, errors: &mut Errors) {
+    reporting_controller(event, "reportingComponent", errors);
 }
 
 /// Through `v1`, every field may change.
-pub(crate) fn validate_update(new: &Value, _: &Value, e: &mut Errors) {
-    validate_create(new, e);
+pub(crate) fn validate_update(new: &Value, _: &Value, errors: &mut Errors) {
+    validate_create(new, errors);
 }
 
 /// `events.k8s.io` is stricter than `v1`. The event is in its stored form, as upstream's errors name its fields.
-pub(crate) fn validate_view_create(event: &Value, e: &mut Errors) {
-    reporting_controller(event, "reportingController", e);
+pub(crate) fn validate_view_create(event: &Value, errors: &mut Errors) {
+    reporting_controller(event, "reportingController", errors);
     let root = At::root(event);
     let metadata = root.get("metadata");
-    check::name(&metadata.get("generateName"), |prefix| names::dns_subdomain_name(prefix, true), e);
-    check::name(&metadata.get("name"), names::is_dns1123_subdomain, e);
-    series(&root.get("series"), e);
-    root.get("eventTime").must_be_set(e);
+    check::name(&metadata.get("generateName"), |prefix| names::dns_subdomain_name(prefix, true), errors);
+    check::name(&metadata.get("name"), names::is_dns1123_subdomain, errors);
+    series(&root.get("series"), errors);
+    root.get("eventTime").must_be_set(errors);
     let kind = root.get("type");
     if !matches!(kind.text(), "Normal" | "Warning") {
-        kind.invalid_as(e, "", format!("has invalid value: {}", kind.text()));
+        kind.invalid_as(errors, "", format!("has invalid value: {}", kind.text()));
     }
     for field in ["firstTimestamp", "lastTimestamp", "count", "source"] {
         if !root.get(field).is_empty() {
-            root.get(field).invalid_as(e, "", "needs to be unset");
+            root.get(field).invalid_as(errors, "", "needs to be unset");
         }
     }
 }
 
-fn series(series: &At, e: &mut Errors) {
+fn series(series: &At, errors: &mut Errors) {
     if series.is_set() {
         if series.get("count").int() < Some(2) {
-            series.get("count").invalid_as(e, "", "should be at least 2");
+            series.get("count").invalid_as(errors, "", "should be at least 2");
         }
-        series.get("lastObservedTime").must_be_set(e);
+        series.get("lastObservedTime").must_be_set(errors);
     }
 }
 
 /// Through `events.k8s.io`, only the series and the metadata may change.
-pub(crate) fn validate_view_update(new: &Value, old: &Value, e: &mut Errors) {
-    reporting_controller(new, "reportingController", e);
+pub(crate) fn validate_view_update(new: &Value, old: &Value, errors: &mut Errors) {
+    reporting_controller(new, "reportingController", errors);
     let new = At::root(new);
     let old = At::root(old);
     if new.get("series").value() != old.get("series").value() {
-        series(&new.get("series"), e);
+        series(&new.get("series"), errors);
     }
     for field in ["involvedObject", "source", "firstTimestamp", "lastTimestamp", "eventTime", "related"] {
-        check::immutable(&new.get(field), &old.get(field), e);
+        check::immutable(&new.get(field), &old.get(field), errors);
     }
     for field in ["reason", "message", "type", "action", "reportingComponent", "reportingInstance"] {
         if new.get(field).text() != old.get(field).text() {
             let name = if field == "reportingComponent" { "reportingController" } else { field };
-            new.get(name).invalid_as(e, new.get(field).text(), check::IMMUTABLE);
+            new.get(name).invalid_as(errors, new.get(field).text(), check::IMMUTABLE);
         }
     }
     let count = new.get("count").int().unwrap_or(0);
     if count != old.get("count").int().unwrap_or(0) {
-        new.get("count").invalid_as(e, count, check::IMMUTABLE);
+        new.get("count").invalid_as(errors, count, check::IMMUTABLE);
     }
 }
 

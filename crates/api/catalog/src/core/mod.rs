@@ -17,7 +17,8 @@ use api_machinery::resource::{Cell, Resource, Rules, Scope, Subresources, Verb, 
 use api_machinery::schema::Arena;
 
 use crate::entry::{
-    GroupVersion, columns, computed, selectable, selectable_flag, subresource, texts, with_status,
+    GroupVersion, GroupVersionKind, column, columns, computed, selectable, selectable_flag, subresource,
+    texts, with_status,
 };
 
 const GET: Verbs = Verbs::of(&[Verb::Get]);
@@ -50,9 +51,9 @@ fn component_status(v1: &GroupVersion) -> Resource {
         scope: Scope::Cluster,
         deprecation: Some("v1 ComponentStatus is deprecated in v1.19+"),
         columns: columns(&[
-            ("Status", "string", 0, computed(component::health)),
-            ("Message", "string", 0, computed(|status, _| component::said(status, "message"))),
-            ("Error", "string", 0, computed(|status, _| component::said(status, "error"))),
+            column("Status", "string", computed(component::health)),
+            column("Message", "string", computed(|status, _| component::said(status, "message"))),
+            column("Error", "string", computed(|status, _| component::said(status, "error"))),
         ]),
         ..v1.computed("ComponentStatus", "componentstatuses")
     }
@@ -64,8 +65,8 @@ fn endpoints(v1: &GroupVersion) -> Resource {
         short_names: texts(&["ep"]),
         singular: "endpoints".into(),
         columns: columns(&[
-            ("Endpoints", "string", 0, computed(endpoints::summary)),
-            ("Age", "string", 0, Cell::Age),
+            column("Endpoints", "string", computed(endpoints::summary)),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             default: endpoints::default,
@@ -98,7 +99,7 @@ fn event(v1: &GroupVersion) -> Resource {
 fn limit_range(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["limits"]),
-        columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             default: quota::limit_range_defaults,
             validate: quota::validate_limit_range,
@@ -117,12 +118,16 @@ fn namespace(v1: &GroupVersion) -> Resource {
         scope: Scope::Cluster,
         verbs: Verbs::of(&verbs),
         subresources: Subresources {
-            others: vec![subresource("finalize", ("", "v1", "Namespace"), Verbs::of(&[Verb::Update]))],
+            others: vec![subresource(
+                "finalize",
+                GroupVersionKind::core("Namespace"),
+                Verbs::of(&[Verb::Update]),
+            )],
             ..with_status()
         },
         columns: columns(&[
-            ("Status", "string", 0, Cell::Path(".status.phase".into())),
-            ("Age", "string", 0, Cell::Age),
+            column("Status", "string", Cell::Path(".status.phase".into())),
+            column("Age", "string", Cell::Age),
         ]),
         selectable: selectable(&["status.phase"]),
         rules: Rules {
@@ -145,7 +150,7 @@ fn node(v1: &GroupVersion) -> Resource {
         short_names: texts(&["no"]),
         scope: Scope::Cluster,
         subresources: Subresources {
-            others: vec![subresource("proxy", ("", "v1", "NodeProxyOptions"), PROXY)],
+            others: vec![subresource("proxy", GroupVersionKind::core("NodeProxyOptions"), PROXY)],
             ..with_status()
         },
         columns: node::table(),
@@ -168,8 +173,8 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
     let config_map = Resource {
         short_names: texts(&["cm"]),
         columns: columns(&[
-            ("Data", "string", 0, computed(config::config_map_size)),
-            ("Age", "string", 0, Cell::Age),
+            column("Data", "string", computed(config::config_map_size)),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: config::validate_config_map,
@@ -182,9 +187,9 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
     };
     let secret = Resource {
         columns: columns(&[
-            ("Type", "string", 0, Cell::Path(".type".into())),
-            ("Data", "string", 0, computed(config::secret_size)),
-            ("Age", "string", 0, Cell::Age),
+            column("Type", "string", Cell::Path(".type".into())),
+            column("Data", "string", computed(config::secret_size)),
+            column("Age", "string", Cell::Age),
         ]),
         selectable: selectable(&["type"]),
         rules: Rules {
@@ -197,7 +202,7 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
         },
         ..v1.kind("Secret", "secrets")
     };
-    let token = ("authentication.k8s.io", "v1", "TokenRequest");
+    let token = GroupVersionKind { group: "authentication.k8s.io", version: "v1", kind: "TokenRequest" };
     let service_account = Resource {
         short_names: texts(&["sa"]),
         subresources: Subresources {
@@ -205,8 +210,8 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
             ..Subresources::default()
         },
         columns: columns(&[
-            ("Secrets", "string", 0, computed(config::service_account_secrets)),
-            ("Age", "string", 0, Cell::Age),
+            column("Secrets", "string", computed(config::service_account_secrets)),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             prepare_create: config::keep_secret_names,
@@ -254,15 +259,19 @@ fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
 
 fn pod(v1: &GroupVersion) -> Resource {
     let others = vec![
-        subresource("attach", ("", "v1", "PodAttachOptions"), CONNECT),
-        subresource("binding", ("", "v1", "Binding"), Verbs::CREATE),
-        subresource("ephemeralcontainers", ("", "v1", "Pod"), Verbs::GET_PATCH_UPDATE),
-        subresource("eviction", ("policy", "v1", "Eviction"), Verbs::CREATE),
-        subresource("exec", ("", "v1", "PodExecOptions"), CONNECT),
-        subresource("log", ("", "v1", "Pod"), GET),
-        subresource("portforward", ("", "v1", "PodPortForwardOptions"), CONNECT),
-        subresource("proxy", ("", "v1", "PodProxyOptions"), PROXY),
-        subresource("resize", ("", "v1", "Pod"), Verbs::GET_PATCH_UPDATE),
+        subresource("attach", GroupVersionKind::core("PodAttachOptions"), CONNECT),
+        subresource("binding", GroupVersionKind::core("Binding"), Verbs::CREATE),
+        subresource("ephemeralcontainers", GroupVersionKind::core("Pod"), Verbs::GET_PATCH_UPDATE),
+        subresource(
+            "eviction",
+            GroupVersionKind { group: "policy", version: "v1", kind: "Eviction" },
+            Verbs::CREATE,
+        ),
+        subresource("exec", GroupVersionKind::core("PodExecOptions"), CONNECT),
+        subresource("log", GroupVersionKind::core("Pod"), GET),
+        subresource("portforward", GroupVersionKind::core("PodPortForwardOptions"), CONNECT),
+        subresource("proxy", GroupVersionKind::core("PodProxyOptions"), PROXY),
+        subresource("resize", GroupVersionKind::core("Pod"), Verbs::GET_PATCH_UPDATE),
     ];
     Resource {
         short_names: texts(&["po"]),
@@ -280,18 +289,20 @@ fn pod_template(v1: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
-            (
+            column(
                 "Containers",
                 "string",
-                0,
-                computed(|o, _| crate::print::container_names(&o["template"]["spec"])),
+                computed(|object, _| crate::print::container_names(&object["template"]["spec"])),
             ),
-            ("Images", "string", 0, computed(|o, _| crate::print::images(&o["template"]["spec"]))),
-            (
+            column(
+                "Images",
+                "string",
+                computed(|object, _| crate::print::images(&object["template"]["spec"])),
+            ),
+            column(
                 "Pod Labels",
                 "string",
-                0,
-                computed(|o, _| crate::print::labels(&o["template"]["metadata"]["labels"])),
+                computed(|object, _| crate::print::labels(&object["template"]["metadata"]["labels"])),
             ),
         ]),
         rules: Rules {
@@ -300,9 +311,9 @@ fn pod_template(v1: &GroupVersion) -> Resource {
                     pod::defaults::template(template);
                 }
             },
-            validate: |object, e| {
+            validate: |object, errors| {
                 let root = crate::at::At::root(object);
-                pod::validate::template(&root.get("template"), e);
+                pod::validate::template(&root.get("template"), errors);
             },
             ..Rules::default()
         },
@@ -332,7 +343,7 @@ fn service(v1: &GroupVersion) -> Resource {
         short_names: texts(&["svc"]),
         categories: texts(&["all"]),
         subresources: Subresources {
-            others: vec![subresource("proxy", ("", "v1", "ServiceProxyOptions"), PROXY)],
+            others: vec![subresource("proxy", GroupVersionKind::core("ServiceProxyOptions"), PROXY)],
             ..with_status()
         },
         columns: service::table(),

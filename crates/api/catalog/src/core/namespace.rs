@@ -49,20 +49,20 @@ pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
 pub(crate) const FINALIZE: Part = Part {
     name: "finalize",
     prepare: keep_status,
-    validate: |new, _, e| {
+    validate: |new, _, errors| {
         for finalizer in At::root(new).get("spec").get("finalizers").items() {
-            finalizer.all_invalid(e, finalizer_problems(finalizer.text()));
+            finalizer.all_invalid(errors, finalizer_problems(finalizer.text()));
         }
     },
 };
 
-pub(crate) fn validate(object: &Value, e: &mut Errors) {
+pub(crate) fn validate(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
     for finalizer in spec.get("finalizers").items() {
         // Upstream names the list, not the item.
         for message in finalizer_problems(finalizer.text()) {
-            spec.get("finalizers").invalid_as(e, finalizer.text(), message);
+            spec.get("finalizers").invalid_as(errors, finalizer.text(), message);
         }
     }
 }
@@ -76,7 +76,7 @@ fn finalizer_problems(name: &str) -> Vec<String> {
 }
 
 /// A namespace is terminating if and only if it is being deleted.
-pub(crate) fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
+pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     // Upstream's name of the field.
@@ -84,7 +84,9 @@ pub(crate) fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
     let deleting = get(&new["metadata"], "deletionTimestamp").is_some();
     match (deleting, text(&new["status"], "phase")) {
         (false, "Active" | "") | (true, "Terminating") => {}
-        (true, _) => phase.invalid_text(e, "may only be 'Terminating' if `deletionTimestamp` is not empty"),
-        (false, _) => phase.invalid_text(e, "may only be 'Active' if `deletionTimestamp` is empty"),
+        (true, _) => {
+            phase.invalid_text(errors, "may only be 'Terminating' if `deletionTimestamp` is not empty")
+        }
+        (false, _) => phase.invalid_text(errors, "may only be 'Active' if `deletionTimestamp` is empty"),
     }
 }

@@ -5,28 +5,33 @@ use std::collections::BTreeSet;
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
 use api_machinery::resource::{Cell, Column, DerivedFields};
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, embedded_json, resources};
-use crate::entry::{columns, computed, reading};
+use crate::entry::{column, columns, computed, reading, wide_column};
 use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     let info = |field: &'static str| Cell::Path(format!(".status.nodeInfo.{field}").into());
     let columns = columns(&[
-        ("Status", "string", 0, computed(state)),
-        ("Roles", "string", 0, computed(roles)),
-        ("Age", "string", 0, Cell::Age),
-        ("Version", "string", 0, info("kubeletVersion")),
-        ("Internal-IP", "string", 1, computed(|node, _| address(node, "InternalIP"))),
-        ("External-IP", "string", 1, computed(|node, _| address(node, "ExternalIP"))),
-        ("OS-Image", "string", 1, computed(|node, _| known(node, "osImage"))),
-        ("Kernel-Version", "string", 1, computed(|node, _| known(node, "kernelVersion"))),
-        ("Container-Runtime", "string", 1, computed(|node, _| known(node, "containerRuntimeVersion"))),
+        column("Status", "string", computed(state)),
+        column("Roles", "string", computed(roles)),
+        column("Age", "string", Cell::Age),
+        column("Version", "string", info("kubeletVersion")),
+        wide_column("Internal-IP", "string", computed(|node, _| address(node, "InternalIP"))),
+        wide_column("External-IP", "string", computed(|node, _| address(node, "ExternalIP"))),
+        wide_column("OS-Image", "string", computed(|node, _| known(node, "osImage"))),
+        wide_column("Kernel-Version", "string", computed(|node, _| known(node, "kernelVersion"))),
+        wide_column(
+            "Container-Runtime",
+            "string",
+            computed(|node, _| known(node, "containerRuntimeVersion")),
+        ),
     ]);
     reading(
         &[
@@ -49,10 +54,10 @@ fn known(node: &Value, field: &str) -> Value {
 }
 
 fn state(node: &Value, _: Timestamp) -> Value {
-    let conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+    let conditions = node["status"]["conditions"].array_or_empty().iter();
     let mut words: Vec<&str> = conditions
-        .filter(|c| text(c, "type") == "Ready")
-        .map(|c| if text(c, "status") == "True" { "Ready" } else { "NotReady" })
+        .filter(|condition| text(condition, "type") == "Ready")
+        .map(|condition| if text(condition, "status") == "True" { "Ready" } else { "NotReady" })
         .collect();
     if words.is_empty() {
         words.push("Unknown");
@@ -76,7 +81,7 @@ fn roles(node: &Value, _: Timestamp) -> Value {
 }
 
 fn address(node: &Value, kind: &str) -> Value {
-    let mut addresses = node["status"]["addresses"].as_array().into_iter().flatten();
+    let mut addresses = node["status"]["addresses"].array_or_empty().iter();
     let found = addresses.find(|a| text(a, "type") == kind);
     Value::from(found.map(|a| text(a, "address")).unwrap_or(NONE))
 }
@@ -97,7 +102,7 @@ pub(crate) fn default(node: &mut Value) {
 
 /// `podCIDR` is the first of `podCIDRs`, and wins where they differ.
 fn one_first_range(spec: &mut Value) {
-    let first = spec["podCIDRs"][0].as_str().unwrap_or_default().to_owned();
+    let first = spec["podCIDRs"][0].str_or_empty().to_owned();
     match text(spec, "podCIDR").to_owned() {
         range if range == first => {}
         range if range.is_empty() => set(spec, "podCIDR", first),
@@ -127,32 +132,32 @@ pub(crate) const DERIVED: DerivedFields =
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-pub(crate) fn validate(node: &Value, e: &mut Errors) {
+pub(crate) fn validate(node: &Value, errors: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
-    annotations(&metadata.get("annotations"), e);
+    annotations(&metadata.get("annotations"), errors);
     // Upstream looks for them in the metadata.
-    taints(&metadata.at("taints", spec.get("taints").value()), e);
+    taints(&metadata.at("taints", spec.get("taints").value()), errors);
     let ranges = spec.get("podCIDRs");
     for range in ranges.items() {
-        check::cidr(&range, e);
+        check::cidr(&range, errors);
     }
     let families = |v4: bool| {
         ranges.texts().filter_map(check::parse_cidr).filter(|net| net.addr().is_ipv4() == v4).count()
     };
     if ranges.len() > 2 || (ranges.len() == 2 && (families(true) != 1 || families(false) != 1)) {
-        ranges.invalid(e, "may specify no more than one CIDR for each IP family");
+        ranges.invalid(errors, "may specify no more than one CIDR for each IP family");
     }
-    validate_status(&root.get("status"), e);
+    validate_status(&root.get("status"), errors);
     let swap = metadata.at("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
     if swap.get("capacity").int().is_some_and(|bytes| bytes <= 0) {
-        swap.get("capacity").invalid(e, "must be greater than zero");
+        swap.get("capacity").invalid(errors, "must be greater than zero");
     }
 }
 
 /// Two obsolete annotations that hold JSON. They have no effect, but must be well-formed.
-fn annotations(annotations: &At, e: &mut Errors) {
+fn annotations(annotations: &At, errors: &mut Errors) {
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
     const TAINT_FIELDS: &[(&str, &str)] =
         &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
@@ -160,61 +165,66 @@ fn annotations(annotations: &At, e: &mut Errors) {
     let annotation = annotations.get(TAINTS);
     if !annotation.is_empty() {
         match embedded_json::structs(annotation.text(), "Taint", TAINT_FIELDS) {
-            Ok(list) => taints(&At::named(&annotation.path(), &list), e),
-            Err(why) => annotations.invalid_as(e, TAINTS, why),
+            Ok(list) => taints(&At::named(&annotation.path(), &list), errors),
+            Err(error) => annotations.invalid_as(errors, TAINTS, error.to_string()),
         }
     }
     let annotation = annotations.get(AVOID_PODS);
     if !annotation.is_empty() {
         match embedded_json::object(annotation.text().as_bytes(), "v1.AvoidPods") {
-            Ok(avoided) => avoided_pods(&At::named(&annotation.path(), &avoided["preferAvoidPods"]), e),
-            Err(why) => annotations.get("AvoidPods").invalid_as(e, AVOID_PODS, why),
+            Ok(avoided) => avoided_pods(&At::named(&annotation.path(), &avoided["preferAvoidPods"]), errors),
+            Err(error) => annotations.get("AvoidPods").invalid_as(errors, AVOID_PODS, error.to_string()),
         }
     }
 }
 
 /// Each entry names a controller. The paths have upstream's Go names.
-fn avoided_pods(entries: &At, e: &mut Errors) {
+fn avoided_pods(entries: &At, errors: &mut Errors) {
     for entry in entries.items() {
         let signature = entry.at("PodSignature", entry.get("podSignature").value());
         let owner = signature.at("PodController", signature.get("podController").value());
         if !owner.is_set() {
-            signature.required(e, "");
+            signature.required(errors, "");
         } else if !owner.get("controller").flag() {
-            owner.get("Controller").invalid_as(e, false, "must point to a controller");
+            owner.get("Controller").invalid_as(errors, false, "must point to a controller");
         }
     }
 }
 
-fn taints(taints: &At, e: &mut Errors) {
+fn taints(taints: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
         let key = taint.get("key");
         let value = taint.get("value");
-        key.all_invalid(e, names::is_qualified_name(key.text()));
+        key.all_invalid(errors, names::is_qualified_name(key.text()));
         let messages = names::is_valid_label_value(value.text());
         if !messages.is_empty() {
-            value.invalid(e, messages.join(";"));
+            value.invalid(errors, messages.join(";"));
         }
-        check::required_one_of(&taint.get("effect"), &EFFECTS, e);
+        check::required_one_of(&taint.get("effect"), &EFFECTS, errors);
         if !seen.insert((key.text(), taint.get("effect").text())) {
             let detail = "taints must be unique by key and effect pair";
-            e.push(FieldError::new(ErrorKind::Duplicate, &Path::new(&taint.path()), taint.value(), detail));
+            errors.push(FieldError::new(
+                ErrorKind::Duplicate,
+                &Path::new(&taint.path()),
+                taint.value(),
+                detail,
+            ));
         }
     }
 }
 
 /// Upstream spells entries as fields here.
-fn validate_status(status: &At, e: &mut Errors) {
+fn validate_status(status: &At, errors: &mut Errors) {
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
         for (name, quantity) in list.entries() {
-            resources::quantity(&list.at(name, quantity.value()), name, e);
+            resources::quantity(&list.at(name, quantity.value()), name, errors);
         }
     }
 }
 
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
@@ -223,23 +233,23 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
         let now = spec.get(field);
         let before = old_spec.get(field);
         if !before.is_empty() && !check::same(now.value(), before.value()) {
-            now.forbidden(e, &format!("node updates may not change {word} except from \"\" to valid"));
+            now.forbidden(errors, &format!("node updates may not change {word} except from \"\" to valid"));
         }
     }
     if spec.get("externalID").text() != old_spec.get("externalID").text() {
-        spec.get("externalID").forbidden(e, "may not be updated");
+        spec.get("externalID").forbidden(errors, "may not be updated");
     }
 }
 
-pub(crate) fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
+pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
-    annotations(&root.get("metadata").get("annotations"), e);
+    annotations(&root.get("metadata").get("annotations"), errors);
     let status = root.get("status");
-    validate_status(&status, e);
+    validate_status(&status, errors);
     let mut seen = BTreeSet::new();
     for address in status.get("addresses").items() {
         if !seen.insert((address.get("type").text(), address.get("address").text())) {
-            address.duplicate(e);
+            address.duplicate(errors);
         }
     }
 }

@@ -11,14 +11,14 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, resources};
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed};
 use crate::fill::{each_mut, get, object_at, set_if_absent, text};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Request", "string", 0, computed(|quota, _| used(quota, false))),
-        ("Limit", "string", 0, computed(|quota, _| used(quota, true))),
-        ("Age", "string", 0, Cell::Age),
+        column("Request", "string", computed(|quota, _| used(quota, false))),
+        column("Limit", "string", computed(|quota, _| used(quota, true))),
+        column("Age", "string", Cell::Age),
     ])
 }
 
@@ -37,14 +37,14 @@ fn used(quota: &Value, limits: bool) -> Value {
     Value::from(pieces.join(", "))
 }
 
-pub(crate) fn validate_quota(quota: &Value, e: &mut Errors) {
+pub(crate) fn validate_quota(quota: &Value, errors: &mut Errors) {
     let root = At::root(quota);
     let spec = root.get("spec");
     for (name, quantity) in spec.get("hard").entries() {
-        quota_name(&quantity, name, e);
-        resources::quantity(&quantity, name, e);
+        quota_name(&quantity, name, errors);
+        resources::quantity(&quantity, name, errors);
     }
-    scopes(&spec, e);
+    scopes(&spec, errors);
 }
 
 const SCOPES: [&str; 7] = [
@@ -59,52 +59,52 @@ const SCOPES: [&str; 7] = [
 const CONTRADICTIONS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 const OPERATOR: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
 
-fn scopes(spec: &At, e: &mut Errors) {
+fn scopes(spec: &At, errors: &mut Errors) {
     let plain = spec.get("scopes");
     let selector = spec.get("scopeSelector");
     let named: Vec<&str> = plain.items().map(|scope| scope.text()).collect();
     for scope in &named {
         if !SCOPES.contains(scope) {
-            plain.invalid(e, "unsupported scope");
+            plain.invalid(errors, "unsupported scope");
         }
-        fitting(spec, scope, &plain, &plain, e);
+        fitting(spec, scope, &plain, &plain, errors);
     }
-    contradictions(&named, &plain, &plain, e);
+    contradictions(&named, &plain, &plain, errors);
     let expressions = selector.get("matchExpressions");
     let mut selected = Vec::new();
     for requirement in expressions.items() {
         let scope = requirement.get("scopeName");
         let operator = requirement.get("operator");
         if !SCOPES.contains(&scope.text()) {
-            expressions.get("scopeName").invalid_as(e, scope.text(), "unsupported scope");
+            expressions.get("scopeName").invalid_as(errors, scope.text(), "unsupported scope");
         }
-        fitting(spec, scope.text(), &expressions, &selector, e);
-        let has_values = !matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
-        if has_values && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
-            expressions.get("operator").invalid_as(e, operator.text(), OPERATOR);
+        fitting(spec, scope.text(), &expressions, &selector, errors);
+        let takes_no_values = !matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
+        if takes_no_values && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
+            expressions.get("operator").invalid_as(errors, operator.text(), OPERATOR);
         }
         let values = requirement.get("values");
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => expressions.get("values").required(
-                e,
+                errors,
                 "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector",
             ),
             "In" | "NotIn" => {}
             "Exists" | "DoesNotExist" if !values.is_empty() => expressions.get("values").invalid_as(
-                e,
+                errors,
                 values.value().cloned(),
                 "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector",
             ),
             "Exists" | "DoesNotExist" => {}
-            other => expressions.get("operator").invalid_as(e, other, "not a valid selector operator"),
+            other => expressions.get("operator").invalid_as(errors, other, "not a valid selector operator"),
         }
         selected.push(scope.text());
     }
-    contradictions(&selected, &expressions, &plain, e);
+    contradictions(&selected, &expressions, &plain, errors);
 }
 
 /// The resources that a quota with this scope may limit.
-fn fitting(spec: &At, scope: &str, at: &At, shown: &At, e: &mut Errors) {
+fn fitting(spec: &At, scope: &str, at: &At, shown: &At, errors: &mut Errors) {
     let compute = ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
     let fits = |name: &str| match scope {
         "BestEffort" => name == "pods",
@@ -114,45 +114,45 @@ fn fitting(spec: &At, scope: &str, at: &At, shown: &At, e: &mut Errors) {
     };
     let hard = spec.get("hard");
     for _ in hard.entries().filter(|(name, _)| resources::is_standard_for_quota(name) && !fits(name)) {
-        at.invalid_as(e, shown.value().cloned(), "unsupported scope applied to resource");
+        at.invalid_as(errors, shown.value().cloned(), "unsupported scope applied to resource");
     }
 }
 
-fn contradictions(named: &[&str], at: &At, shown: &At, e: &mut Errors) {
+fn contradictions(named: &[&str], at: &At, shown: &At, errors: &mut Errors) {
     for pair in CONTRADICTIONS {
         if pair.iter().all(|scope| named.contains(scope)) {
-            at.invalid_as(e, shown.value().cloned(), "conflicting scopes");
+            at.invalid_as(errors, shown.value().cloned(), "conflicting scopes");
         }
     }
 }
 
 /// Quota resource names: compute resources, their `requests.` and `limits.` forms, and object counts.
-fn quota_name(at: &At, name: &str, e: &mut Errors) {
-    resources::name(at, name, e);
+fn quota_name(at: &At, name: &str, errors: &mut Errors) {
+    resources::name(at, name, errors);
     if !name.contains('/') && !resources::is_standard_for_quota(name) {
-        at.invalid_as(e, name, "must be a standard resource for quota");
+        at.invalid_as(errors, name, "must be a standard resource for quota");
     }
 }
 
-pub(crate) fn validate_quota_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(crate) fn validate_quota_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
+    let old_spec = old.get("spec");
     let scopes = spec.get("scopes");
-    let scopes_before = before.get("scopes");
+    let scopes_before = old_spec.get("scopes");
     if scopes.texts().collect_btree::<BTreeSet<_>>() != scopes_before.texts().collect_btree::<BTreeSet<_>>() {
-        scopes.invalid(e, check::IMMUTABLE);
+        scopes.invalid(errors, check::IMMUTABLE);
     }
 }
 
-pub(crate) fn validate_quota_status(new: &Value, _: &Value, e: &mut Errors) {
+pub(crate) fn validate_quota_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     for list in ["hard", "used"] {
         for (name, quantity) in status.get(list).entries() {
-            quota_name(&quantity, name, e);
-            resources::quantity(&quantity, name, e);
+            quota_name(&quantity, name, errors);
+            resources::quantity(&quantity, name, errors);
         }
     }
 }
@@ -198,117 +198,154 @@ pub(crate) const LIMIT_RANGE_NAME: DerivedFields = DerivedFields {
     ..DerivedFields::NONE
 };
 
-pub(crate) fn validate_limit_range(range: &Value, e: &mut Errors) {
+pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
     let root = At::root(range);
     let spec = root.get("spec");
     let limits = spec.get("limits");
     for limit in limits.items() {
-        limit_type(&limit.get("type"), e);
+        limit_type(&limit.get("type"), errors);
         let mut names = BTreeSet::new();
         for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
             let amounts = limit.get(list);
             if limit.get("type").text() == "Pod" && list.starts_with("default") && !amounts.is_empty() {
-                amounts.forbidden(e, "may not be specified when `type` is 'Pod'");
+                amounts.forbidden(errors, "may not be specified when `type` is 'Pod'");
                 continue;
             }
             for (name, quantity) in amounts.entries() {
                 match limit.get("type").text() {
-                    "Pod" | "Container" => resources::container_name(&quantity, name, e),
-                    _ => resources::name(&quantity, name, e),
+                    "Pod" | "Container" => resources::container_name(&quantity, name, errors),
+                    _ => resources::name(&quantity, name, errors),
                 }
                 names.insert(name);
             }
         }
         let bounds = ["min", "max"].map(|list| limit.get(list).key("storage").is_set());
         if limit.get("type").text() == "PersistentVolumeClaim" && bounds == [false, false] {
-            limit
-                .get("limits")
-                .required(e, "either minimum or maximum storage value is required, but neither was provided");
+            limit.get("limits").required(
+                errors,
+                "either minimum or maximum storage value is required, but neither was provided",
+            );
         }
         for name in names {
-            order(&limit, name, e);
-            ratio(&limit, name, e);
+            order(&limit, name, errors);
+            ratio(&limit, name, errors);
         }
     }
-    check::unique_field(&limits, "type", e);
+    check::unique_field(&limits, "type", errors);
 }
 
-fn limit_type(at: &At, e: &mut Errors) {
+fn limit_type(at: &At, errors: &mut Errors) {
     let name = at.text();
     let messages = api_machinery::names::is_qualified_name(name);
-    let sound = messages.is_empty();
+    let is_valid = messages.is_empty();
     for message in messages {
-        at.invalid_text(e, message);
+        at.invalid_text(errors, message);
     }
-    if sound && !name.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&name) {
-        at.invalid(e, "must be a standard limit type or fully qualified");
+    if is_valid && !name.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&name) {
+        at.invalid(errors, "must be a standard limit type or fully qualified");
     }
 }
 
+/// Two lists of a LimitRange item, of which `low` may not exceed `high`.
+struct OrderRule {
+    low: &'static str,
+    high: &'static str,
+    /// The list in the error's path.
+    reported_at: &'static str,
+    /// The list whose value the error shows.
+    shown: &'static str,
+    /// The error detail, with a `{}` for each of the two values.
+    detail: &'static str,
+}
+
+const ORDER_RULES: [OrderRule; 6] = [
+    OrderRule {
+        low: "min",
+        high: "max",
+        reported_at: "min",
+        shown: "min",
+        detail: "min value {} is greater than max value {}",
+    },
+    OrderRule {
+        low: "min",
+        high: "defaultRequest",
+        reported_at: "defaultRequest",
+        shown: "defaultRequest",
+        detail: "min value {} is greater than default request value {}",
+    },
+    OrderRule {
+        low: "defaultRequest",
+        high: "max",
+        reported_at: "defaultRequest",
+        shown: "defaultRequest",
+        detail: "default request value {} is greater than max value {}",
+    },
+    OrderRule {
+        low: "defaultRequest",
+        high: "default",
+        reported_at: "defaultRequest",
+        shown: "defaultRequest",
+        detail: "default request value {} is greater than default limit value {}",
+    },
+    OrderRule {
+        low: "min",
+        high: "default",
+        reported_at: "default",
+        shown: "min",
+        detail: "min value {} is greater than default value {}",
+    },
+    OrderRule {
+        low: "default",
+        high: "max",
+        reported_at: "default",
+        shown: "max",
+        detail: "default value {} is greater than max value {}",
+    },
+];
+
 /// Checks that min, default request, default and max are in ascending order.
-fn order(limit: &At, name: &str, e: &mut Errors) {
-    const PAIRS: [(&str, &str, &str, &str, &str); 6] = [
-        ("min", "max", "min", "min", "min value {} is greater than max value {}"),
-        (
-            "min",
-            "defaultRequest",
-            "defaultRequest",
-            "defaultRequest",
-            "min value {} is greater than default request value {}",
-        ),
-        (
-            "defaultRequest",
-            "max",
-            "defaultRequest",
-            "defaultRequest",
-            "default request value {} is greater than max value {}",
-        ),
-        (
-            "defaultRequest",
-            "default",
-            "defaultRequest",
-            "defaultRequest",
-            "default request value {} is greater than default limit value {}",
-        ),
-        ("min", "default", "default", "min", "min value {} is greater than default value {}"),
-        ("default", "max", "default", "max", "default value {} is greater than max value {}"),
-    ];
+fn order(limit: &At, name: &str, errors: &mut Errors) {
     // Defaults for pods have been refused as a whole.
     let is_checked = |list: &str| limit.get("type").text() != "Pod" || !list.starts_with("default");
     let amount = |list: &str| resources::parse(&limit.get(list).key(name)).filter(|_| is_checked(list));
-    for (low, high, place, shown, words) in PAIRS {
+    for OrderRule { low, high, reported_at, shown, detail } in ORDER_RULES {
         let (Some(low), Some(high)) = (amount(low), amount(high)) else { continue };
         if low > high {
-            let detail = words.replacen("{}", &low.to_string(), 1).replacen("{}", &high.to_string(), 1);
+            let detail = detail.replacen("{}", &low.to_string(), 1).replacen("{}", &high.to_string(), 1);
             let shown = amount(shown).map(|amount| amount.to_string());
-            limit.get(place).key(name).invalid_as(e, shown, detail);
+            limit.get(reported_at).key(name).invalid_as(errors, shown, detail);
         }
     }
     let overcommits = resources::is_native(name) && !name.starts_with("hugepages-");
-    if let (Some(most), Some(requested)) = (amount("default"), amount("defaultRequest"))
+    if let (Some(default_limit), Some(requested)) = (amount("default"), amount("defaultRequest"))
         && !overcommits
-        && most != requested
+        && default_limit != requested
     {
-        let detail = format!("default value {most} must equal to defaultRequest value {requested} in {name}");
-        limit.get("defaultRequest").key(name).invalid_as(e, requested.to_string(), detail);
+        let detail =
+            format!("default value {default_limit} must equal to defaultRequest value {requested} in {name}");
+        limit.get("defaultRequest").key(name).invalid_as(errors, requested.to_string(), detail);
     }
 }
 
-fn ratio(limit: &At, name: &str, e: &mut Errors) {
+fn ratio(limit: &At, name: &str, errors: &mut Errors) {
     let amount = |list: &str| limit.get(list).value().and_then(|list| Quantity::from_json(list.get(name)?));
     let Some(ratio) = amount("maxLimitRequestRatio") else { return };
     let ratios = limit.get("maxLimitRequestRatio");
     let at = ratios.key(name);
     if ratio.millis() < 1000 {
-        at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is less than 1"));
+        at.invalid_as(errors, ratio.to_string(), format!("ratio {ratio} is less than 1"));
     }
     if let (Some(min), Some(max)) = (amount("min"), amount("max")) {
         // In nanos, an amount of bytes has more digits than a float holds.
         let millis = |amount: Quantity| (amount.nanos() / 1_000_000) as f64;
-        let most = millis(max) / millis(min);
-        if millis(ratio) / 1000.0 > most {
-            let most = format!("{most:.6}").replace("inf", "Inf");
-            at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is greater than max/min = {most}"));
+        let max_ratio = millis(max) / millis(min);
+        if millis(ratio) / 1000.0 > max_ratio {
+            let max_ratio = format!("{max_ratio:.6}").replace("inf", "Inf");
+            at.invalid_as(
+                errors,
+                ratio.to_string(),
+                format!("ratio {ratio} is greater than max/min = {max_ratio}"),
+            );
         }
     }
 }

@@ -4,7 +4,8 @@
 
 use std::sync::OnceLock;
 
-use cel::Pattern;
+use api_machinery::value_ext::ValueExt;
+use cel::{Pattern, PatternError};
 use serde_json::Value;
 
 use super::formats::{self, Format};
@@ -22,7 +23,7 @@ pub(super) struct Check {
     /// `additionalProperties`.
     pub values: Option<Box<Check>>,
     pub items: Option<Box<Check>>,
-    pub more: Option<Box<RareChecks>>,
+    pub rare: Option<Box<RareChecks>>,
 }
 
 /// The validations that few nodes have.
@@ -43,7 +44,7 @@ pub(super) struct RareChecks {
     pub unique_items: bool,
     /// `additionalProperties` is false.
     pub closed: bool,
-    pub combined: Option<Box<Junctors>>,
+    pub junctors: Option<Box<Junctors>>,
     /// Only in the validations of a default.
     pub literal: Option<Box<LiteralType>>,
 }
@@ -100,14 +101,15 @@ pub(super) struct Bound {
 #[derive(Debug)]
 pub(super) struct LazyPattern {
     pub source: Box<str>,
-    compiled: OnceLock<Result<Box<Pattern>, String>>,
+    compiled: OnceLock<Result<Box<Pattern>, Box<PatternError>>>,
 }
 
 impl LazyPattern {
     /// The compiled pattern, or the compile error.
-    pub fn compiled(&self) -> Result<&Pattern, &str> {
-        let compiled = self.compiled.get_or_init(|| Pattern::new(&self.source).map(Box::new));
-        compiled.as_deref().map_err(String::as_str)
+    pub fn compiled(&self) -> Result<&Pattern, &PatternError> {
+        let compiled =
+            self.compiled.get_or_init(|| Pattern::new(&self.source).map(Box::new).map_err(Box::new));
+        compiled.as_deref().map_err(Box::as_ref)
     }
 }
 
@@ -123,7 +125,7 @@ impl Types {
         if subject == Subject::Object && flag(schema, "x-kubernetes-int-or-string") {
             return Types(0b11);
         }
-        let name = schema["type"].as_str().unwrap_or_default();
+        let name = schema["type"].str_or_empty();
         Types(TYPES.iter().position(|known| *known == name).map_or(0, |bit| 1 << bit))
     }
 
@@ -160,7 +162,7 @@ impl Check {
         let below =
             |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, subject, depth + 1)));
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let more = RareChecks::at(schema, subject, depth);
+        let rare = RareChecks::at(schema, subject, depth);
         Check {
             types: Types::of(schema, subject),
             nullable: flag(schema, "nullable"),
@@ -170,7 +172,7 @@ impl Check {
                 .collect(),
             values: below(&schema["additionalProperties"]),
             items: below(&schema["items"]),
-            more: more.says_something().then(|| Box::new(more)),
+            rare: rare.says_something().then(|| Box::new(rare)),
         }
     }
 
@@ -181,28 +183,28 @@ impl Check {
     }
 
     pub fn list(&self) -> &List {
-        self.more.as_ref().map_or(&List::Atomic, |more| &more.list)
+        self.rare.as_ref().map_or(&List::Atomic, |rare| &rare.list)
     }
 
     pub fn format(&self) -> Option<&'static Format> {
-        self.more.as_ref().and_then(|more| more.format)
+        self.rare.as_ref().and_then(|rare| rare.format)
     }
 
     pub fn literal(&self) -> Option<&LiteralType> {
-        self.more.as_ref().and_then(|more| more.literal.as_deref())
+        self.rare.as_ref().and_then(|rare| rare.literal.as_deref())
     }
 }
 
 impl RareChecks {
     fn at(schema: &Value, subject: Subject, depth: usize) -> RareChecks {
         let texts = |name: &str| -> Box<[Box<str>]> {
-            let texts = schema[name].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let texts = schema[name].array_or_empty().iter().filter_map(Value::as_str);
             texts.map(Box::from).collect()
         };
         // Larger limits are saturated: no value can reach them.
         let count =
             |name: &str| schema[name].as_i64().map(|count| i32::try_from(count.max(-1)).unwrap_or(i32::MAX));
-        let [name, format] = ["type", "format"].map(|keyword| schema[keyword].as_str().unwrap_or_default());
+        let [name, format] = ["type", "format"].map(|keyword| schema[keyword].str_or_empty());
         let is_default = subject == Subject::Default;
         let list = match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => List::Set,
@@ -213,7 +215,7 @@ impl RareChecks {
         RareChecks {
             list,
             required: texts("required"),
-            enumeration: schema["enum"].as_array().into_iter().flatten().cloned().collect(),
+            enumeration: schema["enum"].array_or_empty().iter().cloned().collect(),
             numbers: Numbers::of(schema),
             max_length: count("maxLength"),
             min_length: count("minLength"),
@@ -226,7 +228,7 @@ impl RareChecks {
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
             closed: schema["additionalProperties"] == Value::Bool(false),
-            combined: Junctors::of(schema, subject, depth),
+            junctors: Junctors::of(schema, subject, depth),
             literal: is_default.then(|| Box::new(LiteralType { name: name.into(), format: format.into() })),
         }
     }
@@ -237,7 +239,7 @@ impl RareChecks {
         let of_items = self.max_items.is_some() || self.min_items.is_some() || self.unique_items;
         let of_objects =
             !self.required.is_empty() || self.max_properties.is_some() || self.min_properties.is_some();
-        let of_all = !self.enumeration.is_empty() || self.format.is_some() || self.combined.is_some();
+        let of_all = !self.enumeration.is_empty() || self.format.is_some() || self.junctors.is_some();
         let others = self.closed || self.literal.is_some() || self.list != List::Atomic;
         of_numbers || of_texts || of_items || of_objects || of_all || others
     }
@@ -254,26 +256,26 @@ impl Numbers {
             multiple_of: schema["multipleOf"].as_f64(),
         };
         let Numbers { maximum, minimum, multiple_of } = &numbers;
-        let says = maximum.is_some() || minimum.is_some() || multiple_of.is_some();
-        says.then(|| Box::new(numbers))
+        let has_any = maximum.is_some() || minimum.is_some() || multiple_of.is_some();
+        has_any.then(|| Box::new(numbers))
     }
 }
 
 impl Junctors {
     fn of(schema: &Value, subject: Subject, depth: usize) -> Option<Box<Junctors>> {
         let all = |name: &str| -> Box<[Check]> {
-            let alternatives = schema[name].as_array().into_iter().flatten();
+            let alternatives = schema[name].array_or_empty().iter();
             alternatives.map(|schema| Check::at(schema, subject, depth + 1)).collect()
         };
         let not = &schema["not"];
-        let combined = Junctors {
+        let junctors = Junctors {
             all_of: all("allOf"),
             any_of: all("anyOf"),
             one_of: all("oneOf"),
             not: not.is_object().then(|| Check::at(not, subject, depth + 1)),
         };
-        let Junctors { all_of, any_of, one_of, not } = &combined;
-        let says = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();
-        says.then(|| Box::new(combined))
+        let Junctors { all_of, any_of, one_of, not } = &junctors;
+        let has_any = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();
+        has_any.then(|| Box::new(junctors))
     }
 }

@@ -24,48 +24,48 @@ enum Step<'a> {
 }
 
 /// Validates all defaults of a structural schema.
-pub(crate) fn validate_defaults(schema: &At, e: &mut Errors) {
-    walk(schema, &[], e);
+pub(crate) fn validate_defaults(schema: &At, errors: &mut Errors) {
+    walk(schema, &[], errors);
 }
 
 /// `steps` lead from the nearest enclosing resource to `schema`.
-fn walk<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], e: &mut Errors) {
+fn walk<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], errors: &mut Errors) {
     let Some(node) = schema.value().filter(|node| node.is_object()) else { return };
     let steps = if flag(node, EMBEDDED) { &[] } else { steps };
     let default = schema.get("default");
     if let Some(value) = default.value() {
-        validate(node, steps, value, &Path::new(&default.path()), e);
+        validate(node, steps, value, &Path::new(&default.path()), errors);
     }
     let below = |step: Step<'v>| [steps, &[step]].concat();
-    walk(&schema.get("items"), &below(Step::Item), e);
+    walk(&schema.get("items"), &below(Step::Item), errors);
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        walk(&property, &below(Step::Property(name)), e);
+        walk(&property, &below(Step::Property(name)), errors);
     }
 }
 
 /// Each stage runs only if the one before it passes. Unknown fields do not count for that.
-fn validate(schema: &Value, steps: &[Step<'_>], default: &Value, path: &Path<'_>, e: &mut Errors) {
+fn validate(schema: &Value, steps: &[Step<'_>], default: &Value, path: &Path<'_>, errors: &mut Errors) {
     let is_resource = steps.is_empty();
     let check = Check { embedded: is_resource, ..Check::read_for_default(schema) };
-    let mut errors = Errors::new();
+    let mut stage_errors = Errors::new();
     if matches!(steps.first(), Some(Step::Property(name)) if META_FIELDS.contains(name)) {
-        if let Some(why) = metadata_error(steps, default) {
-            errors.invalid(path, default.clone(), format!("must result in valid metadata: {why}"));
+        if let Some(detail) = metadata_error(steps, default) {
+            stage_errors.invalid(path, default.clone(), format!("must result in valid metadata: {detail}"));
         }
     } else {
         if has_unknown_fields(schema, default, is_resource, false) {
-            e.invalid(path, default.clone(), "must not have unknown fields");
+            errors.invalid(path, default.clone(), "must not have unknown fields");
         }
-        objects::embedded(&check, default, path, &mut errors);
+        objects::embedded(&check, default, path, &mut stage_errors);
     }
-    if errors.is_empty() {
-        errors.extend(value_errors(&check, default, &path.to_string()));
+    if stage_errors.is_empty() {
+        stage_errors.extend(value_errors(&check, default, &path.to_string()));
     }
-    if errors.is_empty() {
-        errors = cel::rules::validate_default(schema, is_resource, default, path);
+    if stage_errors.is_empty() {
+        stage_errors = cel::rules::validate_default(schema, is_resource, default, path);
     }
-    e.extend(errors.into_vec());
+    errors.extend(stage_errors.into_vec());
 }
 
 /// Why a resource that has nothing but this default is invalid.
@@ -82,8 +82,10 @@ fn metadata_error(steps: &[Step<'_>], default: &Value) -> Option<String> {
     let undecodable = metadata
         .zip(arena.definition(OBJECT_META))
         .and_then(|(metadata, schema)| unmarshal::first_error(metadata, arena.view(schema)));
-    if let Some(why) = undecodable {
-        return Some(FieldError::new(ErrorKind::Invalid, &Path::new("metadata"), metadata, why).to_string());
+    if let Some(detail) = undecodable {
+        return Some(
+            FieldError::new(ErrorKind::Invalid, &Path::new("metadata"), metadata, detail).to_string(),
+        );
     }
     let mut errors = Errors::new();
     objects::embedded(&Check { embedded: true, ..Check::default() }, &object, &Path::root(), &mut errors);

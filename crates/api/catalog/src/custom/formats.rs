@@ -163,12 +163,12 @@ fn is_address(text: &str) -> bool {
 
 fn is_cidr(text: &str) -> bool {
     let Some((address, bits)) = text.split_once('/') else { return false };
-    let most = match (address.parse::<Ipv4Addr>(), address.parse::<Ipv6Addr>()) {
+    let max = match (address.parse::<Ipv4Addr>(), address.parse::<Ipv6Addr>()) {
         (Ok(_), _) => 32,
         (_, Ok(_)) => 128,
         _ => return false,
     };
-    is_digits(bits) && bits.parse::<u32>().is_ok_and(|bits| bits <= most)
+    is_digits(bits) && bits.parse::<u32>().is_ok_and(|bits| bits <= max)
 }
 
 fn is_mac(text: &str) -> bool {

@@ -21,6 +21,7 @@ use api_machinery::resource::{
     Cell, Column, Defined, Resource, Rules, ScalePaths, Scope, Selectable, Storage, Subresources, Text,
     Verbs, drop_status, keep_status,
 };
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::Value;
 use small_code::StableSort;
@@ -77,8 +78,8 @@ impl Definition {
 /// # Errors
 ///
 /// The value does not have the shape of a CRD.
-pub fn define(definition: &Value) -> Result<Definition, Error> {
-    read(definition, scheme::text)
+pub fn define(crd: &Value) -> Result<Definition, Error> {
+    read(crd, scheme::text)
 }
 
 /// As [`define`], for a CRD that is stored as `text`. The schemas share its memory.
@@ -86,16 +87,16 @@ pub fn define(definition: &Value) -> Result<Definition, Error> {
 /// # Errors
 ///
 /// The value does not have the shape of a CRD.
-pub fn define_stored(definition: &Value, text: &Bytes) -> Result<Definition, Error> {
+pub fn define_stored(crd: &Value, text: &Bytes) -> Result<Definition, Error> {
     let schemas = scheme::texts(text).unwrap_or_default();
-    read(definition, |version| {
+    read(crd, |version| {
         let stored = schemas.iter().find(|(name, _)| version["name"] == name.as_str());
         stored.map_or_else(|| scheme::text(version), |(_, text)| text.clone())
     })
 }
 
-fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
-    let spec = &definition["spec"];
+fn read(crd: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
+    let spec = &crd["spec"];
     let mut versions = Vec::new();
     for version in spec["versions"].as_array().ok_or(Error::Missing("spec.versions"))? {
         versions.push((version, entry(spec, version, text(version))?));
@@ -123,7 +124,7 @@ fn text(from: &Value, field: &str, name: &'static str) -> Result<Text, Error> {
 }
 
 fn texts(from: &Value) -> Vec<Text> {
-    let words = from.as_array().into_iter().flatten().filter_map(Value::as_str);
+    let words = from.array_or_empty().iter().filter_map(Value::as_str);
     words.map(|word| Text::Owned(word.to_owned())).collect()
 }
 
@@ -170,14 +171,14 @@ fn reversed(group: &str) -> String {
     group.rsplit('.').collect::<Vec<&str>>().join(".")
 }
 
-fn rules(status: bool) -> Rules {
+fn rules(has_status_subresource: bool) -> Rules {
     let common = Rules {
         prepare_status: keep_all_but_status,
         warnings: &crate::warnings::CUSTOM_RESOURCE,
         allow_unconditional_update: false,
         ..Rules::default()
     };
-    if status {
+    if has_status_subresource {
         Rules { prepare_create: drop_status, prepare_update: keep_status, ..common }
     } else {
         Rules { prepare_create: |_| {}, prepare_update: |_, _| {}, ..common }
@@ -188,7 +189,7 @@ fn rules(status: bool) -> Rules {
 fn keep_all_but_status(new: &mut Value, old: &Value) {
     let (Some(fields), Some(stored)) = (new.as_object_mut(), old.as_object()) else { return };
     let status = fields.remove("status");
-    let owners =
+    let managed_fields =
         fields.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("managedFields"));
     // The version that the request expects is compared later.
     let version =
@@ -197,7 +198,7 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
     fields.remove("status");
     fields.extend(status.map(|status| ("status".to_owned(), status)));
     if let Some(metadata) = fields.get_mut("metadata").and_then(Value::as_object_mut) {
-        for (field, value) in [("managedFields", owners), ("resourceVersion", version)] {
+        for (field, value) in [("managedFields", managed_fields), ("resourceVersion", version)] {
             metadata.remove(field);
             metadata.extend(value.map(|value| (field.to_owned(), value)));
         }
@@ -207,8 +208,8 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
 fn subresources(declared: &Value) -> Subresources {
     let scale = &declared["scale"];
     let scale = scale.is_object().then(|| ScalePaths {
-        spec_replicas: pointer(scale["specReplicasPath"].as_str().unwrap_or_default()),
-        status_replicas: pointer(scale["statusReplicasPath"].as_str().unwrap_or_default()),
+        spec_replicas: pointer(scale["specReplicasPath"].str_or_empty()),
+        status_replicas: pointer(scale["statusReplicasPath"].str_or_empty()),
         selector: scale["labelSelectorPath"].as_str().filter(|path| !path.is_empty()).map(pointer),
     });
     Subresources { status: declared["status"].is_object(), scale, others: Vec::new() }
@@ -221,31 +222,33 @@ fn pointer(path: &str) -> Text {
 }
 
 fn columns(declared: &Value) -> Vec<Column> {
-    let column = |name: &Value, kind: &Value, format: &Value, rest: &Value, cell: Cell| Column {
-        name: text_or(name, String::new),
-        kind: text_or(kind, String::new),
-        format: text_or(format, String::new),
-        description: text_or(&rest["description"], || {
-            let path = rest["jsonPath"].as_str().unwrap_or_default();
-            format!("Custom resource definition column (in JSONPath format): {path}")
-        }),
-        priority: rest["priority"].as_i64().and_then(|priority| i32::try_from(priority).ok()).unwrap_or(0),
-        cell,
-    };
+    let declared = declared.array_or_empty();
+    if declared.is_empty() {
+        return crate::entry::columns(&[crate::entry::column("Age", "date", Cell::Age)]);
+    }
     let mut columns = crate::entry::columns(&[]);
-    let declared = declared.as_array().filter(|declared| !declared.is_empty());
-    let Some(declared) = declared else {
-        return crate::entry::columns(&[("Age", "date", 0, Cell::Age)]);
-    };
-    columns.extend(declared.iter().map(|one| {
-        let path = text_or(&one["jsonPath"], String::new);
-        column(&one["name"], &one["type"], &one["format"], one, Cell::Path(path))
-    }));
+    columns.extend(declared.iter().map(printer_column));
     columns
 }
 
+/// An entry of `additionalPrinterColumns`.
+fn printer_column(declared: &Value) -> Column {
+    let string = |field: &str| Text::Owned(declared.str_field(field).to_owned());
+    let path = string("jsonPath");
+    let default_description = || format!("Custom resource definition column (in JSONPath format): {path}");
+    let priority = declared["priority"].as_i64().and_then(|priority| i32::try_from(priority).ok());
+    Column {
+        name: string("name"),
+        kind: string("type"),
+        format: string("format"),
+        description: text_or(&declared["description"], default_description),
+        priority: priority.unwrap_or(0),
+        cell: Cell::Path(path),
+    }
+}
+
 fn selectable(declared: &Value) -> Vec<Selectable> {
-    let paths = declared.as_array().into_iter().flatten().filter_map(|field| field["jsonPath"].as_str());
+    let paths = declared.array_or_empty().iter().filter_map(|field| field["jsonPath"].as_str());
     let entry = |path: &str| Selectable {
         field: path.trim_start_matches('.').to_owned().into(),
         pointers: vec![pointer(path)],

@@ -55,9 +55,9 @@ pub(super) fn lists(check: &Check, value: &Value, path: &Path<'_>, errors: &mut 
 }
 
 fn list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Errors) {
-    if let Some(odd) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
+    if let Some(non_object) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
         let detail = "must be an object for an array of list-type map";
-        errors.invalid(&path.index(odd), items[odd].clone(), detail);
+        errors.invalid(&path.index(non_object), items[non_object].clone(), detail);
         return;
     }
     let key = |item: &Value| {
@@ -104,10 +104,10 @@ fn identity(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
             None => errors.required(&at, ""),
             Some(Value::String(text)) if text.is_empty() => errors.invalid(&at, "", "must not be empty"),
             Some(Value::String(text)) if name == "kind" => {
-                let wrong = names::is_dns1035_label(&text.to_lowercase());
-                if !wrong.is_empty() {
+                let messages = names::is_dns1035_label(&text.to_lowercase());
+                if !messages.is_empty() {
                     let detail =
-                        format!("may have mixed case, but should otherwise match: {}", wrong.join(","));
+                        format!("may have mixed case, but should otherwise match: {}", messages.join(","));
                     errors.invalid(&at, text.as_str(), detail);
                 }
             }
@@ -126,7 +126,7 @@ fn identity(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
 pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
     for pointer in [&paths.spec_replicas, &paths.status_replicas] {
         let at = dotted(pointer);
-        let wrong = match object.pointer(pointer) {
+        let (value, detail) = match object.pointer(pointer) {
             None => continue,
             Some(value) => match value.as_i64() {
                 Some(count) if count < 0 => {
@@ -139,7 +139,7 @@ pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
                 None => ("0".to_owned(), accessor(&at, value, "int64")),
             },
         };
-        let (value, detail) = wrong;
+
         errors.push(FieldError { kind: ErrorKind::Invalid, field: at, value: Some(value), detail });
     }
     let selector = paths.selector.as_ref().and_then(|pointer| Some((pointer, object.pointer(pointer)?)));

@@ -2,6 +2,7 @@
 //!
 //! As upstream does, v2 omits what would make old kubectl versions reject valid objects.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
@@ -146,7 +147,7 @@ fn simplify(out: &mut Map<String, Value>, schema: &Value) {
         out.remove("items");
         out.remove("properties");
     }
-    let ty = schema["type"].as_str().unwrap_or_default();
+    let ty = schema["type"].str_or_empty();
     let listless = ty == "array" && !out.contains_key("items");
     if nullable || listless || (is_open(schema) && ty == "object") {
         out.remove("type");

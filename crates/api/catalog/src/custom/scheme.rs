@@ -60,23 +60,23 @@ impl Scheme {
     pub(super) fn check(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
         let Compiled { check, rules } = self.compiled();
         let root = Path::root();
-        let mut wrong = Vec::new();
-        validate_value(check, new, old, &root, &mut wrong);
-        errors.extend(wrong);
+        let mut value_errors = Vec::new();
+        validate_value(check, new, old, &root, &mut value_errors);
+        errors.extend(value_errors);
         if let Some(paths) = &self.scale {
             objects::scale(paths, new, errors);
         }
         objects::embedded(check, new, &root, errors);
-        let mut twice = Errors::new();
-        objects::lists(check, new, &root, &mut twice);
-        if !twice.is_empty() {
-            let mut before = Errors::new();
+        let mut duplicates = Errors::new();
+        objects::lists(check, new, &root, &mut duplicates);
+        if !duplicates.is_empty() {
+            let mut old_duplicates = Errors::new();
             if let Some(old) = old {
-                objects::lists(check, old, &root, &mut before);
+                objects::lists(check, old, &root, &mut old_duplicates);
             }
             // A list that had duplicates may keep them.
-            if before.is_empty() {
-                errors.extend(twice.into_vec());
+            if old_duplicates.is_empty() {
+                errors.extend(duplicates.into_vec());
             }
         }
         if rules.is_empty() {
@@ -119,9 +119,9 @@ pub(super) fn text(version: &Value) -> Bytes {
 }
 
 /// Each version's schema, as a slice of the stored CRD's text.
-pub(super) fn texts(definition: &Bytes) -> Option<Vec<(String, Bytes)>> {
-    let read: Stored<'_> = serde_json::from_slice(definition).ok()?;
-    let text = |schema: &RawValue| definition.slice_ref(schema.get().as_bytes());
+pub(super) fn texts(crd: &Bytes) -> Option<Vec<(String, Bytes)>> {
+    let read: Stored<'_> = serde_json::from_slice(crd).ok()?;
+    let text = |schema: &RawValue| crd.slice_ref(schema.get().as_bytes());
     let versions = read.spec.versions.into_iter();
     Some(versions.map(|version| (version.name.into_owned(), text(version.schema.open_api))).collect())
 }

@@ -3,6 +3,7 @@
 //! Value validations other than types are not kept here.
 
 use api_machinery::schema::{Arena, Field, Format, Kind, ListType, Node, NodeId, View};
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 /// The metadata of every object.
@@ -57,7 +58,7 @@ impl Writer<'_> {
         match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => node.extra_mut().list_type = ListType::Set,
             Some("map") => {
-                let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
+                let keys = schema["x-kubernetes-list-map-keys"].array_or_empty().iter();
                 let keys = keys.filter_map(Value::as_str).map(str::to_owned).collect();
                 let extra = node.extra_mut();
                 extra.list_type = ListType::Map;
@@ -78,7 +79,7 @@ impl Writer<'_> {
         if flag(schema, "x-kubernetes-int-or-string") {
             return Kind::IntOrString;
         }
-        match schema["type"].as_str().unwrap_or_default() {
+        match schema["type"].str_or_empty() {
             "string" => Kind::String,
             "integer" => Kind::Integer,
             "number" => Kind::Number,
@@ -98,7 +99,7 @@ impl Writer<'_> {
             Value::Bool(true) => return Kind::Map(self.arena.add(Node::of(Kind::Object(Vec::new())))),
             _ => {}
         }
-        let required = schema["required"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let required = schema["required"].array_or_empty();
         let is_required = |name: &str| required.iter().any(|required| required == name);
         let resource = root || flag(schema, "x-kubernetes-embedded-resource");
         let mut fields = Vec::new();

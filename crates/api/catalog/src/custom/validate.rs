@@ -2,6 +2,8 @@
 //!
 //! Validation ratchets: unchanged values pass, since the schema may have become stricter.
 
+use std::cmp::Ordering;
+
 use api_machinery::correlate::OldItems;
 use api_machinery::field::{ErrorKind, FieldError, Path, go_quote};
 use serde_json::{Map, Number, Value};
@@ -37,30 +39,31 @@ struct Validator<'e> {
 impl Validator<'_> {
     fn at(&mut self, check: &Check, value: &Value, old: Option<&Value>, path: &Path<'_>) -> MatchScore {
         let start = self.errors.len();
-        let mut agreement = self.types(check, value, path) + 1;
-        let more = check.more.as_deref();
+        let mut score = self.types(check, value, path) + 1;
+        let rare = check.rare.as_deref();
         if value.is_null() {
-            self.enumeration(more, value, path);
+            self.enumeration(rare, value, path);
         } else {
-            agreement += 1;
-            if let Some(combined) = more.and_then(|more| more.combined.as_deref()) {
-                agreement += self.combined(combined, value, old, path);
+            score += 1;
+            if let Some(junctors) = rare.and_then(|rare| rare.junctors.as_deref()) {
+                score += self.junctors(junctors, value, old, path);
             }
-            agreement += match value {
-                Value::String(text) => self.text(more, text, path),
-                Value::Number(number) => self.number(more, number, path),
+            score += match value {
+                Value::String(text) => self.text(rare, text, path),
+                Value::Number(number) => self.number(rare, number, path),
                 Value::Array(items) => self.items(check, items, old, path),
                 _ => 0,
             };
-            self.enumeration(more, value, path);
+            self.enumeration(rare, value, path);
             if let Value::Object(fields) = value {
-                agreement += self.fields(check, fields, old, path);
+                score += self.fields(check, fields, old, path);
             }
         }
+        // Ratcheting: an unchanged value passes, with everything below it.
         if self.errors.len() > start && old == Some(value) {
             self.errors.truncate(start);
         }
-        agreement
+        score
     }
 
     fn push(&mut self, kind: ErrorKind, path: &Path<'_>, value: Option<String>, detail: String) {
@@ -71,8 +74,8 @@ impl Validator<'_> {
         self.errors.push(FieldError { kind, field: path.to_string(), value, detail });
     }
 
-    fn invalid(&mut self, path: &Path<'_>, value: String, says: String) {
-        self.push(ErrorKind::Invalid, path, Some(value), format!("{path} in body {says}"));
+    fn invalid(&mut self, path: &Path<'_>, value: String, requirement: String) {
+        self.push(ErrorKind::Invalid, path, Some(value), format!("{path} in body {requirement}"));
     }
 
     /// Upstream reports errors about a whole value without a path.
@@ -120,48 +123,48 @@ impl Validator<'_> {
         0
     }
 
-    fn combined(
+    fn junctors(
         &mut self,
-        combined: &Junctors,
+        junctors: &Junctors,
         value: &Value,
         old: Option<&Value>,
         path: &Path<'_>,
     ) -> MatchScore {
-        let mut agreement = 0;
+        let mut score = 0;
         let place = || go_quote(&path.to_string());
-        if !combined.any_of.is_empty() {
-            let found = self.alternatives(&combined.any_of, value, old, path);
-            agreement += found.agreement;
+        if !junctors.any_of.is_empty() {
+            let found = self.alternatives(&junctors.any_of, value, old, path);
+            score += found.score;
             if found.valid == 0 {
                 self.whole(format!("{} must validate at least one schema (anyOf)", place()));
                 self.errors.extend(found.closest);
             }
         }
-        if !combined.one_of.is_empty() {
-            let found = self.alternatives(&combined.one_of, value, old, path);
-            agreement += found.agreement;
+        if !junctors.one_of.is_empty() {
+            let found = self.alternatives(&junctors.one_of, value, old, path);
+            score += found.score;
             if found.valid != 1 {
-                let why = match found.valid {
+                let detail = match found.valid {
                     0 => "Found none valid".to_owned(),
                     several => format!("Found {several} valid alternatives"),
                 };
-                self.whole(format!("{} must validate one and only one schema (oneOf). {why}", place()));
+                self.whole(format!("{} must validate one and only one schema (oneOf). {detail}", place()));
                 self.errors.extend(found.closest);
             }
         }
-        if !combined.all_of.is_empty() {
+        if !junctors.all_of.is_empty() {
             let mut valid = 0;
-            for check in &combined.all_of {
+            for check in &junctors.all_of {
                 let before = self.errors.len();
-                agreement += self.at(check, value, old, path);
+                score += self.at(check, value, old, path);
                 valid += usize::from(self.errors.len() == before);
             }
-            if valid < combined.all_of.len() {
-                let why = if valid == 0 { ". None validated" } else { "" };
-                self.whole(format!("{} must validate all the schemas (allOf){why}", place()));
+            if valid < junctors.all_of.len() {
+                let detail = if valid == 0 { ". None validated" } else { "" };
+                self.whole(format!("{} must validate all the schemas (allOf){detail}", place()));
             }
         }
-        if let Some(not) = &combined.not {
+        if let Some(not) = &junctors.not {
             let before = self.errors.len();
             self.at(not, value, old, path);
             if self.errors.len() == before {
@@ -170,7 +173,7 @@ impl Validator<'_> {
                 self.errors.truncate(before);
             }
         }
-        agreement
+        score
     }
 
     fn alternatives(
@@ -180,36 +183,36 @@ impl Validator<'_> {
         old: Option<&Value>,
         path: &Path<'_>,
     ) -> Alternatives {
-        let mut found = Alternatives { valid: 0, agreement: 0, closest: Vec::new() };
+        let mut found = Alternatives { valid: 0, score: 0, closest: Vec::new() };
         let mut best = None;
         for check in checks {
             let before = self.errors.len();
-            let agreement = self.at(check, value, old, path);
-            let wrong = self.errors.split_off(before);
-            if wrong.is_empty() {
-                found.agreement = if found.valid == 0 { agreement } else { found.agreement };
+            let score = self.at(check, value, old, path);
+            let errors = self.errors.split_off(before);
+            if errors.is_empty() {
+                found.score = if found.valid == 0 { score } else { found.score };
                 found.valid += 1;
                 found.closest.clear();
-            } else if found.valid == 0 && best.is_none_or(|best| agreement > best) {
-                best = Some(agreement);
-                found.agreement = agreement;
-                found.closest = wrong;
+            } else if found.valid == 0 && best.is_none_or(|best| score > best) {
+                best = Some(score);
+                found.score = score;
+                found.closest = errors;
             }
         }
         found
     }
 
-    fn enumeration(&mut self, more: Option<&RareChecks>, value: &Value, path: &Path<'_>) {
-        let Some(more) = more.filter(|more| !more.enumeration.is_empty()) else { return };
+    fn enumeration(&mut self, rare: Option<&RareChecks>, value: &Value, path: &Path<'_>) {
+        let Some(rare) = rare.filter(|rare| !rare.enumeration.is_empty()) else { return };
         let equal = |allowed: &Value| match (allowed, value) {
             (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
             (allowed, value) => allowed == value,
         };
-        if more.enumeration.iter().any(equal) {
+        if rare.enumeration.iter().any(equal) {
             return;
         }
         let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let names: Vec<String> = more.enumeration.iter().map(|value| go_quote(&shown(value))).collect();
+        let names: Vec<String> = rare.enumeration.iter().map(|value| go_quote(&shown(value))).collect();
         let actual = match value {
             Value::Null | Value::String(_) => go_quote(&shown(value)),
             other => other.to_string(),
@@ -218,30 +221,30 @@ impl Validator<'_> {
         self.push(ErrorKind::NotSupported, path, Some(actual), detail);
     }
 
-    fn text(&mut self, more: Option<&RareChecks>, text: &str, path: &Path<'_>) -> MatchScore {
-        let Some(more) = more else { return 1 };
+    fn text(&mut self, rare: Option<&RareChecks>, text: &str, path: &Path<'_>) -> MatchScore {
+        let Some(rare) = rare else { return 1 };
         let length = || size(text.chars().count());
-        if let Some(most) = more.max_length.filter(|most| size(text.len()) > *most && length() > *most) {
-            let detail = match most {
+        if let Some(max) = rare.max_length.filter(|max| size(text.len()) > *max && length() > *max) {
+            let detail = match max {
                 ..=-1 => "value is too long".to_owned(),
                 1 => "may not be more than 1 byte".to_owned(),
-                _ => format!("may not be more than {most} bytes"),
+                _ => format!("may not be more than {max} bytes"),
             };
             self.push(ErrorKind::TooLong, path, None, detail);
-        } else if let Some(least) = more.min_length.filter(|least| length() < *least) {
-            self.invalid(path, go_quote(text), format!("should be at least {least} chars long"));
-        } else if let Some(pattern) = &more.pattern {
+        } else if let Some(min) = rare.min_length.filter(|min| length() < *min) {
+            self.invalid(path, go_quote(text), format!("should be at least {min} chars long"));
+        } else if let Some(pattern) = &rare.pattern {
             let source = &pattern.source;
             match pattern.compiled() {
                 Ok(compiled) if compiled.is_match(text) => {}
                 Ok(_) => self.invalid(path, go_quote(text), format!("should match '{source}'")),
                 Err(error) => {
-                    let says = format!("should match '{source}, but pattern is invalid: {error}'");
-                    self.invalid(path, go_quote(text), says);
+                    let requirement = format!("should match '{source}, but pattern is invalid: {error}'");
+                    self.invalid(path, go_quote(text), requirement);
                 }
             }
         }
-        if let Some(format) = more.format.filter(|format| !format.fits(text)) {
+        if let Some(format) = rare.format.filter(|format| !format.fits(text)) {
             let shown = go_quote(text);
             let detail = format!("{path} in body must be of type {}: {shown}", format.name);
             self.push(ErrorKind::TypeInvalid, path, Some(shown), detail);
@@ -250,14 +253,14 @@ impl Validator<'_> {
         1
     }
 
-    fn number(&mut self, more: Option<&RareChecks>, number: &Number, path: &Path<'_>) -> MatchScore {
-        let numbers = more.and_then(|more| more.numbers.as_deref());
+    fn number(&mut self, rare: Option<&RareChecks>, number: &Number, path: &Path<'_>) -> MatchScore {
+        let numbers = rare.and_then(|rare| rare.numbers.as_deref());
         let Some(Numbers { maximum, minimum, multiple_of }) = numbers else { return 1 };
         let start = self.errors.len();
         if let Some(factor) = *multiple_of {
             // Upstream truncates the factor for a whole number, so that 1 is no multiple of 0.5. Only defaults are
             // refused for that: custom resources with such values are stored.
-            let truncates = number.is_i64() && more.is_some_and(|more| more.literal.is_some());
+            let truncates = number.is_i64() && rare.is_some_and(|rare| rare.literal.is_some());
             if factor <= 0.0 || (truncates && factor < 1.0) {
                 let factor = limit(number, factor);
                 let detail = format!("factor MultipleOf declared for {path} must be positive: {factor}");
@@ -267,47 +270,47 @@ impl Validator<'_> {
                 self.invalid(path, shown(number), format!("should be a multiple of {factor}"));
             }
         }
-        if let Some(bound) = maximum.filter(|bound| exceeds(number, bound, 1)) {
+        if let Some(bound) = maximum.filter(|bound| exceeds(number, bound, Ordering::Greater)) {
             let than = if bound.exclusive { "less than" } else { "less than or equal to" };
-            let says = format!("should be {than} {}", limit(number, bound.limit));
-            self.invalid(path, shown(number), says);
+            let requirement = format!("should be {than} {}", limit(number, bound.limit));
+            self.invalid(path, shown(number), requirement);
         }
-        if let Some(bound) = minimum.filter(|bound| exceeds(number, bound, -1)) {
+        if let Some(bound) = minimum.filter(|bound| exceeds(number, bound, Ordering::Less)) {
             let than = if bound.exclusive { "greater than" } else { "greater than or equal to" };
-            let says = format!("should be {than} {}", limit(number, bound.limit));
-            self.invalid(path, shown(number), says);
+            let requirement = format!("should be {than} {}", limit(number, bound.limit));
+            self.invalid(path, shown(number), requirement);
         }
         u64::from(self.errors.len() == start)
     }
 
     fn items(&mut self, check: &Check, items: &[Value], old: Option<&Value>, path: &Path<'_>) -> MatchScore {
-        let mut agreement = 1;
+        let mut score = 1;
         if let Some(inner) = &check.items {
             let keys = if let List::Map(keys) = check.list() { &keys[..] } else { &[] };
-            let earlier = OldItems::new(keys, old, items.len());
+            let old_items = OldItems::new(keys, old, items.len());
             for (index, item) in items.iter().enumerate() {
-                agreement += self.at(inner, item, earlier.of(item), &path.index(index));
+                score += self.at(inner, item, old_items.of(item), &path.index(index));
             }
         }
-        let Some(more) = check.more.as_deref() else { return agreement };
+        let Some(rare) = check.rare.as_deref() else { return score };
         let count = size(items.len());
-        if let Some(least) = more.min_items.filter(|least| count < *least) {
-            self.invalid(path, count.to_string(), format!("should have at least {least} items"));
+        if let Some(min) = rare.min_items.filter(|min| count < *min) {
+            self.invalid(path, count.to_string(), format!("should have at least {min} items"));
         }
-        if let Some(most) = more.max_items.filter(|most| count > *most) {
-            self.too_many(count, most, path);
+        if let Some(max) = rare.max_items.filter(|max| count > *max) {
+            self.too_many(count, max, path);
         }
-        if more.unique_items && super::objects::duplicates(items.iter()).next().is_some() {
+        if rare.unique_items && super::objects::duplicates(items.iter()).next().is_some() {
             self.invalid(path, "\"\"".to_owned(), "shouldn't contain duplicates".to_owned());
         }
-        agreement
+        score
     }
 
-    fn too_many(&mut self, count: i32, most: i32, path: &Path<'_>) {
-        let detail = match most {
+    fn too_many(&mut self, count: i32, max: i32, path: &Path<'_>) {
+        let detail = match max {
             ..=-1 => "has too many items".to_owned(),
             1 => "must have at most 1 item".to_owned(),
-            _ => format!("must have at most {most} items"),
+            _ => format!("must have at most {max} items"),
         };
         self.push(ErrorKind::TooMany, path, Some(count.to_string()), detail);
     }
@@ -320,29 +323,29 @@ impl Validator<'_> {
         path: &Path<'_>,
     ) -> MatchScore {
         let count = size(fields.len());
-        let more = check.more.as_deref();
-        if let Some(least) = more.and_then(|more| more.min_properties).filter(|least| count < *least) {
-            self.invalid(path, count.to_string(), format!("should have at least {least} properties"));
+        let rare = check.rare.as_deref();
+        if let Some(min) = rare.and_then(|rare| rare.min_properties).filter(|min| count < *min) {
+            self.invalid(path, count.to_string(), format!("should have at least {min} properties"));
         }
-        if let Some(most) = more.and_then(|more| more.max_properties).filter(|most| count > *most) {
-            self.too_many(count, most, path);
+        if let Some(max) = rare.and_then(|rare| rare.max_properties).filter(|max| count > *max) {
+            self.too_many(count, max, path);
         }
-        let mut agreement = 0;
+        let mut score = 0;
         for (name, value) in fields {
             if let Some(inner) = check.property(name) {
                 let old = old.and_then(|old| old.get(name));
-                agreement += self.at(inner, value, old, &path.child(name));
-            } else if more.is_some_and(|more| more.closed) {
+                score += self.at(inner, value, old, &path.child(name));
+            } else if rare.is_some_and(|rare| rare.closed) {
                 let detail = format!("{path}.{name} in body is a forbidden property");
                 self.push(ErrorKind::Invalid, path, Some(go_quote(name)), detail);
             }
         }
-        for name in more.map(|more| &more.required[..]).unwrap_or_default() {
+        for name in rare.map(|rare| &rare.required[..]).unwrap_or_default() {
             if !fields.contains_key(&**name) {
                 self.push(ErrorKind::Required, &path.child(name), None, String::new());
             }
         }
-        agreement
+        score
     }
 }
 
@@ -352,20 +355,20 @@ fn size(count: usize) -> i32 {
 
 struct Alternatives {
     valid: usize,
-    agreement: MatchScore,
+    score: MatchScore,
     closest: Vec<FieldError>,
 }
 
-/// Whether a number is beyond a bound, in the direction of the sign.
-fn exceeds(number: &Number, bound: &Bound, sign: i8) -> bool {
+/// Whether a number is beyond a bound, on this side of it.
+fn exceeds(number: &Number, bound: &Bound, side: Ordering) -> bool {
     let order = match number.as_i64() {
-        // Limits of whole numbers are whole numbers, as far as they can be.
-        Some(whole) => whole.cmp(&(bound.limit as i64)) as i8,
+        // An integer is compared with the truncated limit.
+        Some(whole) => whole.cmp(&(bound.limit as i64)),
         None => {
-            number.as_f64().and_then(|number| number.partial_cmp(&bound.limit)).map_or(0, |order| order as i8)
+            number.as_f64().and_then(|number| number.partial_cmp(&bound.limit)).unwrap_or(Ordering::Equal)
         }
     };
-    order == sign || (order == 0 && bound.exclusive)
+    order == side || (order.is_eq() && bound.exclusive)
 }
 
 fn is_multiple(number: &Number, factor: f64) -> bool {

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 /// The sort key of a version: GA above beta above alpha, then by number.
@@ -48,13 +49,13 @@ pub(super) fn deprecation(spec: &Value, version: &Value) -> Option<String> {
     if let Some(text) = version["deprecationWarning"].as_str() {
         return Some(text.to_owned());
     }
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let text = |value: &Value| value.str_or_empty().to_owned();
     let group = text(&spec["group"]);
     let kind = text(&spec["names"]["kind"]);
     let name = text(&version["name"]);
     let old = format!("{group}/{name} {kind} is deprecated");
     let is = |version: &Value, flag: &str| version[flag] == Value::Bool(true);
-    let better = spec["versions"].as_array().into_iter().flatten();
+    let better = spec["versions"].array_or_empty().iter();
     let better = better.filter(|other| is(other, "served") && !is(other, "deprecated"));
     let names = better.filter_map(|other| other["name"].as_str());
     match names.filter(|other| compare(other, &name).is_gt()).max_by(|a, b| compare(a, b)) {

@@ -15,37 +15,37 @@ const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
 const NANOS_OF_MILLI: i128 = 1_000_000;
 const NANOS_OF_ONE: i128 = 1_000_000_000;
 
-pub(super) fn policy(capacity: &At, e: &mut Errors) {
+pub(super) fn policy(capacity: &At, errors: &mut Errors) {
     let policy = capacity.get("requestPolicy");
     let default = policy.get("default");
     let values = policy.get("validValues");
     let range = policy.get("validRange");
-    let most = parse(&capacity.get("value")).unwrap_or(Quantity::ZERO);
+    let total = parse(&capacity.get("value")).unwrap_or(Quantity::ZERO);
     match (!values.is_empty(), range.is_set()) {
         (true, true) => policy.forbidden(
-            e,
+            errors,
             "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the same time",
         ),
-        (true, false) if !default.is_set() => default.required(e, "required when validValues is defined"),
-        (false, true) if !default.is_set() => default.required(e, "required when validRange is defined"),
-        (true, false) => valid_values(&values, &default, most, e),
-        (false, true) => valid_range(&range, &default, most, e),
+        (true, false) if !default.is_set() => default.required(errors, "required when validValues is defined"),
+        (false, true) if !default.is_set() => default.required(errors, "required when validRange is defined"),
+        (true, false) => valid_values(&values, &default, total, errors),
+        (false, true) => valid_range(&range, &default, total, errors),
         (false, false) => {}
     }
 }
 
-fn valid_values(values: &At, default: &At, most: Quantity, e: &mut Errors) {
+fn valid_values(values: &At, default: &At, total: Quantity, errors: &mut Errors) {
     let mut previous: Option<Quantity> = None;
     for value in values.items() {
         let quantity = parse(&value);
         if quantity < previous {
-            value.invalid_as(e, shown(&value), "values must be sorted in ascending order");
+            value.invalid_as(errors, shown(&value), "values must be sorted in ascending order");
         }
         previous = quantity;
     }
-    each(values, MAX_VALUES, e, |value, e| {
-        if parse(value) > Some(most) {
-            value.invalid_as(e, shown(value), format!("option is larger than capacity value: {most}"));
+    each(values, MAX_VALUES, errors, |value, errors| {
+        if parse(value) > Some(total) {
+            value.invalid_as(errors, shown(value), format!("option is larger than capacity value: {total}"));
         }
     });
     let mut seen = BTreeSet::new();
@@ -53,57 +53,58 @@ fn valid_values(values: &At, default: &At, most: Quantity, e: &mut Errors) {
         let nanos = parse(&value).map_or(0, Quantity::nanos);
         if !seen.insert(nanos) {
             let is_whole = nanos % NANOS_OF_ONE == 0;
-            value.duplicate_as(e, if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { shown(&value) });
+            value.duplicate_as(
+                errors,
+                if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { shown(&value) },
+            );
         }
     }
     if !values.items().any(|value| parse(&value) == parse(default)) {
-        values.invalid_as(e, shown(default), "default value is not valid according to the requestPolicy");
+        values.invalid_as(
+            errors,
+            shown(default),
+            "default value is not valid according to the requestPolicy",
+        );
     }
 }
 
-fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
+fn valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
     let low = range.get("min");
     let high = range.get("max");
     let step = range.get("step");
-    let Some(least) = parse(&low) else {
-        return low.required(e, "required when validRange is defined");
+    let Some(min) = parse(&low) else {
+        return low.required(errors, "required when validRange is defined");
     };
     // Upstream reports the policy's default under the range.
     let default = Bound { at: &range.get("default"), value: parse(default) };
     let shown_default = default.shown();
-    if least > most {
-        low.invalid_as(e, shown(&low), format!("min is larger than capacity value: {most}"));
+    if min > total {
+        low.invalid_as(errors, shown(&low), format!("min is larger than capacity value: {total}"));
     }
-    if default.value < Some(least) {
-        low.invalid_as(e, shown_default.as_str(), format!("default is less than min: {least}"));
+    if default.value < Some(min) {
+        low.invalid_as(errors, shown_default.as_str(), format!("default is less than min: {min}"));
     }
-    if let Some(highest) = parse(&high) {
-        if least > highest {
-            high.invalid_as(e, shown(&low), format!("min is larger than max: {highest}"));
+    if let Some(max) = parse(&high) {
+        if min > max {
+            high.invalid_as(errors, shown(&low), format!("min is larger than max: {max}"));
         }
-        if highest > most {
-            high.invalid_as(e, shown(&high), format!("max is larger than capacity value: {most}"));
+        if max > total {
+            high.invalid_as(errors, shown(&high), format!("max is larger than capacity value: {total}"));
         }
-        if default.value > Some(highest) {
-            high.invalid_as(e, shown_default.as_str(), format!("default is more than max: {highest}"));
+        if default.value > Some(max) {
+            high.invalid_as(errors, shown_default.as_str(), format!("default is more than max: {max}"));
         }
     }
     let bounds = [
         default,
-        Bound { at: &low, value: Some(least) },
+        Bound { at: &low, value: Some(min) },
         Bound { at: &high, value: parse(&high) },
         Bound { at: &step, value: parse(&step) },
     ];
-    if bounds
-        .iter()
-        .filter(|bound| bound.is_finer_than_milli())
-        .inspect(|bound| bound.at.invalid_as(e, bound.shown(), NOT_A_MILLI))
-        .count()
-        > 0
-    {
+    if report_invalid_bounds(&bounds, |bound| bound.is_finer_than_milli(), NOT_A_MILLI, errors) {
         return;
     }
-    steps(&bounds, most, e);
+    steps(&bounds, total, errors);
 }
 
 /// A quantity and its field.
@@ -122,33 +123,40 @@ impl Bound<'_, '_, '_> {
     }
 }
 
+/// Reports each bound that `is_invalid`, and returns whether there was one.
+fn report_invalid_bounds(
+    bounds: &[Bound],
+    is_invalid: fn(&Bound) -> bool,
+    detail: &str,
+    errors: &mut Errors,
+) -> bool {
+    for bound in bounds.iter().filter(|bound| is_invalid(bound)) {
+        bound.at.invalid_as(errors, bound.shown(), detail);
+    }
+    bounds.iter().any(is_invalid)
+}
+
 /// The default and the maximum must be a whole number of steps above the minimum.
-fn steps([default, low, high, step]: &[Bound; 4], most: Quantity, e: &mut Errors) {
-    let (Some(width), Some(least)) = (step.value, low.value) else { return };
+fn steps(bounds: &[Bound; 4], total: Quantity, errors: &mut Errors) {
+    let [default, low, high, step] = bounds;
+    let (Some(width), Some(min)) = (step.value, low.value) else { return };
     if width.nanos() <= 0 {
-        return step.at.invalid_as(e, step.shown(), "must be greater than zero");
+        return step.at.invalid_as(errors, step.shown(), "must be greater than zero");
     }
-    let first = least.plus(width);
-    if first > most {
-        let detail = format!("one step {first} is larger than capacity value: {most}");
-        step.at.invalid_as(e, step.shown(), detail);
+    let first = min.plus(width);
+    if first > total {
+        let detail = format!("one step {first} is larger than capacity value: {total}");
+        step.at.invalid_as(errors, step.shown(), detail);
     }
-    let bounds = [default, low, high, step];
-    let negative = |bound: &&&Bound| bound.value.is_some_and(Quantity::is_negative);
-    if bounds
-        .iter()
-        .filter(negative)
-        .inspect(|bound| bound.at.invalid_as(e, bound.shown(), check::NEGATIVE))
-        .count()
-        > 0
-    {
+    let is_negative = |bound: &Bound| bound.value.is_some_and(Quantity::is_negative);
+    if report_invalid_bounds(bounds, is_negative, check::NEGATIVE, errors) {
         return;
     }
     for bound in [default, high] {
         let Some(value) = bound.value else { continue };
-        if (value.nanos() - least.nanos()) % width.nanos() != 0 {
-            let detail = format!("value is not a multiple of a given step ({width}) from ({least})");
-            step.at.invalid_as(e, value.to_string(), detail);
+        if (value.nanos() - min.nanos()) % width.nanos() != 0 {
+            let detail = format!("value is not a multiple of a given step ({width}) from ({min})");
+            step.at.invalid_as(errors, value.to_string(), detail);
         }
     }
 }

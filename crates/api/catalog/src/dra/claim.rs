@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
@@ -34,49 +35,49 @@ const NO_SUCH_REQUEST: &str =
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
 const NOT_A_UID: &str = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters";
 
-pub(super) fn claim_spec(claim: &Value, e: &mut Errors) {
+pub(super) fn claim_spec(claim: &Value, errors: &mut Errors) {
     let root = At::root(claim);
     let spec = root.get("spec");
-    devices(&spec.get("devices"), e);
+    devices(&spec.get("devices"), errors);
 }
 
 /// The spec of claims and claim templates is immutable.
-pub(super) fn fixed_spec(new: &Value, old: &Value, e: &mut Errors) {
-    check::immutable(&At::root(new).get("spec"), &At::root(old).get("spec"), e);
+pub(super) fn fixed_spec(new: &Value, old: &Value, errors: &mut Errors) {
+    check::immutable(&At::root(new).get("spec"), &At::root(old).get("spec"), errors);
 }
 
-pub(super) fn template_spec(template: &Value, e: &mut Errors) {
+pub(super) fn template_spec(template: &Value, errors: &mut Errors) {
     let root = At::root(template);
     let spec = root.get("spec");
-    check::template_metadata(&spec.get("metadata"), e);
+    check::template_metadata(&spec.get("metadata"), errors);
     let inner = spec.get("spec");
-    devices(&inner.get("devices"), e);
+    devices(&inner.get("devices"), errors);
 }
 
-pub(super) fn new_class(class: &Value, e: &mut Errors) {
-    class_spec(class, None, e);
+pub(super) fn new_class(class: &Value, errors: &mut Errors) {
+    class_spec(class, None, errors);
 }
 
-pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
-    class_spec(new, Some(old), e);
+pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
+    class_spec(new, Some(old), errors);
 }
 
 /// Unchanged fields are not validated again, since a later release may be stricter.
-fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
+fn class_spec(class: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
     let changed = |at: &At, field: &str| old.is_none_or(|old| at.value() != old["spec"].get(field));
     let all = spec.get("selectors");
     let config = spec.get("config");
     if changed(&all, "selectors") {
-        selectors(&all, e);
+        selectors(&all, errors);
     }
     if changed(&config, "config") {
-        each(&config, MAX_CONFIGURATIONS, e, configuration);
+        each(&config, MAX_CONFIGURATIONS, errors, configuration);
     }
     let name = spec.get("extendedResourceName");
     if name.is_set() && !is_extended(name.text()) {
-        name.invalid(e, "must be a valid extended resource name");
+        name.invalid(errors, "must be a valid extended resource name");
     }
 }
 
@@ -86,91 +87,93 @@ type RequestNames<'v> = BTreeMap<&'v str, BTreeSet<&'v str>>;
 fn names_of<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
     let mut names = RequestNames::new();
     for request in devices.get("requests").array() {
-        let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
-        let alternatives = alternatives.map(|alternative| text(alternative, "name"));
-        names.insert(text(request, "name"), alternatives.collect_btree());
+        let subrequests = request["firstAvailable"].array_or_empty().iter();
+        let subrequests = subrequests.map(|subrequest| text(subrequest, "name"));
+        names.insert(text(request, "name"), subrequests.collect_btree());
     }
     names
 }
 
-fn devices(devices: &At, e: &mut Errors) {
+fn devices(devices: &At, errors: &mut Errors) {
     let names = names_of(devices);
-    each_once(&devices.get("requests"), MAX_REQUESTS, "name", e, request);
-    each(&devices.get("constraints"), MAX_CONSTRAINTS, e, |constraint, e| {
-        references(&constraint.get("requests"), &names, e);
+    each_once(&devices.get("requests"), MAX_REQUESTS, "name", errors, request);
+    each(&devices.get("constraints"), MAX_CONSTRAINTS, errors, |constraint, errors| {
+        references(&constraint.get("requests"), &names, errors);
         let same = constraint.get("matchAttribute");
         let distinct = constraint.get("distinctAttribute");
         match (same.is_set(), distinct.is_set()) {
-            (true, _) => fully_qualified(&same, e),
-            (false, true) => fully_qualified(&distinct, e),
+            (true, _) => fully_qualified(&same, errors),
+            (false, true) => fully_qualified(&distinct, errors),
             (false, false) => constraint.required(
-                e,
+                errors,
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
             ),
         }
     });
-    each(&devices.get("config"), MAX_CONFIGURATIONS, e, |config, e| {
-        references(&config.get("requests"), &names, e);
-        configuration(config, e);
+    each(&devices.get("config"), MAX_CONFIGURATIONS, errors, |config, errors| {
+        references(&config.get("requests"), &names, errors);
+        configuration(config, errors);
     });
 }
 
-fn request(request: &At, e: &mut Errors) {
-    label(&request.get("name"), e);
+fn request(request: &At, errors: &mut Errors) {
+    label(&request.get("name"), errors);
     let exactly = request.get("exactly");
-    let alternatives = request.get("firstAvailable");
-    each_once(&alternatives, MAX_ALTERNATIVES, "name", e, |alternative, e| {
-        label(&alternative.get("name"), e);
-        demand(alternative, e);
+    let subrequests = request.get("firstAvailable");
+    each_once(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
+        label(&subrequest.get("name"), errors);
+        demand(subrequest, errors);
     });
     if exactly.is_set() {
-        demand(&exactly, e);
+        demand(&exactly, errors);
     }
-    match (exactly.is_set(), !alternatives.is_empty()) {
-        (false, false) => request.required(e, ONE_OF),
-        (true, true) => request.invalid_as(e, Value::Null, format!("{ONE_OF}, but multiple fields are set")),
+    match (exactly.is_set(), !subrequests.is_empty()) {
+        (false, false) => request.required(errors, ONE_OF),
+        (true, true) => {
+            request.invalid_as(errors, Value::Null, format!("{ONE_OF}, but multiple fields are set"))
+        }
         _ => {}
     }
 }
 
 /// The device class, selectors and count of a request.
-fn demand(demand: &At, e: &mut Errors) {
-    check::required_name(&demand.get("deviceClassName"), check::table::SUBDOMAIN, e);
-    selectors(&demand.get("selectors"), e);
-    let mode = demand.get("allocationMode");
-    let count = demand.get("count");
+fn demand(request: &At, errors: &mut Errors) {
+    check::required_name(&request.get("deviceClassName"), check::table::SUBDOMAIN, errors);
+    selectors(&request.get("selectors"), errors);
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     let number = count.int().unwrap_or(0);
     match mode.text() {
-        "All" if number != 0 => count.invalid(e, "must not be specified when allocationMode is 'All'"),
+        "All" if number != 0 => count.invalid(errors, "must not be specified when allocationMode is 'All'"),
         "All" => {}
-        "ExactCount" if number <= 0 => count.invalid_as(e, number, "must be greater than zero"),
+        "ExactCount" if number <= 0 => count.invalid_as(errors, number, "must be greater than zero"),
         "ExactCount" => {}
-        _ => mode.not_supported(e, &["All", "ExactCount"]),
+        _ => mode.not_supported(errors, &["All", "ExactCount"]),
     }
-    each(&demand.get("tolerations"), MAX_TOLERATIONS, e, toleration);
+    each(&request.get("tolerations"), MAX_TOLERATIONS, errors, toleration);
 }
 
-fn references(list: &At, names: &RequestNames, e: &mut Errors) {
-    each_once(list, MAX_REQUESTS, "", e, |name, e| reference(name, names, e));
+fn references(list: &At, names: &RequestNames, errors: &mut Errors) {
+    each_once(list, MAX_REQUESTS, "", errors, |name, errors| reference(name, names, errors));
 }
 
 /// `request` or `request/subrequest`.
-fn reference(name: &At, names: &RequestNames, e: &mut Errors) {
+fn reference(name: &At, names: &RequestNames, errors: &mut Errors) {
     let parts: Vec<&str> = name.text().split('/').collect();
     if parts.len() <= 2 {
         for part in &parts {
             for message in api_machinery::names::is_dns1123_label(part) {
-                name.invalid_as(e, *part, message);
+                name.invalid_as(errors, *part, message);
             }
         }
     }
     let known = match parts[..] {
         [request] => names.contains_key(request),
-        [request, alternative] => names.get(request).is_some_and(|all| all.contains(alternative)),
+        [request, subrequest] => names.get(request).is_some_and(|all| all.contains(subrequest)),
         _ => false,
     };
     if !known {
-        name.invalid_text(e, NO_SUCH_REQUEST);
+        name.invalid_text(errors, NO_SUCH_REQUEST);
     }
 }
 
@@ -201,81 +204,84 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
-pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, before) = (At::root(new), At::root(old));
+pub(super) fn claim_status(new: &Value, old: &Value, errors: &mut Errors) {
+    let root = At::root(new);
+    let old_root = At::root(old);
     let spec = root.get("spec");
     let status = root.get("status");
-    let was = before.get("status");
+    let old_status = old_root.get("status");
     let names = names_of(&spec.get("devices"));
-    let users = status.get("reservedFor");
+    let consumers = status.get("reservedFor");
     let allocation = status.get("allocation");
-    each_once(&users, MAX_CONSUMERS, "uid", e, |user, e| {
+    each_once(&consumers, MAX_CONSUMERS, "uid", errors, |consumer, errors| {
         for field in ["resource", "name", "uid"] {
-            user.get(field).must_be_set(e);
+            consumer.get(field).must_be_set(errors);
         }
     });
     let allocated = allocated_devices(new);
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
-        device_status(&device, &allocated, e);
+        device_status(&device, &allocated, errors);
         if let Some(key) = device.value().map(identity).filter(|key| !seen.insert(*key)) {
-            device.get("deviceID").duplicate_as(e, shown_key(key));
+            device.get("deviceID").duplicate_as(errors, shown_key(key));
         }
     }
-    if !users.is_empty() && !allocation.is_set() {
-        users.forbidden(e, "may not be specified when `allocated` is not set");
+    if !consumers.is_empty() && !allocation.is_set() {
+        consumers.forbidden(errors, "may not be specified when `allocated` is not set");
     } else if meta::deletion_timestamp(new).is_some() {
-        let known = was.get("reservedFor");
-        if users.array().iter().any(|user| !known.array().contains(user)) {
-            users.forbidden(
-                e,
+        let known = old_status.get("reservedFor");
+        if consumers.array().iter().any(|consumer| !known.array().contains(consumer)) {
+            consumers.forbidden(
+                errors,
                 "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set",
             );
         }
     }
-    match (allocation.is_set(), was.get("allocation").is_set()) {
-        (true, true) => check::immutable(&allocation, &was.get("allocation"), e),
-        (true, false) => new_allocation(&allocation, &names, e),
+    match (allocation.is_set(), old_status.get("allocation").is_set()) {
+        (true, true) => check::immutable(&allocation, &old_status.get("allocation"), errors),
+        (true, false) => new_allocation(&allocation, &names, errors),
         _ => {}
     }
 }
 
-fn new_allocation(allocation: &At, names: &RequestNames, e: &mut Errors) {
+fn new_allocation(allocation: &At, names: &RequestNames, errors: &mut Errors) {
     let devices = allocation.get("devices");
-    each(&devices.get("results"), MAX_RESULTS, e, |result, e| {
-        reference(&result.get("request"), names, e);
-        device_name(result, e);
-        binding_conditions(result, e);
+    each(&devices.get("results"), MAX_RESULTS, errors, |result, errors| {
+        reference(&result.get("request"), names, errors);
+        device_name(result, errors);
+        binding_conditions(result, errors);
     });
-    each(&devices.get("config"), 2 * MAX_CONFIGURATIONS, e, |config, e| {
-        check::required_one_of(&config.get("source"), &["FromClaim", "FromClass"], e);
-        references(&config.get("requests"), names, e);
-        configuration(config, e);
+    each(&devices.get("config"), 2 * MAX_CONFIGURATIONS, errors, |config, errors| {
+        check::required_one_of(&config.get("source"), &["FromClaim", "FromClass"], errors);
+        references(&config.get("requests"), names, errors);
+        configuration(config, errors);
     });
     let selector = allocation.get("nodeSelector");
     if selector.is_set() {
-        node_selector(&selector, e);
+        node_selector(&selector, errors);
     }
 }
 
-fn device_name(device: &At, e: &mut Errors) {
-    driver_name(&device.get("driver"), e);
-    pool_name(&device.get("pool"), e);
-    label(&device.get("device"), e);
+fn device_name(device: &At, errors: &mut Errors) {
+    driver_name(&device.get("driver"), errors);
+    pool_name(&device.get("pool"), errors);
+    label(&device.get("device"), errors);
     let share = device.get("shareID");
     if share.is_set() {
-        share_id(&share, e);
+        share_id(&share, errors);
     }
 }
 
-fn share_id(share: &At, e: &mut Errors) {
+fn share_id(share: &At, errors: &mut Errors) {
     let text = share.text();
     match text.len() {
         _ if is_uid(text) => {}
-        36 if !is_uid(&text.to_lowercase()) => share.invalid(e, "error validating uid: invalid UUID format"),
+        36 if !is_uid(&text.to_lowercase()) => {
+            share.invalid(errors, "error validating uid: invalid UUID format")
+        }
         // Other notations: without dashes, in capitals, in braces and as a URN.
-        32 | 36 | 38 | 45 => share.invalid(e, NOT_A_UID),
-        length => share.invalid(e, format!("error validating uid: invalid UUID length: {length}")),
+        32 | 36 | 38 | 45 => share.invalid(errors, NOT_A_UID),
+        length => share.invalid(errors, format!("error validating uid: invalid UUID length: {length}")),
     }
 }
 
@@ -289,36 +295,38 @@ fn is_uid(text: &str) -> bool {
         })
 }
 
-fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, e: &mut Errors) {
-    device_name(device, e);
+fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: &mut Errors) {
+    device_name(device, errors);
     let value = device.value().cloned().unwrap_or_default();
     if !allocated.contains(&identity(&value)) {
-        device.invalid_as(e, shown_key(identity(&value)), "must be an allocated device in the claim");
+        device.invalid_as(errors, shown_key(identity(&value)), "must be an allocated device in the claim");
     }
-    check::conditions(&device.get("conditions"), MAX_CONDITIONS, e);
+    check::conditions(&device.get("conditions"), MAX_CONDITIONS, errors);
     let data = device.get("data");
     if data.is_set() {
-        raw(&data, e);
+        raw(&data, errors);
     }
     let network = device.get("networkData");
-    for (field, most) in
+    for (field, max) in
         [("interfaceName", MAX_INTERFACE_BYTES), ("hardwareAddress", MAX_HARDWARE_ADDRESS_BYTES)]
     {
         let name = network.get(field);
-        if name.text().len() > most {
-            name.too_long(e, most);
+        if name.text().len() > max {
+            name.too_long(errors, max);
         }
     }
-    each_once(&network.get("ips"), MAX_ADDRESSES, "", e, |address, e| {
+    each_once(&network.get("ips"), MAX_ADDRESSES, "", errors, |address, errors| {
         match check::parse_cidr(address.text()) {
             None => {
-                address
-                    .invalid(e, "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)");
+                address.invalid(
+                    errors,
+                    "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
+                );
             }
             Some(net) => {
                 let canonical = net.to_string();
                 if canonical != address.text() {
-                    address.invalid(e, format!("must be in canonical form (\"{canonical}\")"));
+                    address.invalid(errors, format!("must be in canonical form (\"{canonical}\")"));
                 }
             }
         }

@@ -17,17 +17,23 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, columns, computed, selectable, with_status};
+use crate::entry::{GroupVersion, column, columns, computed, selectable, with_status};
 use crate::fill::{Fill, at_mut, each_mut, fill, remove};
 use crate::print::since;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family =
+    let group_version =
         GroupVersion { arena, group: "resource.k8s.io", version: "v1", package: "io.k8s.api.resource.v1" };
-    vec![class(&family), taint_rule(&family), claim(&family), template(&family), slice(&family)]
+    vec![
+        class(&group_version),
+        taint_rule(&group_version),
+        claim(&group_version),
+        template(&group_version),
+        slice(&group_version),
+    ]
 }
 
-fn class(family: &GroupVersion) -> Resource {
+fn class(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         rules: Rules {
@@ -35,39 +41,38 @@ fn class(family: &GroupVersion) -> Resource {
             validate_update: claim::class_update,
             ..Rules::default()
         },
-        ..family.cluster_kind("DeviceClass", "deviceclasses")
+        ..group_version.cluster_kind("DeviceClass", "deviceclasses")
     }
 }
 
-fn taint_rule(family: &GroupVersion) -> Resource {
+fn taint_rule(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         subresources: with_status(),
         columns: columns(&[
-            ("Key", "string", 0, Cell::Path(".spec.taint.key".into())),
-            ("Value", "string", 0, Cell::Path(".spec.taint.value".into())),
-            ("Effect", "string", 0, Cell::Path(".spec.taint.effect".into())),
-            (
+            column("Key", "string", Cell::Path(".spec.taint.key".into())),
+            column("Value", "string", Cell::Path(".spec.taint.value".into())),
+            column("Effect", "string", Cell::Path(".spec.taint.effect".into())),
+            column(
                 "TimeAdded",
                 "string",
-                0,
                 computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into()),
             ),
-            ("Age", "string", 0, Cell::Age),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: slice::taint_rule,
             validate_status_update: slice::taint_rule_status,
             ..Rules::default()
         },
-        ..family.cluster_kind("DeviceTaintRule", "devicetaintrules")
+        ..group_version.cluster_kind("DeviceTaintRule", "devicetaintrules")
     }
 }
 
-fn claim(family: &GroupVersion) -> Resource {
+fn claim(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
-        columns: columns(&[("State", "string", 0, computed(state)), ("Age", "string", 0, Cell::Age)]),
+        columns: columns(&[column("State", "string", computed(state)), column("Age", "string", Cell::Age)]),
         rules: Rules {
             default: |claim| {
                 claim_defaults(claim.get_mut("spec"));
@@ -89,11 +94,11 @@ fn claim(family: &GroupVersion) -> Resource {
             validate_status_update: claim::claim_status,
             ..Rules::default()
         },
-        ..family.kind("ResourceClaim", "resourceclaims")
+        ..group_version.kind("ResourceClaim", "resourceclaims")
     }
 }
 
-fn template(family: &GroupVersion) -> Resource {
+fn template(group_version: &GroupVersion) -> Resource {
     Resource {
         rules: Rules {
             default: |template| claim_defaults(template.pointer_mut("/spec/spec")),
@@ -103,28 +108,28 @@ fn template(family: &GroupVersion) -> Resource {
             validate_update: claim::fixed_spec,
             ..Rules::default()
         },
-        ..family.kind("ResourceClaimTemplate", "resourceclaimtemplates")
+        ..group_version.kind("ResourceClaimTemplate", "resourceclaimtemplates")
     }
 }
 
-fn slice(family: &GroupVersion) -> Resource {
+fn slice(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         selectable: selectable(&["spec.nodeName", "spec.driver"]),
         columns: columns(&[
-            ("Node", "string", 0, Cell::Path(".spec.nodeName".into())),
-            ("Driver", "string", 0, Cell::Path(".spec.driver".into())),
-            ("Pool", "string", 0, Cell::Path(".spec.pool.name".into())),
-            ("Age", "string", 0, Cell::Age),
+            column("Node", "string", Cell::Path(".spec.nodeName".into())),
+            column("Driver", "string", Cell::Path(".spec.driver".into())),
+            column("Pool", "string", Cell::Path(".spec.pool.name".into())),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             prepare_create: drop_from_slice,
             prepare_update: |new, _| drop_from_slice(new),
-            validate_create: |slice, e| slice::slice(slice, None, e),
-            validate_update: |new, old, e| slice::slice(new, Some(old), e),
+            validate_create: |slice, errors| slice::slice(slice, None, errors),
+            validate_update: |new, old, errors| slice::slice(new, Some(old), errors),
             ..Rules::default()
         },
-        ..family.cluster_kind("ResourceSlice", "resourceslices")
+        ..group_version.cluster_kind("ResourceSlice", "resourceslices")
     }
 }
 

@@ -39,32 +39,32 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
 });
 
 /// A device must match all selectors.
-pub(super) fn selectors(list: &At, e: &mut Errors) {
-    each(list, MAX_SELECTORS, e, |selector, e| {
+pub(super) fn selectors(list: &At, errors: &mut Errors) {
+    each(list, MAX_SELECTORS, errors, |selector, errors| {
         let cel = selector.get("cel");
         if cel.is_set() {
-            expression(&cel.get("expression"), e);
+            expression(&cel.get("expression"), errors);
         } else {
-            cel.required(e, "");
+            cel.required(errors, "");
         }
     });
 }
 
-fn expression(at: &At, e: &mut Errors) {
+fn expression(at: &At, errors: &mut Errors) {
     if at.text().len() > MAX_EXPRESSION_BYTES {
-        return at.too_long(e, MAX_EXPRESSION_BYTES);
+        return at.too_long(errors, MAX_EXPRESSION_BYTES);
     }
     match ENVIRONMENT.compile(at.text()) {
-        Err(error) => at.invalid_text(e, format!("compilation failed: {error}")),
+        Err(error) => at.invalid_text(errors, format!("compilation failed: {error}")),
         Ok(program) if !matches!(program.result(), Type::Bool | Type::Dyn) => {
             at.invalid_text(
-                e,
+                errors,
                 format!("must evaluate to bool or the unknown type, not {}", program.result()),
             );
         }
         Ok(program) if program.estimated_cost().max > PER_CALL_LIMIT => {
-            at.forbidden(e, "too complex, exceeds cost limit");
+            at.forbidden(errors, "too complex, exceeds cost limit");
         }
-        Ok(program) => program.check_instantiation(&Path::new(&at.path()), e),
+        Ok(program) => program.check_instantiation(&Path::new(&at.path()), errors),
     }
 }

@@ -25,31 +25,33 @@ const MAX_BINDING_CONDITIONS: usize = 4;
 /// Validates the items of a list and its length. To bound the work, items beyond twice the limit are not validated.
 pub(super) fn each<'v>(
     list: &At<'_, 'v>,
-    most: usize,
-    e: &mut Errors,
+    max: usize,
+    errors: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
-    list.items().take(2 * most).for_each(|item| check(&item, e));
-    if list.len() > most {
-        list.too_many(e, list.len(), most);
+    for item in list.items().take(2 * max) {
+        check(&item, errors);
+    }
+    if list.len() > max {
+        list.too_many(errors, list.len(), max);
     }
 }
 
 /// As [`each`], and items must be unique: by a string field, or by value without one.
 pub(super) fn each_once<'v>(
     list: &At<'_, 'v>,
-    most: usize,
+    max: usize,
     field: &str,
-    e: &mut Errors,
+    errors: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
-    each(list, most, e, check);
+    each(list, max, errors, check);
     if !field.is_empty() {
-        return check::unique_field(list, field, e);
+        return check::unique_field(list, field, errors);
     }
     let mut seen = BTreeSet::new();
     for item in list.items().filter(|item| !seen.insert(item.text())) {
-        item.duplicate_as(e, item.text());
+        item.duplicate_as(errors, item.text());
     }
 }
 
@@ -57,12 +59,12 @@ pub(super) fn each_once<'v>(
 pub(super) fn each_entry(
     map: &At,
     longest_key: usize,
-    e: &mut Errors,
+    errors: &mut Errors,
     check: &dyn Fn(&str, &At, &mut Errors),
 ) {
     for (key, entry) in map.entries() {
         if key.len() <= longest_key {
-            check(key, &entry, e);
+            check(key, &entry, errors);
             continue;
         }
         let bytes = key.as_bytes();
@@ -70,45 +72,45 @@ pub(super) fn each_entry(
         let start = String::from_utf8_lossy(&bytes[..shown.div_ceil(2)]);
         let end = String::from_utf8_lossy(&bytes[bytes.len() - shown / 2..]);
         let path = format!("{}[{start}...{end}]", map.path());
-        check(key, &At::named(&path, entry.value().unwrap_or(&Value::Null)), e);
+        check(key, &At::named(&path, entry.value().unwrap_or(&Value::Null)), errors);
     }
 }
 
 /// The name of a pool: DNS subdomains with slashes between.
-pub(super) fn pool_name(name: &At, e: &mut Errors) {
-    if !name.must_be_set(e) {
+pub(super) fn pool_name(name: &At, errors: &mut Errors) {
+    if !name.must_be_set(errors) {
         return;
     }
     if name.text().len() > MAX_POOL_BYTES {
-        name.too_long(e, MAX_POOL_BYTES);
+        name.too_long(errors, MAX_POOL_BYTES);
     }
     for part in name.text().split('/') {
         for message in names::is_dns1123_subdomain(part) {
-            name.invalid_as(e, part, message);
+            name.invalid_as(errors, part, message);
         }
     }
 }
 
 /// A DNS label, such as the name of a device or of a request.
-pub(super) fn label(name: &At, e: &mut Errors) {
-    name.all_invalid(e, names::is_dns1123_label(name.text()));
+pub(super) fn label(name: &At, errors: &mut Errors) {
+    name.all_invalid(errors, names::is_dns1123_label(name.text()));
 }
 
 /// The name of an attribute or a capacity, `id` or `domain/id`; errors are about `at`.
-pub(super) fn qualified(at: &At, name: &str, e: &mut Errors) {
+pub(super) fn qualified(at: &At, name: &str, errors: &mut Errors) {
     match name.split('/').collect::<Vec<_>>()[..] {
-        [""] => at.required(e, "name required"),
-        [id] => identifier(at, id, e),
+        [""] => at.required(errors, "name required"),
+        [id] => identifier(at, id, errors),
         [domain, id] => {
             if domain.is_empty() {
-                at.required(e, "the domain must not be empty");
+                at.required(errors, "the domain must not be empty");
             } else {
-                driver_name(&At::named(&at.path(), &Value::from(domain)), e);
+                driver_name(&At::named(&at.path(), &Value::from(domain)), errors);
             }
             if id.is_empty() {
-                at.required(e, "the name must not be empty");
+                at.required(errors, "the name must not be empty");
             } else {
-                identifier(at, id, e);
+                identifier(at, id, errors);
             }
         }
         // Upstream does not validate a name with more slashes.
@@ -116,38 +118,38 @@ pub(super) fn qualified(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-pub(super) fn fully_qualified(at: &At, e: &mut Errors) {
-    qualified(at, at.text(), e);
+pub(super) fn fully_qualified(at: &At, errors: &mut Errors) {
+    qualified(at, at.text(), errors);
     if !at.is_empty() && !at.text().contains('/') {
-        at.invalid(e, "must include a domain");
+        at.invalid(errors, "must include a domain");
     }
 }
 
-fn identifier(at: &At, id: &str, e: &mut Errors) {
+fn identifier(at: &At, id: &str, errors: &mut Errors) {
     if id.len() > MAX_IDENTIFIER_BYTES {
-        at.too_long(e, MAX_IDENTIFIER_BYTES);
+        at.too_long(errors, MAX_IDENTIFIER_BYTES);
     }
     for message in names::is_c_identifier(id) {
-        at.invalid_as(e, id, message);
+        at.invalid_as(errors, id, message);
     }
 }
 
-pub(super) fn configuration(config: &At, e: &mut Errors) {
+pub(super) fn configuration(config: &At, errors: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.is_set() {
-        return opaque.required(e, "");
+        return opaque.required(errors, "");
     }
-    driver_name(&opaque.get("driver"), e);
-    raw(&opaque.get("parameters"), e);
+    driver_name(&opaque.get("driver"), errors);
+    raw(&opaque.get("parameters"), errors);
 }
 
 /// A JSON object that a driver defines.
-pub(super) fn raw(at: &At, e: &mut Errors) {
+pub(super) fn raw(at: &At, errors: &mut Errors) {
     match at.value() {
-        None => at.required(e, ""),
-        Some(value) if value.to_string().len() > MAX_DATA_BYTES => at.too_long(e, MAX_DATA_BYTES),
+        None => at.required(errors, ""),
+        Some(value) if value.to_string().len() > MAX_DATA_BYTES => at.too_long(errors, MAX_DATA_BYTES),
         Some(value) if !value.is_object() => {
-            at.invalid_as(e, "<value omitted>", "must be a valid JSON object");
+            at.invalid_as(errors, "<value omitted>", "must be a valid JSON object");
         }
         Some(_) => {}
     }
@@ -155,56 +157,56 @@ pub(super) fn raw(at: &At, e: &mut Errors) {
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-pub(super) fn taint(taint: &At, e: &mut Errors) {
+pub(super) fn taint(taint: &At, errors: &mut Errors) {
     let key = taint.get("key");
-    key.all_invalid(e, names::is_qualified_name(key.text()));
-    check::name(&taint.get("value"), names::is_valid_label_value, e);
-    check::required_one_of(&taint.get("effect"), EFFECTS, e);
+    key.all_invalid(errors, names::is_qualified_name(key.text()));
+    check::name(&taint.get("value"), names::is_valid_label_value, errors);
+    check::required_one_of(&taint.get("effect"), EFFECTS, errors);
 }
 
-pub(super) fn toleration(toleration: &At, e: &mut Errors) {
+pub(super) fn toleration(toleration: &At, errors: &mut Errors) {
     let key = toleration.get("key");
     let operator = toleration.get("operator");
     let value = toleration.get("value");
-    check::name(&key, names::is_qualified_name, e);
+    check::name(&key, names::is_qualified_name, errors);
     match operator.text() {
-        "Exists" if !value.is_empty() => value.invalid(e, "must be empty for operator `Exists`"),
+        "Exists" if !value.is_empty() => value.invalid(errors, "must be empty for operator `Exists`"),
         "Exists" => {}
-        "Equal" => value.all_invalid(e, names::is_valid_label_value(value.text())),
-        _ => check::required_one_of(&operator, &["Equal", "Exists"], e),
+        "Equal" => value.all_invalid(errors, names::is_valid_label_value(value.text())),
+        _ => check::required_one_of(&operator, &["Equal", "Exists"], errors),
     }
-    check::one_of(&toleration.get("effect"), EFFECTS, e);
+    check::one_of(&toleration.get("effect"), EFFECTS, errors);
 }
 
 /// Conditions that a pod's binding waits for, and those that end the wait.
-pub(super) fn binding_conditions(device: &At, e: &mut Errors) {
+pub(super) fn binding_conditions(device: &At, errors: &mut Errors) {
     let wanted = device.get("bindingConditions");
     let failures = device.get("bindingFailureConditions");
     for list in [&wanted, &failures] {
-        each(list, MAX_BINDING_CONDITIONS, e, |name, e| {
-            name.all_invalid(e, names::is_qualified_name(name.text()));
+        each(list, MAX_BINDING_CONDITIONS, errors, |name, errors| {
+            name.all_invalid(errors, names::is_qualified_name(name.text()));
         });
     }
     for list in [&wanted, &failures] {
         let mut seen = BTreeSet::new();
         for name in list.items() {
             if !seen.insert(name.text()) {
-                name.duplicate(e);
+                name.duplicate(errors);
             }
         }
     }
     let awaited: BTreeSet<&str> = wanted.texts().collect_btree();
     for name in failures.items() {
         if awaited.contains(name.text()) {
-            name.invalid(e, "bindingFailureConditions must not overlap with bindingConditions");
+            name.invalid(errors, "bindingFailureConditions must not overlap with bindingConditions");
         }
     }
     match (wanted.is_empty(), failures.is_empty()) {
         (true, false) => {
-            wanted.invalid(e, "bindingConditions are required to use bindingFailureConditions");
+            wanted.invalid(errors, "bindingConditions are required to use bindingFailureConditions");
         }
         (false, true) => {
-            failures.invalid(e, "bindingFailureConditions are required to use bindingConditions");
+            failures.invalid(errors, "bindingFailureConditions are required to use bindingConditions");
         }
         _ => {}
     }

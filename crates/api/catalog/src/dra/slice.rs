@@ -33,169 +33,175 @@ const ONE_NODE_SELECTION: &str =
 const ONE_DEVICE_NODE_SELECTION: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 const NOT_PER_DEVICE: &str = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 
-pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
+pub(super) fn slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(slice);
     let spec = root.get("spec");
     let driver = spec.get("driver");
     let pool = spec.get("pool");
     let name = pool.get("name");
-    driver_name(&driver, e);
-    pool_name(&name, e);
+    driver_name(&driver, errors);
+    pool_name(&name, errors);
     let count = pool.get("resourceSliceCount");
     let generation = pool.get("generation");
     if count.int().unwrap_or(0) <= 0 {
-        count.invalid_as(e, count.int().unwrap_or(0), "must be greater than zero");
+        count.invalid_as(errors, count.int().unwrap_or(0), "must be greater than zero");
     }
     if generation.int().unwrap_or(0) < 0 {
-        generation.invalid(e, "must be greater than or equal to zero");
+        generation.invalid(errors, "must be greater than or equal to zero");
     }
     if let Some(old) = old {
-        let before = At::root(old);
+        let old_root = At::root(old);
         let node = spec.get("nodeName");
-        let was = before.get("spec");
-        check::immutable(&name, &was.get("pool").get("name"), e);
-        check::immutable(&driver, &was.get("driver"), e);
-        check::immutable(&node, &was.get("nodeName"), e);
+        let previous = old_root.get("spec");
+        check::immutable(&name, &previous.get("pool").get("name"), errors);
+        check::immutable(&driver, &previous.get("driver"), errors);
+        check::immutable(&node, &previous.get("nodeName"), errors);
     }
-    placement(&spec, e);
+    placement(&spec, errors);
     let devices = spec.get("devices");
     let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
-        spec.invalid_as(e, "", "only one of `sharedCounters` or `devices` is allowed");
+        spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
     let used =
         |field| devices.array().iter().any(|d| d[field].as_array().is_some_and(|list| !list.is_empty()));
-    let most = if used("taints") || used("consumesCounters") { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
+    let max = if used("taints") || used("consumesCounters") { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let per_device = spec.get("perDeviceNodeSelection").flag();
     let known = old.and_then(|old| old["spec"]["devices"].as_array());
-    each_once(&devices, most, "name", e, |one, e| {
-        let was = known.into_iter().flatten().find(|was| was["name"] == one.get("name").text());
-        device(one, was, per_device, e);
+    each_once(&devices, max, "name", errors, |one, errors| {
+        let previous =
+            known.into_iter().flatten().find(|previous| previous["name"] == one.get("name").text());
+        device(one, previous, per_device, errors);
     });
-    each_once(&counters, MAX_COUNTER_SETS, "name", e, |set, e| {
-        check::required_name(&set.get("name"), names::is_dns1123_label, e);
-        counters_of(set, e);
+    each_once(&counters, MAX_COUNTER_SETS, "name", errors, |set, errors| {
+        check::required_name(&set.get("name"), names::is_dns1123_label, errors);
+        counters_of(set, errors);
     });
 }
 
 /// The nodes that a slice's devices are on: one, some, all, or per device.
-fn placement(spec: &At, e: &mut Errors) {
+fn placement(spec: &At, errors: &mut Errors) {
     let flags = [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")];
-    let said = places(spec, "must be either unset or set to a non-empty string", &flags, e);
+    let set_fields = places(spec, "must be either unset or set to a non-empty string", &flags, errors);
     let selector = spec.get("nodeSelector");
     let terms = selector.get("nodeSelectorTerms");
     if selector.is_set() && terms.len() != 1 {
-        terms.invalid(e, "must have exactly one node selector term");
+        terms.invalid(errors, "must have exactly one node selector term");
     }
-    match said.len() {
-        0 => spec.required(e, ONE_NODE_SELECTION),
+    match set_fields.len() {
+        0 => spec.required(errors, ONE_NODE_SELECTION),
         1 => {}
         _ => spec.invalid_as(
-            e,
-            format!("{{{}}}", said.join(", ")),
+            errors,
+            format!("{{{}}}", set_fields.join(", ")),
             format!("{ONE_NODE_SELECTION}, but multiple fields are set"),
         ),
     }
 }
 
 /// The node selection fields, as upstream spells them.
-fn places(at: &At, blank: &str, flags: &[(&'static str, &'static str)], e: &mut Errors) -> Vec<&'static str> {
-    let mut said = Vec::new();
+fn places(
+    at: &At,
+    empty_name_detail: &str,
+    flags: &[(&'static str, &'static str)],
+    errors: &mut Errors,
+) -> Vec<&'static str> {
+    let mut set_fields = Vec::new();
     let node = at.get("nodeName");
     let selector = at.get("nodeSelector");
     if node.is_set() && node.is_empty() {
-        node.invalid(e, blank);
+        node.invalid(errors, empty_name_detail);
     } else if node.is_set() {
-        said.push("`nodeName`");
-        check::name(&node, names::is_dns1123_subdomain, e);
+        set_fields.push("`nodeName`");
+        check::name(&node, names::is_dns1123_subdomain, errors);
     }
     if selector.is_set() {
-        said.push("`nodeSelector`");
-        node_selector(&selector, e);
+        set_fields.push("`nodeSelector`");
+        node_selector(&selector, errors);
     }
     for (field, word) in flags {
         let flag = at.get(field);
         match flag.value() {
-            Some(Value::Bool(true)) => said.push(word),
-            Some(_) => flag.invalid(e, NOT_TRUE),
+            Some(Value::Bool(true)) => set_fields.push(word),
+            Some(_) => flag.invalid(errors, NOT_TRUE),
             None => {}
         }
     }
-    said
+    set_fields
 }
 
-fn device(device: &At, old: Option<&Value>, per_device: bool, e: &mut Errors) {
-    label(&device.get("name"), e);
+fn device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Errors) {
+    label(&device.get("name"), errors);
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
-    let named = attributes.len_of_map() + capacity.len_of_map();
-    if named > MAX_ATTRIBUTES_AND_CAPACITIES {
+    let total = attributes.len_of_map() + capacity.len_of_map();
+    if total > MAX_ATTRIBUTES_AND_CAPACITIES {
         let detail = format!(
             "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
         );
-        device.invalid_as(e, named, detail);
+        device.invalid_as(errors, total, detail);
     }
-    each_entry(&attributes, MAX_QUALIFIED_NAME_BYTES, e, &|name, value, e| {
-        qualified(value, name, e);
-        attribute(value, e);
+    each_entry(&attributes, MAX_QUALIFIED_NAME_BYTES, errors, &|name, value, errors| {
+        qualified(value, name, errors);
+        attribute(value, errors);
     });
     let changed = |at: &At, field: &str| old.is_none_or(|old| !check::same(at.value(), old.get(field)));
     let shared = device.get("allowMultipleAllocations");
     if changed(&capacity, "capacity") || changed(&shared, "allowMultipleAllocations") {
-        each_entry(&capacity, MAX_QUALIFIED_NAME_BYTES, e, &|name, one, e| {
-            qualified(one, name, e);
+        each_entry(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, one, errors| {
+            qualified(one, name, errors);
             if shared.flag() {
-                capacity::policy(one, e);
+                capacity::policy(one, errors);
             } else if one.get("requestPolicy").is_set() {
-                one.get("requestPolicy").forbidden(e, "allowMultipleAllocations must be true");
+                one.get("requestPolicy").forbidden(errors, "allowMultipleAllocations must be true");
             }
         });
     }
     let taints = device.get("taints");
     if changed(&taints, "taints") {
-        each(&taints, MAX_TAINTS, e, taint);
+        each(&taints, MAX_TAINTS, errors, taint);
     }
-    each_once(&device.get("consumesCounters"), MAX_CONSUMPTIONS, "counterSet", e, |set, e| {
-        set.get("counterSet").must_be_set(e);
-        counters_of(set, e);
+    each_once(&device.get("consumesCounters"), MAX_CONSUMPTIONS, "counterSet", errors, |set, errors| {
+        set.get("counterSet").must_be_set(errors);
+        counters_of(set, errors);
     });
-    device_placement(device, per_device, e);
-    binding_conditions(device, e);
+    device_placement(device, per_device, errors);
+    binding_conditions(device, errors);
 }
 
-fn device_placement(device: &At, per_device: bool, e: &mut Errors) {
+fn device_placement(device: &At, per_device: bool, errors: &mut Errors) {
     if !per_device {
         if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.get(field).is_set()) {
-            device.invalid_as(e, Value::Null, NOT_PER_DEVICE);
+            device.invalid_as(errors, Value::Null, NOT_PER_DEVICE);
         }
         return;
     }
-    let said = places(device, "must not be empty", &[("allNodes", "`allNodes`")], e);
-    match said.len() {
-        0 => device.required(e, ONE_DEVICE_NODE_SELECTION),
+    let set_fields = places(device, "must not be empty", &[("allNodes", "`allNodes`")], errors);
+    match set_fields.len() {
+        0 => device.required(errors, ONE_DEVICE_NODE_SELECTION),
         1 => {}
-        _ => device.invalid_as(e, format!("{{{}}}", said.join(", ")), ONE_DEVICE_NODE_SELECTION),
+        _ => device.invalid_as(errors, format!("{{{}}}", set_fields.join(", ")), ONE_DEVICE_NODE_SELECTION),
     }
 }
 
-fn attribute(attribute: &At, e: &mut Errors) {
+fn attribute(attribute: &At, errors: &mut Errors) {
     let text = attribute.get("string");
     let version = attribute.get("version");
     if text.text().len() > MAX_ATTRIBUTE_BYTES {
-        text.too_long(e, MAX_ATTRIBUTE_BYTES);
+        text.too_long(errors, MAX_ATTRIBUTE_BYTES);
     }
     if version.is_set() {
         if !is_semver(version.text()) {
-            version.invalid(e, "must be a string compatible with semver.org spec 2.0.0");
+            version.invalid(errors, "must be a string compatible with semver.org spec 2.0.0");
         }
         if version.text().len() > MAX_ATTRIBUTE_BYTES {
-            version.too_long(e, MAX_ATTRIBUTE_BYTES);
+            version.too_long(errors, MAX_ATTRIBUTE_BYTES);
         }
     }
     match attribute.len_of_map() {
-        0 => attribute.required(e, ONE_VALUE),
+        0 => attribute.required(errors, ONE_VALUE),
         1 => {}
-        _ => attribute.invalid(e, ONE_VALUE),
+        _ => attribute.invalid(errors, ONE_VALUE),
     }
 }
 
@@ -219,20 +225,20 @@ fn is_semver(text: &str) -> bool {
 }
 
 /// A pool's shared counters, or a device's consumption of them.
-fn counters_of(set: &At, e: &mut Errors) {
+fn counters_of(set: &At, errors: &mut Errors) {
     let counters = set.get("counters");
-    counters.must_be_set(e);
+    counters.must_be_set(errors);
     if counters.len_of_map() > MAX_COUNTERS {
-        counters.too_many(e, counters.len_of_map(), MAX_COUNTERS);
+        counters.too_many(errors, counters.len_of_map(), MAX_COUNTERS);
     }
-    each_entry(&counters, MAX_COUNTER_NAME_BYTES, e, &|name, counter, e| {
+    each_entry(&counters, MAX_COUNTER_NAME_BYTES, errors, &|name, counter, errors| {
         for message in names::is_dns1123_label(name) {
-            counter.invalid_as(e, name, message);
+            counter.invalid_as(errors, name, message);
         }
     });
 }
 
-pub(super) fn taint_rule(rule: &Value, e: &mut Errors) {
+pub(super) fn taint_rule(rule: &Value, errors: &mut Errors) {
     let root = At::root(rule);
     let spec = root.get("spec");
     let selector = spec.get("deviceSelector");
@@ -240,20 +246,20 @@ pub(super) fn taint_rule(rule: &Value, e: &mut Errors) {
     let pool = selector.get("pool");
     let device = selector.get("device");
     if driver.is_set() {
-        driver_name(&driver, e);
+        driver_name(&driver, errors);
     }
     if pool.is_set() {
-        pool_name(&pool, e);
+        pool_name(&pool, errors);
     }
     if device.is_set() {
-        label(&device, e);
+        label(&device, errors);
     }
-    taint(&spec.get("taint"), e);
+    taint(&spec.get("taint"), errors);
 }
 
-pub(super) fn taint_rule_status(new: &Value, _: &Value, e: &mut Errors) {
+pub(super) fn taint_rule_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
-    check::conditions(&root.get("status").get("conditions"), MAX_CONDITIONS, e);
+    check::conditions(&root.get("status").get("conditions"), MAX_CONDITIONS, errors);
 }
 
 #[cfg(test)]

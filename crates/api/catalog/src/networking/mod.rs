@@ -8,32 +8,35 @@ use std::sync::Arc;
 
 use api_machinery::resource::{Cell, Resource, Rules};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, selectable, texts, with_status};
+use crate::entry::{
+    GroupVersion, column, columns, computed, keep_spec_and_metadata, selectable, texts, with_status,
+};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, set, text};
 use crate::print::{NONE, or_none, selector};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.networking.v1";
-    let family = GroupVersion { arena, group: "networking.k8s.io", version: "v1", package };
+    let group_version = GroupVersion { arena, group: "networking.k8s.io", version: "v1", package };
     vec![
-        ingress_class(&family),
-        ingress(&family),
-        ip_address(&family),
-        policy(&family),
-        service_cidr(&family),
+        ingress_class(&group_version),
+        ingress(&group_version),
+        ip_address(&group_version),
+        policy(&group_version),
+        service_cidr(&group_version),
     ]
 }
 
-fn ingress_class(family: &GroupVersion) -> Resource {
+fn ingress_class(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
-            ("Controller", "string", 0, Cell::Path(".spec.controller".into())),
-            ("Parameters", "string", 0, computed(class_parameters)),
-            ("Age", "string", 0, Cell::Age),
+            column("Controller", "string", Cell::Path(".spec.controller".into())),
+            column("Parameters", "string", computed(class_parameters)),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             default: |class| {
@@ -45,7 +48,7 @@ fn ingress_class(family: &GroupVersion) -> Resource {
             validate_update: validate::class_update,
             ..Rules::default()
         },
-        ..family.cluster_kind("IngressClass", "ingressclasses")
+        ..group_version.cluster_kind("IngressClass", "ingressclasses")
     }
 }
 
@@ -58,17 +61,21 @@ fn class_parameters(class: &Value, _: Timestamp) -> Value {
     Value::from(format!("{kind}/{}", text(parameters, "name")))
 }
 
-fn ingress(family: &GroupVersion) -> Resource {
+fn ingress(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ing"]),
         subresources: with_status(),
         has_generation: true,
         columns: columns(&[
-            ("Class", "string", 0, computed(|i, _| or_none(text(&i["spec"], "ingressClassName")))),
-            ("Hosts", "string", 0, computed(hosts)),
-            ("Address", "string", 0, computed(addresses)),
-            ("Ports", "string", 0, computed(|i, _| ports(i))),
-            ("Age", "string", 0, Cell::Age),
+            column(
+                "Class",
+                "string",
+                computed(|object, _| or_none(text(&object["spec"], "ingressClassName"))),
+            ),
+            column("Hosts", "string", computed(hosts)),
+            column("Address", "string", computed(addresses)),
+            column("Ports", "string", computed(|object, _| ports(object))),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: validate::ingress,
@@ -77,12 +84,12 @@ fn ingress(family: &GroupVersion) -> Resource {
             prepare_create: |object| set(object, "status", json!({"loadBalancer": {}})),
             ..Rules::default()
         },
-        ..family.kind("Ingress", "ingresses")
+        ..group_version.kind("Ingress", "ingresses")
     }
 }
 
 fn hosts(ingress: &Value, _: Timestamp) -> Value {
-    let rules = ingress["spec"]["rules"].as_array().into_iter().flatten();
+    let rules = ingress["spec"]["rules"].array_or_empty().iter();
     let all: Vec<&str> = rules.map(|rule| text(rule, "host")).filter(|host| !host.is_empty()).collect();
     match all.len() {
         0 => Value::from("*"),
@@ -92,7 +99,7 @@ fn hosts(ingress: &Value, _: Timestamp) -> Value {
 }
 
 fn addresses(ingress: &Value, _: Timestamp) -> Value {
-    let all = ingress["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+    let all = ingress["status"]["loadBalancer"]["ingress"].array_or_empty().iter();
     let all: Vec<&str> =
         all.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }).collect();
     Value::from(all.join(","))
@@ -103,10 +110,10 @@ fn ports(ingress: &Value) -> Value {
     Value::from(if tls { "80, 443" } else { "80" })
 }
 
-fn ip_address(family: &GroupVersion) -> Resource {
+fn ip_address(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ip"]),
-        columns: columns(&[("ParentRef", "string", 0, computed(parent))]),
+        columns: columns(&[column("ParentRef", "string", computed(parent))]),
         selectable: selectable(&[]),
         rules: Rules {
             validate: validate::address,
@@ -114,7 +121,7 @@ fn ip_address(family: &GroupVersion) -> Resource {
             name: |name, _| crate::check::canonical_ip(name),
             ..Rules::default()
         },
-        ..family.cluster_kind("IPAddress", "ipaddresses")
+        ..group_version.cluster_kind("IPAddress", "ipaddresses")
     }
 }
 
@@ -126,23 +133,23 @@ fn parent(address: &Value, _: Timestamp) -> Value {
     Value::from(if group.is_empty() { parts.join("/") } else { format!("{group}/{}", parts.join("/")) })
 }
 
-fn policy(family: &GroupVersion) -> Resource {
+fn policy(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["netpol"]),
         has_generation: true,
         columns: columns(&[
-            ("Pod-Selector", "string", 0, computed(|p, _| selector(&p["spec"]["podSelector"]))),
-            ("Age", "string", 0, Cell::Age),
+            column("Pod-Selector", "string", computed(|object, _| selector(&object["spec"]["podSelector"]))),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules { default: policy_defaults, validate: validate::policy, ..Rules::default() },
-        ..family.kind("NetworkPolicy", "networkpolicies")
+        ..group_version.kind("NetworkPolicy", "networkpolicies")
     }
 }
 
 fn policy_defaults(policy: &mut Value) {
     let Some(spec) = crate::fill::object_at(policy, &["spec"]) else { return };
     if spec["policyTypes"].as_array().is_none_or(Vec::is_empty) {
-        let egress = spec["egress"].as_array().is_some_and(|e| !e.is_empty());
+        let egress = spec["egress"].as_array().is_some_and(|rules| !rules.is_empty());
         set(spec, "policyTypes", if egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) });
     }
     for direction in ["ingress", "egress"] {
@@ -154,21 +161,19 @@ fn policy_defaults(policy: &mut Value) {
     }
 }
 
-fn service_cidr(family: &GroupVersion) -> Resource {
+fn service_cidr(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[
-            (
+            column(
                 "CIDRs",
                 "string",
-                0,
-                computed(|c, _| {
-                    let ranges =
-                        c["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+                computed(|object, _| {
+                    let ranges = object["spec"]["cidrs"].array_or_empty().iter().filter_map(Value::as_str);
                     Value::from(ranges.collect::<Vec<_>>().join(","))
                 }),
             ),
-            ("Age", "string", 0, Cell::Age),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate_create: validate::service_ranges,
@@ -176,6 +181,6 @@ fn service_cidr(family: &GroupVersion) -> Resource {
             validate_update: validate::service_ranges_update,
             ..Rules::default()
         },
-        ..family.cluster_kind("ServiceCIDR", "servicecidrs")
+        ..group_version.cluster_kind("ServiceCIDR", "servicecidrs")
     }
 }

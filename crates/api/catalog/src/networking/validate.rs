@@ -12,119 +12,123 @@ use crate::fill::text;
 const MAX_CONTROLLER_BYTES: usize = 250;
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
     let controller = At::named("spec.controller", &new["spec"]["controller"]);
     if controller.text() != text(&old["spec"], "controller") {
-        controller.invalid_text(e, check::IMMUTABLE);
+        controller.invalid_text(errors, check::IMMUTABLE);
     }
 }
 
-pub(super) fn address_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn address_update(new: &Value, old: &Value, errors: &mut Errors) {
     check::immutable(
         &At::root(new).get("spec").get("parentRef"),
         &At::root(old).get("spec").get("parentRef"),
-        e,
+        errors,
     );
 }
 
-pub(super) fn class(class: &Value, e: &mut Errors) {
+pub(super) fn class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
     let controller = spec.get("controller");
-    if controller.must_be_set(e) {
+    if controller.must_be_set(errors) {
         if controller.text().len() > MAX_CONTROLLER_BYTES {
-            controller.too_long(e, MAX_CONTROLLER_BYTES);
+            controller.too_long(errors, MAX_CONTROLLER_BYTES);
         }
-        domain_prefixed_path(&controller, e);
+        domain_prefixed_path(&controller, errors);
     }
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
-    object_reference(&parameters, e);
+    object_reference(&parameters, errors);
     let scope = parameters.get("scope");
     let namespace = parameters.get("namespace");
     match scope.text() {
         "Namespace" if namespace.is_set() => {
-            namespace.all_invalid(e, names::is_dns1123_label(namespace.text()));
+            namespace.all_invalid(errors, names::is_dns1123_label(namespace.text()));
         }
-        "Namespace" => namespace.required(e, "`parameters.scope` is set to 'Namespace'"),
+        "Namespace" => namespace.required(errors, "`parameters.scope` is set to 'Namespace'"),
         "Cluster" if namespace.is_set() => {
-            namespace.forbidden(e, "`parameters.scope` is set to 'Cluster'");
+            namespace.forbidden(errors, "`parameters.scope` is set to 'Cluster'");
         }
         "Cluster" => {}
-        _ => scope.not_supported(e, &["Cluster", "Namespace"]),
+        _ => scope.not_supported(errors, &["Cluster", "Namespace"]),
     }
 }
 
-fn object_reference(reference: &At, e: &mut Errors) {
+fn object_reference(reference: &At, errors: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {
-        group.all_invalid(e, names::is_dns1123_subdomain(group.text()));
+        group.all_invalid(errors, names::is_dns1123_subdomain(group.text()));
     }
-    check::required_name(&reference.get("kind"), names::is_path_segment, e);
-    check::required_name(&reference.get("name"), names::is_path_segment, e);
+    check::required_name(&reference.get("kind"), names::is_path_segment, errors);
+    check::required_name(&reference.get("name"), names::is_path_segment, errors);
 }
 
 /// A name such as `example.com/controller`.
-pub(crate) fn domain_prefixed_path(at: &At, e: &mut Errors) {
+pub(crate) fn domain_prefixed_path(at: &At, errors: &mut Errors) {
     const PATH: &str = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
-    if !at.must_be_set(e) {
+    if !at.must_be_set(errors) {
         return;
     }
     let Some((domain, path)) = at.text().split_once('/').filter(|(d, p)| !d.is_empty() && !p.is_empty())
     else {
-        return at.invalid(e, "must be a domain-prefixed path (such as \"acme.io/foo\")");
+        return at.invalid(errors, "must be a domain-prefixed path (such as \"acme.io/foo\")");
     };
     for message in names::is_dns1123_subdomain(domain) {
-        at.invalid_as(e, domain, message);
+        at.invalid_as(errors, domain, message);
     }
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte);
     if !path.bytes().all(allowed) {
-        at.invalid_as(e, path, format!("Invalid path (regex used for validation is '{PATH}')"));
+        at.invalid_as(errors, path, format!("Invalid path (regex used for validation is '{PATH}')"));
     }
 }
 
-pub(super) fn ingress(ingress: &Value, e: &mut Errors) {
+pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
     let root = At::root(ingress);
     let spec = root.get("spec");
     let rules = spec.get("rules");
     let backend = spec.get("defaultBackend");
     if rules.is_empty() && !backend.is_set() {
-        spec.invalid_as(e, rules.value().cloned(), "either `defaultBackend` or `rules` must be specified");
+        spec.invalid_as(
+            errors,
+            rules.value().cloned(),
+            "either `defaultBackend` or `rules` must be specified",
+        );
     }
     if backend.is_set() {
-        ingress_backend(&backend, e);
+        ingress_backend(&backend, errors);
     }
     for rule in rules.items() {
         let host = rule.get("host");
-        not_an_address(&host, e);
+        not_an_address(&host, errors);
         if !host.is_empty() {
-            ingress_host(&host, e);
+            ingress_host(&host, errors);
         }
         let http = rule.get("http");
         let paths = http.get("paths");
         if http.is_set() {
-            paths.must_be_set(e);
+            paths.must_be_set(errors);
         }
         for path in paths.items() {
-            ingress_path(&path, e);
+            ingress_path(&path, errors);
         }
     }
     for tls in spec.get("tls").items() {
         for host in tls.get("hosts").items() {
-            ingress_host(&host, e);
+            ingress_host(&host, errors);
         }
-        check::name(&tls.get("secretName"), names::is_dns1123_subdomain, e);
+        check::name(&tls.get("secretName"), names::is_dns1123_subdomain, errors);
     }
     let class = spec.get("ingressClassName");
     if class.is_set() {
-        class.all_invalid(e, names::is_dns1123_subdomain(class.text()));
+        class.all_invalid(errors, names::is_dns1123_subdomain(class.text()));
     }
 }
 
 /// The deprecated class annotation must equal `ingressClassName`.
-pub(super) fn new_ingress(ingress: &Value, e: &mut Errors) {
+pub(super) fn new_ingress(ingress: &Value, errors: &mut Errors) {
     let root = At::root(ingress);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
@@ -133,12 +137,12 @@ pub(super) fn new_ingress(ingress: &Value, e: &mut Errors) {
     let annotation = annotations.key(CLASS_ANNOTATION);
     if annotation.is_set() && class.is_set() && annotation.text() != class.text() {
         let path = format!("annotations.{CLASS_ANNOTATION}");
-        let why = "must match `ingressClassName` when both are specified";
-        e.invalid(&Path::new(&path), annotation.text(), why);
+        let detail = "must match `ingressClassName` when both are specified";
+        errors.invalid(&Path::new(&path), annotation.text(), detail);
     }
 }
 
-pub(super) fn ingress_status(new: &Value, _: &Value, e: &mut Errors) {
+pub(super) fn ingress_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     let balancer = status.get("loadBalancer");
@@ -146,223 +150,224 @@ pub(super) fn ingress_status(new: &Value, _: &Value, e: &mut Errors) {
         let ip = ingress.get("ip");
         let host = ingress.get("hostname");
         if !ip.is_empty() {
-            check::ip(&ip, e);
+            check::ip(&ip, errors);
         }
-        check::name(&host, names::is_dns1123_subdomain, e);
-        not_an_address(&host, e);
+        check::name(&host, names::is_dns1123_subdomain, errors);
+        not_an_address(&host, errors);
     }
 }
 
-fn not_an_address(host: &At, e: &mut Errors) {
+fn not_an_address(host: &At, errors: &mut Errors) {
     if check::parse_sloppy_ip(host.text()).is_some() {
-        host.invalid(e, "must be a DNS name, not an IP address");
+        host.invalid(errors, "must be a DNS name, not an IP address");
     }
 }
 
-fn ingress_host(host: &At, e: &mut Errors) {
+fn ingress_host(host: &At, errors: &mut Errors) {
     let check = if host.text().contains('*') {
         names::is_wildcard_dns1123_subdomain
     } else {
         names::is_dns1123_subdomain
     };
-    host.all_invalid(e, check(host.text()));
+    host.all_invalid(errors, check(host.text()));
 }
 
-fn ingress_path(path: &At, e: &mut Errors) {
+fn ingress_path(path: &At, errors: &mut Errors) {
     let kind = path.get("pathType");
-    let place = path.get("path");
+    let url_path = path.get("path");
     match kind.text() {
-        _ if !kind.is_set() => return kind.required(e, "pathType must be specified"),
+        _ if !kind.is_set() => return kind.required(errors, "pathType must be specified"),
         "Exact" | "Prefix" => {
-            if !place.text().starts_with('/') {
-                place.invalid_text(e, "must be an absolute path");
+            if !url_path.text().starts_with('/') {
+                url_path.invalid_text(errors, "must be an absolute path");
             }
             for bad in ["//", "/./", "/../", "%2f", "%2F"] {
-                if place.text().contains(bad) {
-                    place.invalid(e, format!("must not contain '{bad}'"));
+                if url_path.text().contains(bad) {
+                    url_path.invalid(errors, format!("must not contain '{bad}'"));
                 }
             }
             for bad in ["/..", "/."] {
-                if place.text().ends_with(bad) {
-                    place.invalid(e, format!("cannot end with '{bad}'"));
+                if url_path.text().ends_with(bad) {
+                    url_path.invalid(errors, format!("cannot end with '{bad}'"));
                 }
             }
         }
         "ImplementationSpecific" => {
-            if !place.is_empty() && !place.text().starts_with('/') {
-                place.invalid(e, "must be an absolute path");
+            if !url_path.is_empty() && !url_path.text().starts_with('/') {
+                url_path.invalid(errors, "must be an absolute path");
             }
         }
-        _ => kind.not_supported(e, &["Exact", "ImplementationSpecific", "Prefix"]),
+        _ => kind.not_supported(errors, &["Exact", "ImplementationSpecific", "Prefix"]),
     }
-    ingress_backend(&path.get("backend"), e);
+    ingress_backend(&path.get("backend"), errors);
 }
 
-fn ingress_backend(backend: &At, e: &mut Errors) {
+fn ingress_backend(backend: &At, errors: &mut Errors) {
     let service = backend.get("service");
     let resource = backend.get("resource");
     match (service.is_set(), resource.is_set()) {
-        (true, true) => backend.invalid_as(e, "", "cannot set both resource and service backends"),
-        (false, false) => backend.invalid_as(e, "", "resource or service backend is required"),
-        (false, true) => object_reference(&resource, e),
+        (true, true) => backend.invalid_as(errors, "", "cannot set both resource and service backends"),
+        (false, false) => backend.invalid_as(errors, "", "resource or service backend is required"),
+        (false, true) => object_reference(&resource, errors),
         (true, false) => {
             let name = service.get("name");
             let port = service.get("port");
-            check::required_name(&name, names::is_dns1123_label, e);
+            check::required_name(&name, names::is_dns1123_label, errors);
             let by_name = port.get("name");
             let by_number = port.get("number");
             match (by_name.is_empty(), by_number.int().unwrap_or(0) == 0) {
-                (true, true) => backend.required(e, "port name or number is required"),
-                (false, false) => backend.invalid_as(e, "", "cannot set both port name & port number"),
-                (false, true) => by_name.all_invalid(e, names::is_valid_port_name(by_name.text())),
-                (true, false) => check::port_number(&by_number, e),
+                (true, true) => backend.required(errors, "port name or number is required"),
+                (false, false) => backend.invalid_as(errors, "", "cannot set both port name & port number"),
+                (false, true) => by_name.all_invalid(errors, names::is_valid_port_name(by_name.text())),
+                (true, false) => check::port_number(&by_number, errors),
             }
         }
     }
 }
 
-pub(super) fn policy(policy: &Value, e: &mut Errors) {
+pub(super) fn policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
-    check::label_selector(&spec.get("podSelector"), e);
+    check::label_selector(&spec.get("podSelector"), errors);
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
             for port in rule.get("ports").items() {
-                policy_port(&port, e);
+                policy_port(&port, errors);
             }
             for peer in rule.get(peers).items() {
-                policy_peer(&peer, e);
+                policy_peer(&peer, errors);
             }
         }
     }
     let types = spec.get("policyTypes");
     if types.len() > 2 {
-        return types.invalid(e, "may not specify more than two policyTypes");
+        return types.invalid(errors, "may not specify more than two policyTypes");
     }
     for kind in types.items() {
         if !["Ingress", "Egress"].contains(&kind.text()) {
-            kind.not_supported(e, &["Ingress", "Egress"]);
+            kind.not_supported(errors, &["Ingress", "Egress"]);
         }
     }
 }
 
-fn policy_port(port: &At, e: &mut Errors) {
+fn policy_port(port: &At, errors: &mut Errors) {
     let protocol = port.get("protocol");
     let first = port.get("port");
     let last = port.get("endPort");
     if protocol.is_set() && !["TCP", "UDP", "SCTP"].contains(&protocol.text()) {
-        protocol.not_supported(e, &["TCP", "UDP", "SCTP"]);
+        protocol.not_supported(errors, &["TCP", "UDP", "SCTP"]);
     }
     match first.value() {
         Some(Value::Number(_)) => {
-            check::port_number(&first, e);
+            check::port_number(&first, errors);
             if last.is_set() && last.int() < first.int() {
-                last.invalid_as(e, first.int(), "must be greater than or equal to `port`");
+                last.invalid_as(errors, first.int(), "must be greater than or equal to `port`");
             }
             if last.is_set() {
-                check::port_number(&last, e);
+                check::port_number(&last, errors);
             }
         }
         Some(_) => {
             if last.is_set() {
-                last.invalid(e, "may not be specified when `port` is non-numeric");
+                last.invalid(errors, "may not be specified when `port` is non-numeric");
             }
-            check::port(&first, e);
+            check::port(&first, errors);
         }
-        None if last.is_set() => last.invalid(e, "may not be specified when `port` is not specified"),
+        None if last.is_set() => last.invalid(errors, "may not be specified when `port` is not specified"),
         None => {}
     }
 }
 
-fn policy_peer(peer: &At, e: &mut Errors) {
+fn policy_peer(peer: &At, errors: &mut Errors) {
     let pods = peer.get("podSelector");
     let namespaces = peer.get("namespaceSelector");
     let block = peer.get("ipBlock");
-    check::label_selector(&pods, e);
-    check::label_selector(&namespaces, e);
+    check::label_selector(&pods, errors);
+    check::label_selector(&namespaces, errors);
     if block.is_set() {
-        ip_block(&block, e);
+        ip_block(&block, errors);
     }
     let selected = pods.is_set() || namespaces.is_set();
     if !selected && !block.is_set() {
-        peer.required(e, "must specify a peer");
+        peer.required(errors, "must specify a peer");
     } else if selected && block.is_set() {
-        peer.forbidden(e, "may not specify both ipBlock and another peer");
+        peer.forbidden(errors, "may not specify both ipBlock and another peer");
     }
 }
 
-fn ip_block(block: &At, e: &mut Errors) {
+fn ip_block(block: &At, errors: &mut Errors) {
     let range = block.get("cidr");
-    if !range.must_be_set(e) {
+    if !range.must_be_set(errors) {
         return;
     }
-    check::cidr(&range, e);
+    check::cidr(&range, errors);
     let Some(net) = check::parse_cidr(range.text()) else { return };
     for except in block.get("except").items() {
-        check::cidr(&except, e);
+        check::cidr(&except, errors);
         let is_outside = |inner: IpNet| inner.prefix_len() <= net.prefix_len() || !net.contains(&inner);
         if check::parse_cidr(except.text()).is_some_and(is_outside) {
-            except.invalid(e, "must be a strict subset of `cidr`");
+            except.invalid(errors, "must be a strict subset of `cidr`");
         }
     }
 }
 
-pub(super) fn address(address: &Value, e: &mut Errors) {
+pub(super) fn address(address: &Value, errors: &mut Errors) {
     let root = At::root(address);
     let spec = root.get("spec");
     let parent = spec.get("parentRef");
     if !parent.is_set() {
-        return parent.required(e, "");
+        return parent.required(errors, "");
     }
     // The group of Services is empty.
-    check::name(&parent.get("group"), names::is_dns1123_subdomain, e);
-    check::required_name(&parent.get("resource"), names::is_path_segment, e);
-    check::required_name(&parent.get("name"), names::is_path_segment, e);
-    check::name(&parent.get("namespace"), names::is_path_segment, e);
+    check::name(&parent.get("group"), names::is_dns1123_subdomain, errors);
+    check::required_name(&parent.get("resource"), names::is_path_segment, errors);
+    check::required_name(&parent.get("name"), names::is_path_segment, errors);
+    check::name(&parent.get("namespace"), names::is_path_segment, errors);
 }
 
-pub(super) fn service_ranges(object: &Value, e: &mut Errors) {
+pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
     let ranges = spec.get("cidrs");
     match ranges.len() {
-        0 => return ranges.required(e, "at least one CIDR required"),
+        0 => return ranges.required(errors, "at least one CIDR required"),
         1 | 2 => {}
-        _ => return ranges.invalid_as(e, spec.value().cloned(), "may only hold up to 2 values"),
+        _ => return ranges.invalid_as(errors, spec.value().cloned(), "may only hold up to 2 values"),
     }
     for range in ranges.items() {
-        canonical_cidr(&range, e);
+        canonical_cidr(&range, errors);
     }
     let families: Vec<bool> =
         ranges.texts().filter_map(check::parse_cidr).map(|net| net.addr().is_ipv4()).collect();
     if let [first, second] = families[..]
         && first == second
     {
-        let why = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
-        ranges.invalid(e, why);
+        let detail =
+            "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
+        ranges.invalid(errors, detail);
     }
 }
 
-fn canonical_cidr(range: &At, e: &mut Errors) {
-    if check::cidr(range, e)
+fn canonical_cidr(range: &At, errors: &mut Errors) {
+    if check::cidr(range, errors)
         && let Some(net) = check::parse_cidr(range.text()).filter(|net| net.to_string() != range.text())
     {
-        range.invalid(e, format!("must be in canonical form (\"{net}\")"));
+        range.invalid(errors, format!("must be in canonical form (\"{net}\")"));
     }
 }
 
 /// The CIDRs are immutable, except that one of the other family may be added.
-pub(super) fn service_ranges_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn service_ranges_update(new: &Value, old: &Value, errors: &mut Errors) {
     let ranges = At::named("spec.cidrs", &new["spec"]["cidrs"]);
     let before = At::named("spec.cidrs", &old["spec"]["cidrs"]);
     let becomes_dual_stack = (before.len(), ranges.len()) == (1, 2);
     if ranges.len() != before.len() && !becomes_dual_stack {
-        return ranges.invalid(e, check::IMMUTABLE);
+        return ranges.invalid(errors, check::IMMUTABLE);
     }
     for (range, before) in ranges.items().zip(before.items()) {
-        check::immutable(&range, &before, e);
+        check::immutable(&range, &before, errors);
     }
     if becomes_dual_stack {
-        service_ranges(new, e);
+        service_ranges(new, errors);
     }
 }

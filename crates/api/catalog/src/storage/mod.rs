@@ -7,36 +7,37 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::resource::{Cell, DerivedFields, Resource, Rules};
 use api_machinery::schema::Arena;
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family =
+    let group_version =
         GroupVersion { arena, group: "storage.k8s.io", version: "v1", package: "io.k8s.api.storage.v1" };
     vec![
-        driver(&family),
-        node(&family),
-        capacity(&family),
-        class(&family),
-        attachment(&family),
-        attributes_class(&family),
+        driver(&group_version),
+        node(&group_version),
+        capacity(&group_version),
+        class(&group_version),
+        attachment(&group_version),
+        attributes_class(&group_version),
     ]
 }
 
-fn driver(family: &GroupVersion) -> Resource {
+fn driver(group_version: &GroupVersion) -> Resource {
     let flag = |field: &'static str| Cell::Path(format!(".spec.{field}").into());
     Resource {
         columns: columns(&[
-            ("AttachRequired", "boolean", 0, flag("attachRequired")),
-            ("PodInfoOnMount", "boolean", 0, flag("podInfoOnMount")),
-            ("StorageCapacity", "boolean", 0, flag("storageCapacity")),
-            ("TokenRequests", "string", 0, computed(token_requests)),
-            ("RequiresRepublish", "boolean", 0, flag("requiresRepublish")),
-            ("Modes", "string", 0, computed(|d, _| crate::print::joined(modes(d).into_iter()))),
-            ("Age", "string", 0, Cell::Age),
+            column("AttachRequired", "boolean", flag("attachRequired")),
+            column("PodInfoOnMount", "boolean", flag("podInfoOnMount")),
+            column("StorageCapacity", "boolean", flag("storageCapacity")),
+            column("TokenRequests", "string", computed(token_requests)),
+            column("RequiresRepublish", "boolean", flag("requiresRepublish")),
+            column("Modes", "string", computed(|object, _| crate::print::joined(modes(object).into_iter()))),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             default: driver_defaults,
@@ -46,7 +47,7 @@ fn driver(family: &GroupVersion) -> Resource {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("CSIDriver", "csidrivers")
+        ..group_version.cluster_kind("CSIDriver", "csidrivers")
     }
 }
 
@@ -61,16 +62,11 @@ const DRIVER_GENERATION: DerivedFields = DerivedFields {
 };
 
 fn modes(driver: &Value) -> Vec<&str> {
-    driver["spec"]["volumeLifecycleModes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect()
+    driver["spec"]["volumeLifecycleModes"].array_or_empty().iter().filter_map(Value::as_str).collect()
 }
 
 fn token_requests(driver: &Value, _: Timestamp) -> Value {
-    let requests = driver["spec"]["tokenRequests"].as_array().map(Vec::as_slice).unwrap_or(&[]);
+    let requests = driver["spec"]["tokenRequests"].array_or_empty();
     match requests {
         [] => Value::from("<unset>"),
         all => crate::print::joined(all.iter().map(|request| text(request, "audience"))),
@@ -95,16 +91,15 @@ fn driver_defaults(driver: &mut Value) {
     }
 }
 
-fn node(family: &GroupVersion) -> Resource {
+fn node(group_version: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
-            (
+            column(
                 "Drivers",
                 "integer",
-                0,
-                computed(|n, _| Value::from(n["spec"]["drivers"].as_array().map_or(0, Vec::len))),
+                computed(|object, _| Value::from(object["spec"]["drivers"].as_array().map_or(0, Vec::len))),
             ),
-            ("Age", "string", 0, Cell::Age),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: validate::node,
@@ -112,19 +107,18 @@ fn node(family: &GroupVersion) -> Resource {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("CSINode", "csinodes")
+        ..group_version.cluster_kind("CSINode", "csinodes")
     }
 }
 
-fn capacity(family: &GroupVersion) -> Resource {
+fn capacity(group_version: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
-            ("StorageClassName", "string", 0, Cell::Path(".storageClassName".into())),
-            (
+            column("StorageClassName", "string", Cell::Path(".storageClassName".into())),
+            column(
                 "Capacity",
                 "string",
-                0,
-                computed(|c, _| get(c, "capacity").cloned().unwrap_or(Value::from("<unset>"))),
+                computed(|object, _| get(object, "capacity").cloned().unwrap_or(Value::from("<unset>"))),
             ),
         ]),
         rules: Rules {
@@ -133,24 +127,27 @@ fn capacity(family: &GroupVersion) -> Resource {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.kind("CSIStorageCapacity", "csistoragecapacities")
+        ..group_version.kind("CSIStorageCapacity", "csistoragecapacities")
     }
 }
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-fn class(family: &GroupVersion) -> Resource {
+fn class(group_version: &GroupVersion) -> Resource {
     let mut all = columns(&[
-        ("Provisioner", "string", 0, Cell::Path(".provisioner".into())),
-        ("ReclaimPolicy", "string", 0, computed(|c, _| or(c, "reclaimPolicy", "Delete"))),
-        ("VolumeBindingMode", "string", 0, computed(|c, _| or(c, "volumeBindingMode", "Immediate"))),
-        (
+        column("Provisioner", "string", Cell::Path(".provisioner".into())),
+        column("ReclaimPolicy", "string", computed(|object, _| or(object, "reclaimPolicy", "Delete"))),
+        column(
+            "VolumeBindingMode",
+            "string",
+            computed(|object, _| or(object, "volumeBindingMode", "Immediate")),
+        ),
+        column(
             "AllowVolumeExpansion",
             "string",
-            0,
-            computed(|c, _| Value::from(c["allowVolumeExpansion"] == true)),
+            computed(|object, _| Value::from(object["allowVolumeExpansion"] == true)),
         ),
-        ("Age", "string", 0, Cell::Age),
+        column("Age", "string", Cell::Age),
     ]);
     all[0].cell = computed(|class, _| {
         let name = meta::name(class);
@@ -176,7 +173,7 @@ fn class(family: &GroupVersion) -> Resource {
             validate_update: validate::class_update,
             ..Rules::default()
         },
-        ..family.cluster_kind("StorageClass", "storageclasses")
+        ..group_version.cluster_kind("StorageClass", "storageclasses")
     }
 }
 
@@ -184,15 +181,19 @@ fn or(object: &Value, field: &str, default: &'static str) -> Value {
     Value::from(if text(object, field).is_empty() { default } else { text(object, field) })
 }
 
-fn attachment(family: &GroupVersion) -> Resource {
+fn attachment(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[
-            ("Attacher", "string", 0, Cell::Path(".spec.attacher".into())),
-            ("PV", "string", 0, Cell::Path(".spec.source.persistentVolumeName".into())),
-            ("Node", "string", 0, Cell::Path(".spec.nodeName".into())),
-            ("Attached", "boolean", 0, computed(|a, _| Value::from(a["status"]["attached"] == true))),
-            ("Age", "string", 0, Cell::Age),
+            column("Attacher", "string", Cell::Path(".spec.attacher".into())),
+            column("PV", "string", Cell::Path(".spec.source.persistentVolumeName".into())),
+            column("Node", "string", Cell::Path(".spec.nodeName".into())),
+            column(
+                "Attached",
+                "boolean",
+                computed(|object, _| Value::from(object["status"]["attached"] == true)),
+            ),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: validate::attachment,
@@ -203,22 +204,24 @@ fn attachment(family: &GroupVersion) -> Resource {
             allow_unconditional_update: false,
             ..Rules::default()
         },
-        ..family.cluster_kind("VolumeAttachment", "volumeattachments")
+        ..group_version.cluster_kind("VolumeAttachment", "volumeattachments")
     }
 }
 
-fn attributes_class(family: &GroupVersion) -> Resource {
+fn attributes_class(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["vac"]),
         columns: columns(&[
-            ("DriverName", "string", 0, Cell::Path(".driverName".into())),
-            ("Age", "string", 0, Cell::Age),
+            column("DriverName", "string", Cell::Path(".driverName".into())),
+            column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
             validate: validate::attributes_class,
-            validate_update: |new, old, e| validate::fixed(new, old, &["driverName", "parameters"], e),
+            validate_update: |new, old, errors| {
+                validate::fixed(new, old, &["driverName", "parameters"], errors)
+            },
             ..Rules::default()
         },
-        ..family.cluster_kind("VolumeAttributesClass", "volumeattributesclasses")
+        ..group_version.cluster_kind("VolumeAttributesClass", "volumeattributesclasses")
     }
 }

@@ -14,174 +14,174 @@ use crate::core::{driver_name, inline_volume};
 const MAX_PARAMETERS: usize = 512;
 const MAX_PARAMETERS_BYTES: usize = 256 * 1024;
 const MAX_NODE_ID_BYTES: usize = 256;
-/// The minimum and maximum lifetime of a token.
-const TOKEN_LIFETIME_SECONDS: (i64, i64) = (600, 1 << 32);
+const MIN_TOKEN_LIFETIME_SECONDS: i64 = 600;
+const MAX_TOKEN_LIFETIME_SECONDS: i64 = 1 << 32;
 /// The minimum of `nodeAllocatableUpdatePeriodSeconds`.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
-pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
+pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     for field in fields {
         if !check::identical(new.get(field).value(), old.get(field).value()) {
-            new.get(field).forbidden(e, &format!("updates to {field} are forbidden."));
+            new.get(field).forbidden(errors, &format!("updates to {field} are forbidden."));
         }
     }
 }
 
-pub(super) fn class(class: &Value, e: &mut Errors) {
+pub(super) fn class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
-    provisioner(&root.get("provisioner"), e);
-    parameters(&root.get("parameters"), e);
+    provisioner(&root.get("provisioner"), errors);
+    parameters(&root.get("parameters"), errors);
     let policy = root.get("reclaimPolicy");
     if !policy.is_empty() {
-        check::supported(&policy, &["Delete", "Retain"], e);
+        check::supported(&policy, &["Delete", "Retain"], errors);
     }
-    check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], e);
+    check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], errors);
     // Upstream counts an empty term as a duplicate.
     let mut terms = BTreeSet::from([BTreeMap::new()]);
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
-        let known = topology_term(&expressions, e);
+        let known = topology_term(&expressions, errors);
         if !terms.insert(known) {
-            expressions.duplicate_as(e, "");
+            expressions.duplicate_as(errors, "");
         }
     }
 }
 
-pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
-    fixed(new, old, &["parameters", "provisioner", "reclaimPolicy"], e);
+pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
+    fixed(new, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
     let new = At::root(new);
     let old = At::root(old);
-    check::immutable(&new.get("volumeBindingMode"), &old.get("volumeBindingMode"), e);
+    check::immutable(&new.get("volumeBindingMode"), &old.get("volumeBindingMode"), errors);
 }
 
-fn provisioner(provisioner: &At, e: &mut Errors) {
-    if provisioner.must_be_set(e) {
+fn provisioner(provisioner: &At, errors: &mut Errors) {
+    if provisioner.must_be_set(errors) {
         let name = provisioner.text().to_lowercase();
         for message in names::is_qualified_name(&name) {
-            provisioner.invalid_as(e, name.as_str(), message);
+            provisioner.invalid_as(errors, name.as_str(), message);
         }
     }
 }
 
-fn parameters(parameters: &At, e: &mut Errors) {
+fn parameters(parameters: &At, errors: &mut Errors) {
     if parameters.len_of_map() > MAX_PARAMETERS {
-        return parameters.too_long(e, MAX_PARAMETERS);
+        return parameters.too_long(errors, MAX_PARAMETERS);
     }
     let mut size = 0;
     for (key, value) in parameters.entries() {
         if key.is_empty() {
-            parameters.invalid_as(e, key, "field can not be empty.");
+            parameters.invalid_as(errors, key, "field can not be empty.");
         }
         size += key.len() + value.text().len();
     }
     if size > MAX_PARAMETERS_BYTES {
-        parameters.too_long(e, MAX_PARAMETERS_BYTES);
+        parameters.too_long(errors, MAX_PARAMETERS_BYTES);
     }
 }
 
 /// The keys and values of a topology term, for finding duplicates.
-fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
+fn topology_term<'v>(expressions: &At<'_, 'v>, errors: &mut Errors) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
     let mut term = BTreeMap::new();
     for expression in expressions.items() {
         let key = expression.get("key");
         let values = expression.get("values");
-        values.must_be_set(e);
+        values.must_be_set(errors);
         let mut seen = BTreeSet::new();
         for value in values.items() {
             if !seen.insert(value.text()) {
-                value.duplicate(e);
+                value.duplicate(errors);
             }
         }
-        key.all_invalid(e, names::is_qualified_name(key.text()));
+        key.all_invalid(errors, names::is_qualified_name(key.text()));
         if term.insert(key.text(), seen).is_some() {
-            key.duplicate(e);
+            key.duplicate(errors);
         }
     }
     term
 }
 
-pub(super) fn driver(driver: &Value, e: &mut Errors) {
+pub(super) fn driver(driver: &Value, errors: &mut Errors) {
     let root = At::root(driver);
     let spec = root.get("spec");
     let policies = ["File", "None", "ReadWriteOnceWithFSType"];
-    check::one_of(&spec.get("fsGroupPolicy"), &policies, e);
+    check::one_of(&spec.get("fsGroupPolicy"), &policies, errors);
     let mut audiences = BTreeSet::new();
     for request in spec.get("tokenRequests").items() {
         let audience = request.get("audience");
-        let life = request.get("expirationSeconds");
+        let lifetime = request.get("expirationSeconds");
         if !audiences.insert(audience.text()) {
-            audience.duplicate_as(e, audience.text());
+            audience.duplicate_as(errors, audience.text());
             continue;
         }
-        match life.int() {
-            Some(seconds) if seconds < TOKEN_LIFETIME_SECONDS.0 => {
-                life.invalid(e, "may not specify a duration less than 10 minutes");
+        match lifetime.int() {
+            Some(seconds) if seconds < MIN_TOKEN_LIFETIME_SECONDS => {
+                lifetime.invalid(errors, "may not specify a duration less than 10 minutes");
             }
-            Some(seconds) if seconds > TOKEN_LIFETIME_SECONDS.1 => {
-                life.invalid(e, "may not specify a duration larger than 2^32 seconds");
+            Some(seconds) if seconds > MAX_TOKEN_LIFETIME_SECONDS => {
+                lifetime.invalid(errors, "may not specify a duration larger than 2^32 seconds");
             }
             _ => {}
         }
     }
     let modes = spec.get("volumeLifecycleModes");
     for mode in modes.texts().filter(|mode| !["Persistent", "Ephemeral"].contains(mode)) {
-        modes.not_supported_as(e, mode, &["Persistent", "Ephemeral"]);
+        modes.not_supported_as(errors, mode, &["Persistent", "Ephemeral"]);
     }
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
     if period.int().is_some_and(|seconds| seconds < MIN_UPDATE_PERIOD_SECONDS) {
-        period.invalid(e, "must be greater than or equal to 10 seconds");
+        period.invalid(errors, "must be greater than or equal to 10 seconds");
     }
 }
 
-pub(super) fn driver_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn driver_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
+    let old_spec = old.get("spec");
     // Upstream's name of the field.
     let attach = spec.get("attachRequired");
-    if attach.flag() != before.get("attachRequired").flag() {
-        spec.get("attachedRequired").invalid_as(e, attach.flag(), check::IMMUTABLE);
+    if attach.flag() != old_spec.get("attachRequired").flag() {
+        spec.get("attachedRequired").invalid_as(errors, attach.flag(), check::IMMUTABLE);
     }
-    check::immutable(&spec.get("volumeLifecycleModes"), &before.get("volumeLifecycleModes"), e);
+    check::immutable(&spec.get("volumeLifecycleModes"), &old_spec.get("volumeLifecycleModes"), errors);
 }
 
-pub(super) fn node(node: &Value, e: &mut Errors) {
+pub(super) fn node(node: &Value, errors: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
     let mut seen = BTreeSet::new();
     for driver in spec.get("drivers").items() {
         let name = driver.get("name");
         let id = driver.get("nodeID");
-        driver_name(&name, e);
-        id.must_be_set(e);
+        driver_name(&name, errors);
+        id.must_be_set(errors);
         if id.text().len() > MAX_NODE_ID_BYTES {
-            id.invalid(e, format!("must be {MAX_NODE_ID_BYTES} characters or less"));
+            id.invalid(errors, format!("must be {MAX_NODE_ID_BYTES} characters or less"));
         }
         let allocatable = driver.get("allocatable");
-        check::not_negative(&allocatable.get("count"), e);
+        check::not_negative(&allocatable.get("count"), errors);
         if !seen.insert(name.text()) {
-            name.duplicate(e);
+            name.duplicate(errors);
         }
         let mut keys = BTreeSet::new();
         for key in driver.get("topologyKeys").texts() {
             if key.is_empty() {
-                driver.required(e, "");
+                driver.required(errors, "");
             }
             if !keys.insert(key) {
-                driver.duplicate_as(e, key);
+                driver.duplicate_as(errors, key);
             }
             for message in names::is_qualified_name(key) {
-                driver.invalid_as(e, key, message);
+                driver.invalid_as(errors, key, message);
             }
         }
     }
 }
 
 /// Only the allocatable count of a registered driver may change.
-pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn node_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
@@ -189,57 +189,57 @@ pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
     let drivers = spec.get("drivers");
     let before = before.get("drivers");
     let positions = before.positions_by_name();
-    for is in drivers.items() {
-        if let Some(was) = positions.get(is.get("name").text()).map(|at| before.index(*at)) {
-            let same = |field| check::same(is.get(field).value(), was.get(field).value());
+    for driver in drivers.items() {
+        if let Some(old_driver) = positions.get(driver.get("name").text()).map(|at| before.index(*at)) {
+            let same = |field| check::same(driver.get(field).value(), old_driver.get(field).value());
             if !(same("nodeID") && same("topologyKeys")) {
-                drivers.invalid_as(e, is.value().cloned(), check::IMMUTABLE);
+                drivers.invalid_as(errors, driver.value().cloned(), check::IMMUTABLE);
             }
         }
     }
 }
 
-pub(super) fn capacity(capacity: &Value, e: &mut Errors) {
+pub(super) fn capacity(capacity: &Value, errors: &mut Errors) {
     let root = At::root(capacity);
-    check::label_selector(&root.get("nodeTopology"), e);
+    check::label_selector(&root.get("nodeTopology"), errors);
     let class = root.get("storageClassName");
     let amount = root.get("capacity");
-    class.all_invalid(e, names::is_dns1123_subdomain(class.text()));
+    class.all_invalid(errors, names::is_dns1123_subdomain(class.text()));
     if amount.is_set() {
-        resources::quantity(&amount, "storage", e);
+        resources::quantity(&amount, "storage", errors);
     }
 }
 
-pub(super) fn capacity_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn capacity_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     for field in ["nodeTopology", "storageClassName"] {
-        check::immutable(&new.get(field), &old.get(field), e);
+        check::immutable(&new.get(field), &old.get(field), errors);
     }
 }
 
-pub(super) fn attachment(attachment: &Value, e: &mut Errors) {
+pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
     let root = At::root(attachment);
     let spec = root.get("spec");
-    spec.get("attacher").must_be_set(e);
+    spec.get("attacher").must_be_set(errors);
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
-    let named = source.get("persistentVolumeName");
+    let volume_name = source.get("persistentVolumeName");
     const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
-    match (inline.is_set(), named.is_set()) {
-        (false, false) => source.required(e, ONE_SOURCE),
-        (true, true) => source.forbidden(e, ONE_SOURCE),
-        (false, true) if named.is_empty() => {
-            named.required(e, "must specify non empty persistentVolumeName");
+    match (inline.is_set(), volume_name.is_set()) {
+        (false, false) => source.required(errors, ONE_SOURCE),
+        (true, true) => source.forbidden(errors, ONE_SOURCE),
+        (false, true) if volume_name.is_empty() => {
+            volume_name.required(errors, "must specify non empty persistentVolumeName");
         }
         (false, true) => {}
-        (true, false) => inline_volume(&inline, e),
+        (true, false) => inline_volume(&inline, errors),
     }
     let node = spec.get("nodeName");
-    node.all_invalid(e, names::is_dns1123_subdomain(node.text()));
+    node.all_invalid(errors, names::is_dns1123_subdomain(node.text()));
 }
 
-pub(super) fn attachment_status(new: &Value, _: &Value, e: &mut Errors) {
+pub(super) fn attachment_status(new: &Value, _: &Value, errors: &mut Errors) {
     const MAX_METADATA_BYTES: usize = 256 << 10;
     const MAX_MESSAGE_BYTES: usize = 1 << 10;
     let status = At::named("status", &new["status"]);
@@ -247,45 +247,45 @@ pub(super) fn attachment_status(new: &Value, _: &Value, e: &mut Errors) {
     if metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>()
         > MAX_METADATA_BYTES
     {
-        metadata.too_long(e, MAX_METADATA_BYTES);
+        metadata.too_long(errors, MAX_METADATA_BYTES);
     }
     for field in ["attachError", "detachError"] {
         let error = status.get(field);
         if error.get("message").text().len() > MAX_MESSAGE_BYTES {
             // Upstream quotes the other limit.
-            error.get("message").too_long(e, MAX_METADATA_BYTES);
+            error.get("message").too_long(errors, MAX_METADATA_BYTES);
         }
         let code = error.get("errorCode");
         if code.int().is_some_and(|code| code < 0) {
-            code.invalid(e, names::inclusive_range(0, i64::from(i32::MAX)));
+            code.invalid(errors, names::inclusive_range(0, i64::from(i32::MAX)));
         }
     }
 }
 
 /// The checks that `v1` added to those of the beta versions.
-pub(super) fn new_attachment(attachment: &Value, e: &mut Errors) {
+pub(super) fn new_attachment(attachment: &Value, errors: &mut Errors) {
     let root = At::root(attachment);
     let spec = root.get("spec");
-    driver_name(&spec.get("attacher"), e);
+    driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
-    let named = source.get("persistentVolumeName");
-    if named.is_set() {
-        named.all_invalid(e, names::is_dns1123_subdomain(named.text()));
+    let volume_name = source.get("persistentVolumeName");
+    if volume_name.is_set() {
+        volume_name.all_invalid(errors, names::is_dns1123_subdomain(volume_name.text()));
     }
 }
 
-pub(super) fn attachment_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn attachment_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
-    check::immutable(&new.get("spec"), &old.get("spec"), e);
+    check::immutable(&new.get("spec"), &old.get("spec"), errors);
 }
 
-pub(super) fn attributes_class(class: &Value, e: &mut Errors) {
+pub(super) fn attributes_class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
-    provisioner(&root.get("driverName"), e);
+    provisioner(&root.get("driverName"), errors);
     let all = root.get("parameters");
-    parameters(&all, e);
+    parameters(&all, errors);
     if all.is_empty() {
-        all.required(e, "must contain at least one key/value pair");
+        all.required(errors, "must contain at least one key/value pair");
     }
 }

@@ -7,21 +7,21 @@ use super::collector::{Warnings, visit};
 use super::{ip, node_labels};
 
 pub(super) fn node(node: &Value, _: Option<&Value>) -> Vec<String> {
-    Warnings::collect(node, |root, w| {
+    Warnings::collect(node, |root, warnings| {
         let spec = root.get("spec");
-        w.if_set(&spec.get("configSource"), "the feature is removed");
+        warnings.if_set(&spec.get("configSource"), "the feature is removed");
         if !spec.get("externalID").is_empty() {
-            w.add("spec.externalID: this field is deprecated, and is unused by Kubernetes");
+            warnings.add("spec.externalID: this field is deprecated, and is unused by Kubernetes");
         }
-        visit(&spec, "podCIDRs.*", &mut |at| ip::cidr(at, w));
+        visit(&spec, "podCIDRs.*", &mut |at| ip::cidr(at, warnings));
     })
 }
 
 pub(super) fn runtime_class(class: &Value, _: Option<&Value>) -> Vec<String> {
-    Warnings::collect(class, |root, w| {
+    Warnings::collect(class, |root, warnings| {
         visit(root, "scheduling.nodeSelector", &mut |selector| {
             for message in selector.entries().filter_map(|(key, _)| node_labels::deprecation(key)) {
-                w.at(selector, message);
+                warnings.at(selector, message);
             }
         });
     })
@@ -34,5 +34,7 @@ pub(super) fn service_account(new: &Value, old: Option<&Value>) -> Vec<String> {
     if old.is_some_and(|old| meta::annotation(old, KEY).is_some()) {
         return Vec::new();
     }
-    Warnings::collect(new, |root, w| w.if_set(&root.get("metadata").get("annotations").key(KEY), ADVICE))
+    Warnings::collect(new, |root, warnings| {
+        warnings.if_set(&root.get("metadata").get("annotations").key(KEY), ADVICE)
+    })
 }

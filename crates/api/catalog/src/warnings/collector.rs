@@ -61,7 +61,11 @@ pub(super) fn visit<'v>(at: &At<'_, 'v>, path: &str, visitor: &mut dyn FnMut(&At
     let dot = path.bytes().position(|byte| byte == b'.');
     match dot.map_or((path, ""), |dot| (&path[..dot], &path[dot + 1..])) {
         ("", _) => visitor(at),
-        ("*", rest) => at.items().for_each(|item| visit(&item, rest, visitor)),
+        ("*", rest) => {
+            for item in at.items() {
+                visit(&item, rest, visitor);
+            }
+        }
         (field, rest) => visit(&at.get(field), rest, visitor),
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::go_quote;
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, names};
 use serde_json::Value;
 use small_code::CollectBTree;
@@ -16,15 +17,15 @@ const FORMATS: &str = "bsonobjectid uri email hostname ipv4 ipv6 cidr mac uuid u
 /// String formats that this write introduces and that nothing validates.
 pub(super) fn crd(new: &Value, old: Option<&Value>) -> Vec<String> {
     let known = old.map(unrecognized_formats).unwrap_or_default();
-    Warnings::collect(new, |_, w| {
+    Warnings::collect(new, |_, warnings| {
         for format in unrecognized_formats(new).difference(&known) {
-            w.add(format_args!("unrecognized format {}", go_quote(format)));
+            warnings.add(format_args!("unrecognized format {}", go_quote(format)));
         }
     })
 }
 
 fn unrecognized_formats(crd: &Value) -> BTreeSet<&str> {
-    let versions = crd["spec"]["versions"].as_array().into_iter().flatten();
+    let versions = crd["spec"]["versions"].array_or_empty().iter();
     let mut pending: Vec<&Value> = versions.map(|version| &version["schema"]["openAPIV3Schema"]).collect();
     let mut found = BTreeSet::new();
     while let Some(schema) = pending.pop() {
@@ -48,7 +49,7 @@ pub(super) fn custom_resource(new: &Value, old: Option<&Value>) -> Vec<String> {
     let known: BTreeSet<&str> = old.into_iter().flat_map(meta::finalizers).collect_btree();
     let added: BTreeSet<&str> =
         meta::finalizers(new).into_iter().filter(|name| !known.contains(name)).collect_btree();
-    Warnings::collect(new, |_, w| {
+    Warnings::collect(new, |_, warnings| {
         for name in added {
             let mut messages = names::is_qualified_name(name);
             if !name.contains('/') && !matches!(name, "kubernetes" | "orphan" | "foregroundDeletion") {
@@ -58,7 +59,7 @@ pub(super) fn custom_resource(new: &Value, old: Option<&Value>) -> Vec<String> {
                 ));
             }
             for message in messages {
-                w.add(format_args!("metadata.finalizers: {}: {message}", go_quote(name)));
+                warnings.add(format_args!("metadata.finalizers: {}: {message}", go_quote(name)));
             }
         }
     })

@@ -9,19 +9,18 @@ use crate::check;
 const INVALID_IN_FUTURE: &str = "will be considered invalid in a future Kubernetes release: use";
 const CANONICAL: &str = "should be in RFC 5952 canonical format";
 
-pub(super) fn address(at: &At, w: &mut Warnings) {
+pub(super) fn address(at: &At, warnings: &mut Warnings) {
     let text = at.text();
     let Some(address) = check::parse_sloppy_ip(text).map(|address| address.to_canonical()) else { return };
     match address {
         _ if address.to_string() == text => {}
-        IpAddr::V4(_) => {
-            w.at(at, format_args!("non-standard IP address {text:?} {INVALID_IN_FUTURE} \"{address}\""))
-        }
-        IpAddr::V6(_) => w.at(at, format_args!("IPv6 address {text:?} {CANONICAL} (\"{address}\")")),
+        IpAddr::V4(_) => warnings
+            .at(at, format_args!("non-standard IP address {text:?} {INVALID_IN_FUTURE} \"{address}\"")),
+        IpAddr::V6(_) => warnings.at(at, format_args!("IPv6 address {text:?} {CANONICAL} (\"{address}\")")),
     }
 }
 
-pub(super) fn cidr(at: &At, w: &mut Warnings) {
+pub(super) fn cidr(at: &At, warnings: &mut Warnings) {
     let text = at.text();
     let Some(net) = check::parse_cidr(text) else { return };
     let address = net.addr();
@@ -32,11 +31,11 @@ pub(super) fn cidr(at: &At, w: &mut Warnings) {
     if address != base {
         let single = format!("{}/{}", address.to_canonical(), if address.is_ipv4() { 32 } else { 128 });
         let choice = format_args!("should be {canonical:?} or {single:?}?");
-        w.at(at, format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
+        warnings.at(at, format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
     }
     if check::cidr_has_leading_zeros(text) || address != address.to_canonical() {
-        w.at(at, format_args!("non-standard CIDR value {text:?} {INVALID_IN_FUTURE} {canonical:?}"));
+        warnings.at(at, format_args!("non-standard CIDR value {text:?} {INVALID_IN_FUTURE} {canonical:?}"));
     } else if address == base && text != canonical {
-        w.at(at, format_args!("IPv6 CIDR value {text:?} {CANONICAL} ({canonical:?})"));
+        warnings.at(at, format_args!("IPv6 CIDR value {text:?} {CANONICAL} ({canonical:?})"));
     }
 }

@@ -49,10 +49,10 @@ impl<'v> Overlaps<'v> {
         }
     }
 
-    fn check(&mut self, files: Vec<File<'v>>, w: &mut Warnings) {
+    fn check(&mut self, files: Vec<File<'v>>, warnings: &mut Warnings) {
         for file in files.into_iter().filter(|file| !file.path.is_empty()) {
             for other in self.earlier.iter().filter(|other| other.contains(&file) || file.contains(other)) {
-                w.add(format_args!("{}: {file} with {other}", self.heading));
+                warnings.add(format_args!("{}: {file} with {other}", self.heading));
             }
             if self.earlier.len() < MAX_COMPARED_PATHS {
                 self.earlier.push(file);
@@ -61,24 +61,24 @@ impl<'v> Overlaps<'v> {
     }
 }
 
-pub(super) fn overlaps(volume: &At, w: &mut Warnings) {
+pub(super) fn overlaps(volume: &At, warnings: &mut Warnings) {
     let name = go_quote(volume.get("name").text());
     for (field, name_field) in [("configMap", "name"), ("secret", "secretName"), ("downwardAPI", "")] {
         let source = volume.get(field);
         if source.is_set() {
             let description = describe(field, source.get(name_field).text());
-            Overlaps::new(&name, &description).check(items(&source, ""), w);
+            Overlaps::new(&name, &description).check(items(&source, ""), warnings);
         }
     }
     let mut projected = Overlaps::new(&name, "Projected");
     for projection in volume.get("projected").get("sources").items() {
         if !projection.entries().any(|(_, source)| source.is_set()) {
-            w.add(format_args!("volume {name} (Projected) has no sources provided"));
+            warnings.add(format_args!("volume {name} (Projected) has no sources provided"));
         }
         // A template may have several sources in one projection. The first that has files counts.
         let present = PROJECTIONS.into_iter().filter(|field| projection.get(field).is_set());
         let mut files = present.map(|field| projected_files(field, &projection.get(field)));
-        projected.check(files.find(|files| !files.is_empty()).unwrap_or_default(), w);
+        projected.check(files.find(|files| !files.is_empty()).unwrap_or_default(), warnings);
     }
 }
 

@@ -8,49 +8,49 @@ use super::ip;
 
 pub(super) fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-    Warnings::collect(service, |root, w| {
+    Warnings::collect(service, |root, warnings| {
         let spec = root.get("spec");
         if meta::annotation(service, HINTS).is_some() {
-            w.add(format_args!(
+            warnings.add(format_args!(
                 "annotation {HINTS} is deprecated, please use service.kubernetes.io/topology-mode instead"
             ));
         }
-        visit(&spec, "clusterIPs.*", &mut |at| ip::address(at, w));
+        visit(&spec, "clusterIPs.*", &mut |at| ip::address(at, warnings));
         let kind = spec.get("type").text();
         if kind == "ClusterIP" && spec.get("clusterIP").text() == "None" {
             for field in
                 ["loadBalancerIP", "externalIPs"].into_iter().filter(|field| !spec.get(field).is_empty())
             {
-                w.add(format_args!("spec.{field} is ignored for headless services"));
+                warnings.add(format_args!("spec.{field} is ignored for headless services"));
             }
             if spec.get("sessionAffinity").text() != "None" {
-                w.add("spec.SessionAffinity is ignored for headless services");
+                warnings.add("spec.SessionAffinity is ignored for headless services");
             }
         }
-        visit(&spec, "externalIPs.*", &mut |at| ip::address(at, w));
-        ip::address(&spec.get("loadBalancerIP"), w);
-        visit(&spec, "loadBalancerSourceRanges.*", &mut |at| ip::cidr(at, w));
+        visit(&spec, "externalIPs.*", &mut |at| ip::address(at, warnings));
+        ip::address(&spec.get("loadBalancerIP"), warnings);
+        visit(&spec, "loadBalancerSourceRanges.*", &mut |at| ip::cidr(at, warnings));
         if kind == "ExternalName" && !spec.get("externalIPs").is_empty() {
-            w.add(r#"spec.externalIPs is ignored when spec.type is "ExternalName""#);
+            warnings.add(r#"spec.externalIPs is ignored when spec.type is "ExternalName""#);
         }
         if kind != "ExternalName" && !spec.get("externalName").is_empty() {
-            w.add(r#"spec.externalName is ignored when spec.type is not "ExternalName""#);
+            warnings.add(r#"spec.externalName is ignored when spec.type is not "ExternalName""#);
         }
     })
 }
 
 /// The status of a Service or an Ingress. Upstream names the entry, not its `ip`.
 pub(super) fn load_balancer_status(object: &Value) -> Vec<String> {
-    let warnings = Warnings::collect(object, |root, w| {
-        visit(root, "status.loadBalancer.ingress.*.ip", &mut |at| ip::address(at, w));
+    let warnings = Warnings::collect(object, |root, warnings| {
+        visit(root, "status.loadBalancer.ingress.*.ip", &mut |at| ip::address(at, warnings));
     });
     warnings.into_iter().map(|warning| warning.replacen("].ip: ", "]: ", 1)).collect()
 }
 
 pub(super) fn pod_status(pod: &Value) -> Vec<String> {
-    Warnings::collect(pod, |root, w| {
+    Warnings::collect(pod, |root, warnings| {
         for path in ["status.podIPs.*.ip", "status.hostIPs.*.ip"] {
-            visit(root, path, &mut |at| ip::address(at, w));
+            visit(root, path, &mut |at| ip::address(at, warnings));
         }
     })
 }
@@ -59,10 +59,10 @@ pub(super) fn endpoints(endpoints: &Value, _: Option<&Value>) -> Vec<String> {
     if meta::label(endpoints, "endpoints.kubernetes.io/managed-by") == Some("endpoint-controller") {
         return Vec::new();
     }
-    Warnings::collect(endpoints, |root, w| {
+    Warnings::collect(endpoints, |root, warnings| {
         for subset in root.get("subsets").items() {
             for path in ["addresses.*.ip", "notReadyAddresses.*.ip"] {
-                visit(&subset, path, &mut |at| ip::address(at, w));
+                visit(&subset, path, &mut |at| ip::address(at, warnings));
             }
         }
     })
@@ -71,14 +71,14 @@ pub(super) fn endpoints(endpoints: &Value, _: Option<&Value>) -> Vec<String> {
 pub(super) fn endpoint_slice(new: &Value, old: Option<&Value>) -> Vec<String> {
     const CONTROLLERS: [&str; 2] =
         ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
-    Warnings::collect(new, |root, w| {
+    Warnings::collect(new, |root, warnings| {
         if old.is_none() && new["addressType"] == "FQDN" {
-            w.add("spec.addressType: FQDN endpoints are deprecated");
+            warnings.add("spec.addressType: FQDN endpoints are deprecated");
         }
         if !meta::label(new, "endpointslice.kubernetes.io/managed-by")
             .is_some_and(|by| CONTROLLERS.contains(&by))
         {
-            visit(root, "endpoints.*.addresses.*", &mut |at| ip::address(at, w));
+            visit(root, "endpoints.*.addresses.*", &mut |at| ip::address(at, warnings));
         }
     })
 }
@@ -92,11 +92,11 @@ pub(super) fn ingress(new: &Value, old: Option<&Value>) -> Vec<String> {
 }
 
 pub(super) fn network_policy(policy: &Value, _: Option<&Value>) -> Vec<String> {
-    Warnings::collect(policy, |root, w| {
+    Warnings::collect(policy, |root, warnings| {
         for path in ["spec.ingress.*.from.*.ipBlock", "spec.egress.*.to.*.ipBlock"] {
             visit(root, path, &mut |block| {
-                ip::cidr(&block.get("cidr"), w);
-                visit(block, "except.*", &mut |at| ip::cidr(at, w));
+                ip::cidr(&block.get("cidr"), warnings);
+                visit(block, "except.*", &mut |at| ip::cidr(at, warnings));
             });
         }
     })

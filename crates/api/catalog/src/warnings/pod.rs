@@ -27,108 +27,116 @@ pub(super) enum Holder {
 }
 
 /// All warnings, in upstream's order.
-pub(super) fn spec_and_metadata(pod: &At, holder: Holder, w: &mut Warnings) {
+pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warnings) {
     let metadata = pod.get("metadata");
     let spec = pod.get("spec");
     let annotations = metadata.get("annotations");
-    node_selection(&spec, w);
+    node_selection(&spec, warnings);
     let advice = r#"non-functional in v1.16+; use the "priorityClassName" field instead"#;
-    w.if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
-    w.if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
-    w.if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
+    warnings.if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
+    warnings.if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
+    warnings.if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
     for volume in spec.get("volumes").items() {
-        storage::removed_source(&volume, w);
-        w.if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
+        storage::removed_source(&volume, warnings);
+        warnings.if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
         visit(&volume, "ephemeral.volumeClaimTemplate.spec.resources", &mut |at| {
-            storage::claim_resources(at, w)
+            storage::claim_resources(at, warnings)
         });
     }
-    spec.get("volumes").items().for_each(|volume| mount_paths::overlaps(&volume, w));
-    duplicates(&spec.get("hostAliases"), "ip", w);
-    duplicates(&spec.get("imagePullSecrets"), "name", w);
+    for volume in spec.get("volumes").items() {
+        mount_paths::overlaps(&volume, warnings);
+    }
+    duplicates(&spec.get("hostAliases"), "ip", warnings);
+    duplicates(&spec.get("imagePullSecrets"), "name", warnings);
     for secret in spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty()) {
-        w.at(&secret.get("name"), r#"invalid empty name """#);
+        warnings.at(&secret.get("name"), r#"invalid empty name """#);
     }
     for resource in IN_BYTES {
-        w.fractional_bytes(&spec.get("overhead").key(resource));
+        warnings.fractional_bytes(&spec.get("overhead").key(resource));
     }
     if !spec.get("securityContext").get("seccompProfile").is_set() {
-        w.if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
+        warnings.if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
     }
     for path in CONTAINERS {
         visit(&spec, path, &mut |container| {
-            security_annotations(container, &spec, &annotations, holder, w);
+            security_annotations(container, &spec, &annotations, holder, warnings);
             for resource in IN_BYTES {
                 for side in ["limits", "requests"] {
-                    w.fractional_bytes(&container.get("resources").get(side).key(resource));
+                    warnings.fractional_bytes(&container.get("resources").get(side).key(resource));
                 }
             }
-            hidden_variables(&container.get("env"), w);
+            hidden_variables(&container.get("env"), warnings);
         });
     }
-    port_numbers(&spec, w);
-    port_names(&spec, w);
+    port_numbers(&spec, warnings);
+    port_names(&spec, warnings);
     let grace_period = spec.get("terminationGracePeriodSeconds");
     if grace_period.int().is_some_and(i64::is_negative) {
-        w.at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
+        warnings.at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
     }
     for path in ["affinity.podAffinity", "affinity.podAntiAffinity"] {
         visit(&spec, path, &mut |affinity| {
-            visit(&affinity.get(REQUIRED), "*", &mut |term| null_selector(term, w));
-            visit(&affinity.get(PREFERRED), "*.podAffinityTerm", &mut |term| null_selector(term, w));
+            visit(&affinity.get(REQUIRED), "*", &mut |term| null_selector(term, warnings));
+            visit(&affinity.get(PREFERRED), "*.podAffinityTerm", &mut |term| null_selector(term, warnings));
         });
     }
     for path in ["dnsConfig.nameservers.*", "hostAliases.*.ip"] {
-        visit(&spec, path, &mut |at| ip::address(at, w));
+        visit(&spec, path, &mut |at| ip::address(at, warnings));
     }
 }
 
-fn node_selection(spec: &At, w: &mut Warnings) {
+fn node_selection(spec: &At, warnings: &mut Warnings) {
     for (key, label) in spec.get("nodeSelector").entries() {
         if let Some(message) = node_labels::deprecation(key) {
-            w.at(&label, message);
+            warnings.at(&label, message);
         }
     }
     visit(spec, "affinity.nodeAffinity", &mut |affinity| {
-        node_labels::selector(&affinity.get(REQUIRED), w);
+        node_labels::selector(&affinity.get(REQUIRED), warnings);
         visit(&affinity.get(PREFERRED), "*.preference.matchExpressions.*", &mut |requirement| {
-            node_labels::key(&requirement.get("key"), w);
+            node_labels::key(&requirement.get("key"), warnings);
             for value in requirement.get("values").items() {
                 for message in names::is_valid_label_value(value.text()) {
-                    w.at(&value, format_args!("{} is invalid, {message}", value.text()));
+                    warnings.at(&value, format_args!("{} is invalid, {message}", value.text()));
                 }
             }
         });
     });
     for constraint in spec.get("topologySpreadConstraints").items() {
-        node_labels::key(&constraint.get("topologyKey"), w);
-        null_selector(&constraint, w);
+        node_labels::key(&constraint.get("topologyKey"), warnings);
+        null_selector(&constraint, warnings);
     }
 }
 
-fn null_selector(term: &At, w: &mut Warnings) {
+fn null_selector(term: &At, warnings: &mut Warnings) {
     let selector = term.get("labelSelector");
     if !selector.is_set() {
-        w.at(&selector, "a null labelSelector results in matching no pod");
+        warnings.at(&selector, "a null labelSelector results in matching no pod");
     }
 }
 
-fn duplicates(list: &At, field: &str, w: &mut Warnings) {
+fn duplicates(list: &At, field: &str, warnings: &mut Warnings) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
         let key = item.get(field);
         if !seen.insert(key.text()) {
-            w.at(&key, format_args!("duplicate {field} {}", go_quote(key.text())));
+            warnings.at(&key, format_args!("duplicate {field} {}", go_quote(key.text())));
         }
     }
 }
 
-fn security_annotations(container: &At, spec: &At, annotations: &At, holder: Holder, w: &mut Warnings) {
+fn security_annotations(
+    container: &At,
+    spec: &At,
+    annotations: &At,
+    holder: Holder,
+    warnings: &mut Warnings,
+) {
     let name = container.get("name").text();
     let context = container.get("securityContext");
     if !context.get("seccompProfile").is_set() {
         let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
-        w.if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
+        warnings.if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
     }
     // A pod gets this warning when its annotation is copied to the field.
     if holder == Holder::Template && !context.get("appArmorProfile").is_set() {
@@ -136,13 +144,13 @@ fn security_annotations(container: &At, spec: &At, annotations: &At, holder: Hol
         let annotation = annotations.key(&key);
         let of_pod = spec.get("securityContext").get("appArmorProfile").value();
         if of_pod.is_none() || of_pod != app_armor::profile_of(annotation.text()).as_ref() {
-            w.if_set(&annotation, app_armor::DEPRECATED);
+            warnings.if_set(&annotation, app_armor::DEPRECATED);
         }
     }
 }
 
 /// A repeated variable is fine if it extends the earlier value, as in `PATH=$(PATH):/bin`.
-fn hidden_variables(env: &At, w: &mut Warnings) {
+fn hidden_variables(env: &At, warnings: &mut Warnings) {
     let mut seen = BTreeSet::new();
     for variable in env.items() {
         let name = variable.get("name").text();
@@ -153,7 +161,7 @@ fn hidden_variables(env: &At, w: &mut Warnings) {
         let reference = format!("$({name})");
         if variable.get("valueFrom").is_set() || value == reference || !value.contains(&reference) {
             let name = go_quote(name);
-            w.at(
+            warnings.at(
                 &variable,
                 format_args!("hides previous definition of {name}, which may be dropped when using apply"),
             );
@@ -173,7 +181,7 @@ struct HostBinding<'v> {
     port: i64,
 }
 
-fn port_numbers(spec: &At, w: &mut Warnings) {
+fn port_numbers(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<(i64, &str), Vec<HostBinding>> = BTreeMap::new();
     each_port(spec, &mut |at| {
         let ip = at.get("hostIP").text();
@@ -184,7 +192,7 @@ fn port_numbers(spec: &At, w: &mut Warnings) {
             let name = at.get("name").text();
             let shown =
                 format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{ip}}}");
-            w.at(at, format_args!("hostIP set without hostPort: {shown}"));
+            warnings.at(at, format_args!("hostIP set without hostPort: {shown}"));
         }
         let earlier = seen.entry((number, protocol)).or_default();
         for other in earlier.iter() {
@@ -197,7 +205,7 @@ fn port_numbers(spec: &At, w: &mut Warnings) {
             } else {
                 continue;
             };
-            w.at(at, format_args!("{problem} port definition with {}", other.path));
+            warnings.at(at, format_args!("{problem} port definition with {}", other.path));
         }
         if earlier.len() < MAX_COMPARED_PORTS {
             earlier.push(HostBinding { path: at.path(), ip, port });
@@ -205,13 +213,16 @@ fn port_numbers(spec: &At, w: &mut Warnings) {
     });
 }
 
-fn port_names(spec: &At, w: &mut Warnings) {
+fn port_names(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<&str, String> = BTreeMap::new();
     each_port(spec, &mut |at| {
         let name = at.get("name").text();
         if let Some(first) = seen.get(name) {
             let effect = "services and probes that select ports by name will use";
-            w.at(at, format_args!("duplicate port name {} with {first}, {effect} {first}", go_quote(name)));
+            warnings.at(
+                at,
+                format_args!("duplicate port name {} with {first}, {effect} {first}", go_quote(name)),
+            );
         } else if !name.is_empty() {
             seen.insert(name, at.path());
         }

@@ -20,7 +20,40 @@ pub(super) fn secret(secret: &Value, _: Option<&Value>) -> Vec<String> {
         return Vec::new();
     }
     let read = |key| pem_blocks(&STANDARD.decode(text(&secret["data"], key)).unwrap_or_default());
-    check_pair(&read("tls.crt"), &read("tls.key")).err().into_iter().collect()
+    check_pair(&read("tls.crt"), &read("tls.key")).err().iter().map(KeyPairError::to_string).collect()
+}
+
+/// The errors of Go's `tls.X509KeyPair`.
+#[derive(Debug, thiserror::Error)]
+enum KeyPairError {
+    #[error("tls: failed to find any PEM data in certificate input")]
+    NoCertificatePem,
+    #[error(
+        "tls: failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may have been switched"
+    )]
+    KeyInsteadOfCertificate,
+    #[error(
+        "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping PEM blocks of the following types: [{skipped}]"
+    )]
+    NoCertificateBlock { skipped: String },
+    #[error("tls: failed to find any PEM data in key input")]
+    NoKeyPem,
+    #[error("tls: found a certificate rather than a key in the PEM for the private key")]
+    CertificateInsteadOfKey,
+    #[error(
+        "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after skipping PEM blocks of the following types: [{skipped}]"
+    )]
+    NoKeyBlock { skipped: String },
+    #[error("x509: malformed certificate")]
+    MalformedCertificate,
+    #[error("tls: failed to parse private key")]
+    MalformedKey,
+    #[error("tls: unknown public key algorithm")]
+    UnknownAlgorithm,
+    #[error("tls: private key type does not match public key type")]
+    AlgorithmMismatch,
+    #[error("tls: private key does not match public key")]
+    KeyMismatch,
 }
 
 /// The well-formed blocks; Go skips the others.
@@ -36,52 +69,42 @@ fn tags(blocks: &[Pem]) -> String {
     blocks.iter().map(Pem::tag).collect::<Vec<_>>().join(" ")
 }
 
-fn find_certificate(blocks: &[Pem]) -> Result<&Pem, String> {
+fn find_certificate(blocks: &[Pem]) -> Result<&Pem, KeyPairError> {
     blocks.iter().find(|block| block.tag() == "CERTIFICATE").ok_or_else(|| match blocks {
-        [] => "tls: failed to find any PEM data in certificate input".to_owned(),
-        [only] if only.tag().ends_with("PRIVATE KEY") => "tls: failed to find certificate PEM data in certificate input, \
-            but did find a private key; PEM inputs may have been switched"
-            .to_owned(),
-        _ => format!(
-            "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping PEM blocks of the following types: [{}]",
-            tags(blocks)
-        ),
+        [] => KeyPairError::NoCertificatePem,
+        [only] if only.tag().ends_with("PRIVATE KEY") => KeyPairError::KeyInsteadOfCertificate,
+        _ => KeyPairError::NoCertificateBlock { skipped: tags(blocks) },
     })
 }
 
-fn find_key(blocks: &[Pem]) -> Result<&Pem, String> {
+fn find_key(blocks: &[Pem]) -> Result<&Pem, KeyPairError> {
     let is_key = |block: &&Pem| block.tag() == "PRIVATE KEY" || block.tag().ends_with(" PRIVATE KEY");
     blocks.iter().find(is_key).ok_or_else(|| match blocks {
-        [] => "tls: failed to find any PEM data in key input".to_owned(),
-        [only] if only.tag() == "CERTIFICATE" => {
-            "tls: found a certificate rather than a key in the PEM for the private key".to_owned()
-        }
-        _ => format!(
-            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after skipping PEM blocks of the following types: [{}]",
-            tags(blocks)
-        ),
+        [] => KeyPairError::NoKeyPem,
+        [only] if only.tag() == "CERTIFICATE" => KeyPairError::CertificateInsteadOfKey,
+        _ => KeyPairError::NoKeyBlock { skipped: tags(blocks) },
     })
 }
 
-fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), String> {
+fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
     let certificate = find_certificate(certificates)?;
     let key = find_key(keys)?;
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate.contents())
-        .map_err(|_| "x509: malformed certificate")?;
-    let key = PrivateKey::parse(key.contents()).ok_or("tls: failed to parse private key")?;
+        .map_err(|_| KeyPairError::MalformedCertificate)?;
+    let key = PrivateKey::parse(key.contents()).ok_or(KeyPairError::MalformedKey)?;
     let info = certificate.public_key();
     let algorithm = info.algorithm.algorithm.as_bytes();
     let bits = &*info.subject_public_key.data;
     if ![RSA, ECDSA, ED25519].contains(&algorithm) {
-        return Err("tls: unknown public key algorithm".to_owned());
+        return Err(KeyPairError::UnknownAlgorithm);
     }
     if algorithm != key.algorithm {
-        return Err("tls: private key type does not match public key type".to_owned());
+        return Err(KeyPairError::AlgorithmMismatch);
     }
     let public =
         if algorithm == RSA { sequence(bits).first().map(|modulus| modulus.data) } else { Some(bits) };
     if key.public.is_some_and(|own| Some(own.as_slice()) != public) {
-        return Err("tls: private key does not match public key".to_owned());
+        return Err(KeyPairError::KeyMismatch);
     }
     Ok(())
 }

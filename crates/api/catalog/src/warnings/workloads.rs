@@ -16,90 +16,91 @@ fn spec_is_new(new: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| meta::generation(old) != meta::generation(new))
 }
 
-fn name(object: &Value, used_in: &str, w: &mut Warnings) {
+fn name(object: &Value, used_in: &str, warnings: &mut Warnings) {
     let messages = names::is_dns1123_label(meta::name(object));
     if !messages.is_empty() {
-        w.add(format_args!(
+        warnings.add(format_args!(
             "metadata.name: this is used in {used_in}, which can result in surprising behavior; a DNS label is recommended: [{}]",
             messages.join(" ")
         ));
     }
 }
 
-fn controller_name(new: &Value, old: Option<&Value>, w: &mut Warnings) {
+fn controller_name(new: &Value, old: Option<&Value>, warnings: &mut Warnings) {
     if old.is_none() {
-        name(new, "Pod names and hostnames", w);
+        name(new, "Pod names and hostnames", warnings);
     }
 }
 
-fn template(parent: &At, w: &mut Warnings) {
-    spec_and_metadata(&parent.get("template"), Holder::Template, w);
+fn template(parent: &At, warnings: &mut Warnings) {
+    spec_and_metadata(&parent.get("template"), Holder::Template, warnings);
 }
 
 pub(super) fn pod(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
+    Warnings::collect(new, |root, warnings| {
         if old.is_none() {
-            name(new, "the Pod's hostname", w);
-            spec_and_metadata(root, Holder::Pod, w);
+            name(new, "the Pod's hostname", warnings);
+            spec_and_metadata(root, Holder::Pod, warnings);
         }
     })
 }
 
 pub(super) fn pod_template(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
+    Warnings::collect(new, |root, warnings| {
         if spec_is_new(new, old) {
-            template(root, w);
+            template(root, warnings);
         }
     })
 }
 
 pub(super) fn replica_set(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
-        controller_name(new, old, w);
+    Warnings::collect(new, |root, warnings| {
+        controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            template(&root.get("spec"), w);
+            template(&root.get("spec"), warnings);
         }
     })
 }
 
 /// As upstream, an update warns about the template that it replaces.
 pub(super) fn replication_controller(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(old.unwrap_or(new), |root, w| {
-        controller_name(new, old, w);
+    Warnings::collect(old.unwrap_or(new), |root, warnings| {
+        controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            template(&root.get("spec"), w);
+            template(&root.get("spec"), warnings);
         }
     })
 }
 
 pub(super) fn daemon_set(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
+    Warnings::collect(new, |root, warnings| {
         if old.is_none_or(|old| !check::same(new.pointer("/spec/template"), old.pointer("/spec/template"))) {
-            template(&root.get("spec"), w);
+            template(&root.get("spec"), warnings);
         }
     })
 }
 
 pub(super) fn stateful_set(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
+    Warnings::collect(new, |root, warnings| {
         let spec = root.get("spec");
         if spec_is_new(new, old) {
-            template(&spec, w);
+            template(&spec, warnings);
         }
         // Upstream's paths leave out `spec` on create, and capitalize it on update.
         for claim in spec.get("volumeClaimTemplates").items() {
             let resources = claim.get("spec").get("resources").value();
             let parent = if old.is_some() { claim.get("Spec") } else { claim };
-            storage::claim_resources(&parent.at("resources", resources), w);
+            storage::claim_resources(&parent.at("resources", resources), warnings);
         }
         let limit = spec.get("revisionHistoryLimit");
         if limit.int().is_some_and(i64::is_negative) {
-            w.at(&limit, "a negative value retains all historical revisions; a value >= 0 is recommended");
+            warnings
+                .at(&limit, "a negative value retains all historical revisions; a value >= 0 is recommended");
         }
     })
 }
 
-fn job_spec(spec: &At, w: &mut Warnings) {
+fn job_spec(spec: &At, warnings: &mut Warnings) {
     let above = |field, limit| spec.get(field).int().is_some_and(|number| number > limit);
     if spec.get("completionMode").text() == "Indexed"
         && above("completions", 100_000)
@@ -107,28 +108,28 @@ fn job_spec(spec: &At, w: &mut Warnings) {
     {
         let text = "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
             Kubernetes might not be able to track completedIndexes when a big number of indexes fail";
-        w.at(spec, text);
+        warnings.at(spec, text);
     }
-    template(spec, w);
+    template(spec, warnings);
 }
 
 pub(super) fn job(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
-        controller_name(new, old, w);
+    Warnings::collect(new, |root, warnings| {
+        controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            job_spec(&root.get("spec"), w);
+            job_spec(&root.get("spec"), warnings);
         }
     })
 }
 
 pub(super) fn cron_job(new: &Value, old: Option<&Value>) -> Vec<String> {
-    Warnings::collect(new, |root, w| {
-        controller_name(new, old, w);
+    Warnings::collect(new, |root, warnings| {
+        controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            visit(root, "spec.jobTemplate.spec", &mut |spec| job_spec(spec, w));
+            visit(root, "spec.jobTemplate.spec", &mut |spec| job_spec(spec, warnings));
         }
         if old.is_some() && root.get("spec").get("schedule").text().contains("TZ") {
-            w.add(
+            warnings.add(
                 "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, \
                 see https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details",
             );

@@ -27,18 +27,18 @@ pub(super) fn drop_obsolete(pod: &mut Value) {
     }
 }
 
-pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
+pub(super) fn validate(annotations: &At, spec: &At, errors: &mut Errors) {
     let mirror = annotations.key(MIRROR);
     if mirror.is_set() && spec.get("nodeName").is_empty() {
-        mirror.invalid(e, "must set spec.nodeName if mirror pod annotation is set");
+        mirror.invalid(errors, "must set spec.nodeName if mirror pod annotation is set");
     }
-    tolerations(annotations, e);
-    deletion_cost(annotations, e);
-    seccomp_annotations::validate(annotations, e);
+    tolerations(annotations, errors);
+    deletion_cost(annotations, errors);
+    seccomp_annotations::validate(annotations, errors);
 }
 
 /// The predecessor of `spec.tolerations`. It has no effect, but must be well-formed.
-fn tolerations(annotations: &At, e: &mut Errors) {
+fn tolerations(annotations: &At, errors: &mut Errors) {
     const FIELDS: &[(&str, &str)] = &[
         ("Key", "string"),
         ("Operator", "core.TolerationOperator"),
@@ -51,16 +51,16 @@ fn tolerations(annotations: &At, e: &mut Errors) {
         return;
     }
     match embedded_json::structs(annotation.text(), "Toleration", FIELDS) {
-        Ok(list) => scheduling::tolerations(&At::named(&annotation.path(), &list), e),
-        Err(why) => annotations.invalid_as(e, TOLERATIONS, why),
+        Ok(list) => scheduling::tolerations(&At::named(&annotation.path(), &list), errors),
+        Err(error) => annotations.invalid_as(errors, TOLERATIONS, error.to_string()),
     }
 }
 
 /// A ReplicaSet deletes the cheapest pod first. Only a negative cost may have leading zeros.
-fn deletion_cost(annotations: &At, e: &mut Errors) {
+fn deletion_cost(annotations: &At, errors: &mut Errors) {
     let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
     let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
     if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {
-        cost.invalid(e, "must be a 32bit integer");
+        cost.invalid(errors, "must be a 32bit integer");
     }
 }

@@ -55,11 +55,11 @@ pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
 }
 
 /// Each annotation of a pod or template names a container and a profile, and agrees with that container's effective field.
-pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
-    validate_annotations(annotations, spec, spec.get("os").get("name").text() != "windows", e);
+pub(super) fn validate(annotations: &At, spec: &At, errors: &mut Errors) {
+    validate_annotations(annotations, spec, spec.get("os").get("name").text() != "windows", errors);
 }
 
-fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &mut Errors) {
+fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, errors: &mut Errors) {
     let lists = LISTS.map(|list| spec.get(list));
     let mut positions = None;
     for (key, annotation) in annotations.entries() {
@@ -68,7 +68,7 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &m
         let container =
             lists.iter().zip(positions.iter()).find_map(|(list, at)| Some(list.index(*at.get(name)?)));
         if container.is_none() {
-            annotation.invalid_as(e, name, "container not found");
+            annotation.invalid_as(errors, name, "container not found");
         }
         let (kind, profile) = match (annotation.text(), annotation.text().strip_prefix("localhost/")) {
             (_, Some(profile)) => ("Localhost", profile),
@@ -76,7 +76,7 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &m
             ("unconfined", _) => ("Unconfined", ""),
             ("", _) => ("", ""),
             (other, _) => {
-                annotation.invalid(e, format!("invalid AppArmor profile name: {other:?}"));
+                annotation.invalid(errors, format!("invalid AppArmor profile name: {other:?}"));
                 ("", "")
             }
         };
@@ -90,30 +90,32 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &m
             continue;
         }
         if field.get("type").text() != kind {
-            field.get("type").forbidden(e, "apparmor type in annotation and field must match");
+            field.get("type").forbidden(errors, "apparmor type in annotation and field must match");
         } else if kind == "Localhost" && field.get("localhostProfile").text() != profile {
-            field.get("localhostProfile").forbidden(e, "apparmor profile in annotation and field must match");
+            field
+                .get("localhostProfile")
+                .forbidden(errors, "apparmor profile in annotation and field must match");
         }
     }
 }
 
-pub(super) fn validate_update(new: &At, old: &At, spec: &At, old_spec: &At, e: &mut Errors) {
-    let errors = e.len();
+pub(super) fn validate_update(new: &At, old: &At, spec: &At, old_spec: &At, errors: &mut Errors) {
+    let error_count = errors.len();
     for (key, before) in old.entries().filter(|(key, _)| key.starts_with(PREFIX)) {
         if new.key(key).value() != before.value() {
-            new.key(key).forbidden(e, "may not remove or update AppArmor annotations");
+            new.key(key).forbidden(errors, "may not remove or update AppArmor annotations");
         }
     }
     for (key, added) in new.entries() {
         if key.starts_with(PREFIX) && !old.key(key).is_set() {
-            added.forbidden(e, "may not add AppArmor annotations");
+            added.forbidden(errors, "may not add AppArmor annotations");
         }
     }
     let is_renamed =
         |list: &str| spec.get(list).positions_by_name() != old_spec.get(list).positions_by_name();
     let is_annotated = new.entries().any(|(key, _)| key.starts_with(PREFIX));
-    if e.len() > errors || is_annotated && LISTS.into_iter().any(is_renamed) {
-        validate_annotations(new, spec, false, e);
+    if errors.len() > error_count || is_annotated && LISTS.into_iter().any(is_renamed) {
+        validate_annotations(new, spec, false, errors);
     }
 }
 
@@ -128,21 +130,21 @@ mod tests {
         ]}})
     }
 
-    fn errors(check: impl FnOnce(&mut Errors)) -> String {
-        let mut e = Errors::new();
-        check(&mut e);
-        e.iter().map(|error| error.body()).collect()
+    fn error_text(check: impl FnOnce(&mut Errors)) -> String {
+        let mut errors = Errors::new();
+        check(&mut errors);
+        errors.iter().map(|error| error.body()).collect()
     }
 
     #[test]
     fn annotations_are_validated_and_immutable() {
-        let create = |container, profile| errors(|e| validate::new_pod(&pod(container, profile), e));
+        let create = |container, profile| error_text(|e| validate::new_pod(&pod(container, profile), e));
         assert_eq!(create("a", "localhost/p") + &create("b", "unconfined"), "");
         assert!(create("typo", "runtime/default").contains("container not found"));
         assert!(create("a", "default").contains("invalid AppArmor profile name"));
         assert!(create("b", "runtime/default").contains("annotation and field must match"));
         let old = pod("a", "runtime/default");
-        let change = |container, profile| errors(|e| update::validate(&pod(container, profile), &old, e));
+        let change = |container, profile| error_text(|e| update::validate(&pod(container, profile), &old, e));
         assert_eq!(change("a", "runtime/default"), "");
         assert!(change("a", "unconfined").contains("may not remove or update"));
         assert!(change("b", "unconfined").contains("may not add"));

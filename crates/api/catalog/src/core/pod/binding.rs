@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use crate::at::At;
 
-pub(crate) fn validate(binding: &Value, e: &mut Errors) {
+pub(crate) fn validate(binding: &Value, errors: &mut Errors) {
     let root = At::root(binding);
     let target = root.get("target");
     let kind = target.get("kind");
     if !matches!(kind.text(), "" | "Node") {
-        kind.not_supported(e, &["Node", "<empty>"]);
+        kind.not_supported(errors, &["Node", "<empty>"]);
     }
-    target.get("name").must_be_set(e);
+    target.get("name").must_be_set(errors);
 }

@@ -2,28 +2,28 @@
 
 use api_machinery::clock;
 use api_machinery::resource::{Cell, Column};
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{columns, computed, reading};
+use crate::entry::{column, columns, computed, reading, wide_column};
 use crate::fill::{get, text};
 use crate::print::{NONE, number, or_none, since};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
-        ("Ready", "string", 0, computed(|pod, now| Summary::of(pod, now).ready())),
-        ("Status", "string", 0, computed(|pod, now| Value::from(Summary::of(pod, now).reason))),
-        ("Restarts", "string", 0, computed(|pod, now| Summary::of(pod, now).restarts(now))),
-        ("Age", "string", 0, Cell::Age),
-        ("IP", "string", 1, computed(ip)),
-        ("Node", "string", 1, computed(|pod, _| or_none(text(&pod["spec"], "nodeName")))),
-        (
+        column("Ready", "string", computed(|pod, _| Summary::of(pod).ready())),
+        column("Status", "string", computed(|pod, _| Value::from(Summary::of(pod).reason))),
+        column("Restarts", "string", computed(|pod, now| Summary::of(pod).restarts(now))),
+        column("Age", "string", Cell::Age),
+        wide_column("IP", "string", computed(ip)),
+        wide_column("Node", "string", computed(|pod, _| or_none(text(&pod["spec"], "nodeName")))),
+        wide_column(
             "Nominated Node",
             "string",
-            1,
             computed(|pod, _| or_none(text(&pod["status"], "nominatedNodeName"))),
         ),
-        ("Readiness Gates", "string", 1, computed(readiness_gates)),
+        wide_column("Readiness Gates", "string", computed(readiness_gates)),
     ]);
     reading(
         &[
@@ -56,7 +56,7 @@ fn ip(pod: &Value, _: Timestamp) -> Value {
 }
 
 fn readiness_gates(pod: &Value, _: Timestamp) -> Value {
-    let gates = pod["spec"]["readinessGates"].as_array().map(Vec::as_slice).unwrap_or(&[]);
+    let gates = pod["spec"]["readinessGates"].array_or_empty();
     if gates.is_empty() {
         return Value::from(NONE);
     }
@@ -65,7 +65,7 @@ fn readiness_gates(pod: &Value, _: Timestamp) -> Value {
 }
 
 fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
-    pod["status"]["conditions"].as_array().into_iter().flatten().find(|c| text(c, "type") == kind)
+    pod["status"]["conditions"].array_or_empty().iter().find(|condition| text(condition, "type") == kind)
 }
 
 fn is_true(condition: &Value) -> bool {
@@ -83,10 +83,10 @@ struct Summary {
 }
 
 impl Summary {
-    fn of(pod: &Value, _: Timestamp) -> Summary {
+    fn of(pod: &Value) -> Summary {
         let spec = &pod["spec"];
         let mut summary =
-            Summary { reason: phase(pod), total: list(spec, "containers").len(), ..Summary::default() };
+            Summary { reason: phase(pod), total: spec.array_field("containers").len(), ..Summary::default() };
         let mut sidecars = Restarts::default();
         let initializing = summary.init_containers(pod, &mut sidecars);
         if !initializing || condition(pod, "Initialized").is_some_and(is_true) {
@@ -100,14 +100,17 @@ impl Summary {
 
     /// Adds the init containers to the summary. Returns whether some have not finished.
     fn init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
-        let declared = list(&pod["spec"], "initContainers");
+        let declared = pod["spec"].array_field("initContainers");
         let is_sidecar = |name: &str| {
-            declared.iter().any(|c| text(c, "name") == name && text(c, "restartPolicy") == "Always")
+            declared.iter().any(|container| {
+                text(container, "name") == name && text(container, "restartPolicy") == "Always"
+            })
         };
-        self.total += declared.iter().filter(|c| text(c, "restartPolicy") == "Always").count();
+        self.total +=
+            declared.iter().filter(|container| text(container, "restartPolicy") == "Always").count();
         let mut total = Restarts::default();
         let mut initializing = false;
-        for (index, container) in list(&pod["status"], "initContainerStatuses").iter().enumerate() {
+        for (index, container) in pod["status"].array_field("initContainerStatuses").iter().enumerate() {
             total.add(container);
             let sidecar = is_sidecar(text(container, "name"));
             if sidecar {
@@ -122,9 +125,9 @@ impl Summary {
                 self.ready += usize::from(container["ready"] == true);
                 continue;
             }
-            let waiting = get(state, "waiting").map(|w| text(w, "reason")).unwrap_or("");
+            let waiting = get(state, "waiting").map(|warnings| text(warnings, "reason")).unwrap_or("");
             self.reason = match terminated {
-                Some(ended) => format!("Init:{}", ended_reason(ended)),
+                Some(terminated) => format!("Init:{}", ended_reason(terminated)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
                 None => format!("Init:{index}/{}", declared.len()),
             };
@@ -138,14 +141,15 @@ impl Summary {
     fn containers(&mut self, pod: &Value, sidecars: Restarts) {
         let mut total = sidecars;
         let mut running = false;
-        for container in list(&pod["status"], "containerStatuses").iter().rev() {
+        // In reverse, so that the reason of the first container wins.
+        for container in pod["status"].array_field("containerStatuses").iter().rev() {
             total.add(container);
             let state = &container["state"];
-            let waiting = get(state, "waiting").map(|w| text(w, "reason")).unwrap_or("");
+            let waiting = get(state, "waiting").map(|warnings| text(warnings, "reason")).unwrap_or("");
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
-            } else if let Some(ended) = get(state, "terminated") {
-                self.reason = ended_reason(ended);
+            } else if let Some(terminated) = get(state, "terminated") {
+                self.reason = ended_reason(terminated);
             } else if container["ready"] == true && get(state, "running").is_some() {
                 running = true;
                 self.ready += 1;
@@ -197,18 +201,15 @@ struct Restarts {
 impl Restarts {
     fn add(&mut self, container: &Value) {
         self.count = self.count.saturating_add(number(&container["restartCount"]));
-        let ended = container["lastState"]["terminated"]["finishedAt"].as_str().and_then(clock::parse);
-        self.last = self.last.max(ended);
+        let terminated = container["lastState"]["terminated"]["finishedAt"].as_str().and_then(clock::parse);
+        self.last = self.last.max(terminated);
     }
-}
-
-fn list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
-    object.get(field).and_then(Value::as_array).map(Vec::as_slice).unwrap_or(&[])
 }
 
 fn phase(pod: &Value) -> String {
     let reason = text(&pod["status"], "reason");
-    let gated = condition(pod, "PodScheduled").is_some_and(|c| text(c, "reason") == "SchedulingGated");
+    let gated = condition(pod, "PodScheduled")
+        .is_some_and(|condition| text(condition, "reason") == "SchedulingGated");
     match reason {
         _ if gated => "SchedulingGated",
         "" => text(&pod["status"], "phase"),
@@ -217,8 +218,8 @@ fn phase(pod: &Value) -> String {
     .to_owned()
 }
 
-fn ended_reason(ended: &Value) -> String {
-    match (text(ended, "reason"), number(&ended["signal"]), number(&ended["exitCode"])) {
+fn ended_reason(terminated: &Value) -> String {
+    match (text(terminated, "reason"), number(&terminated["signal"]), number(&terminated["exitCode"])) {
         ("", 0, code) => format!("ExitCode:{code}"),
         ("", signal, _) => format!("Signal:{signal}"),
         (reason, _, _) => reason.to_owned(),

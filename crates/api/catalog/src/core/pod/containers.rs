@@ -23,90 +23,90 @@ const BEFORE_MOUNTS: &Table = &[
 
 const AFTER_MOUNTS: &Table = &[
     ("imagePullPolicy", Rule::RequiredOneOf(&["Always", "IfNotPresent", "Never"])),
-    ("resources", Rule::Check(|at, e| resources::requirements(at, false, e))),
+    ("resources", Rule::Check(|at, errors| resources::requirements(at, false, errors))),
 ];
 
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
-pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, e: &mut Errors) {
+pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
     let main = spec.get("containers");
     let init = spec.get("initContainers");
     let ephemeral = spec.get("ephemeralContainers");
     if main.is_empty() {
-        main.required(e, "");
+        main.required(errors, "");
     }
     let mut names = BTreeSet::new();
     for container in main.items() {
-        common(&container, spec, volumes, e);
-        unique(&container, &mut names, e);
-        handlers::all(&container, spec, e);
-        restart_policy(&container, e);
+        common(&container, spec, volumes, errors);
+        unique(&container, &mut names, errors);
+        handlers::all(&container, spec, errors);
+        restart_policy(&container, errors);
     }
-    host_ports(&main, main.array().iter().map(Some), e);
+    host_ports(&main, main.array().iter().map(Some), errors);
     for container in init.items() {
-        common(&container, spec, volumes, e);
+        common(&container, spec, volumes, errors);
         // Only a regular container makes the empty name taken.
         if names.contains("") || !container.get("name").is_empty() {
-            unique(&container, &mut names, e);
+            unique(&container, &mut names, errors);
         }
         // Init containers run one at a time, so each may use the same host port.
-        host_ports(&init, std::iter::once(container.value()), e);
-        init_container(&container, spec, e);
+        host_ports(&init, std::iter::once(container.value()), errors);
+        init_container(&container, spec, errors);
     }
     let targets = names.clone();
     for container in ephemeral.items() {
-        common(&container, spec, volumes, e);
-        trimmed_image(&container, e);
-        unique(&container, &mut names, e);
-        ephemeral_container(&container, &targets, e);
+        common(&container, spec, volumes, errors);
+        trimmed_image(&container, errors);
+        unique(&container, &mut names, errors);
+        ephemeral_container(&container, &targets, errors);
     }
 }
 
 /// Templates may have an image with spaces around it; pods may not.
-pub(super) fn trimmed_image(container: &At, e: &mut Errors) {
+pub(super) fn trimmed_image(container: &At, errors: &mut Errors) {
     let image = container.get("image");
     if image.text().trim() != image.text() {
-        image.invalid(e, "must not have leading or trailing whitespace");
+        image.invalid(errors, "must not have leading or trailing whitespace");
     }
 }
 
-fn common(container: &At, spec: &At, volumes: &volumes::Volumes, e: &mut Errors) {
-    follow(container, BEFORE_MOUNTS, e);
-    volumes::mounts(container, volumes, e);
-    follow(container, AFTER_MOUNTS, e);
-    resources::known_claims(&container.get("resources"), &spec.get("resourceClaims"), e);
-    resize_policy(&container.get("resizePolicy"), spec.get("restartPolicy").text(), e);
-    security::container(&container.get("securityContext"), spec, e);
+fn common(container: &At, spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
+    follow(container, BEFORE_MOUNTS, errors);
+    volumes::mounts(container, volumes, errors);
+    follow(container, AFTER_MOUNTS, errors);
+    resources::known_claims(&container.get("resources"), &spec.get("resourceClaims"), errors);
+    resize_policy(&container.get("resizePolicy"), spec.get("restartPolicy").text(), errors);
+    security::container(&container.get("securityContext"), spec, errors);
 }
 
-fn unique<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, e: &mut Errors) {
+fn unique<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, errors: &mut Errors) {
     let name = container.get("name");
     if !names.insert(name.text()) {
-        name.duplicate_as(e, name.text());
+        name.duplicate_as(errors, name.text());
     }
 }
 
 const HOOKS: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
 /// An init container that restarts is a sidecar, and may have what containers have.
-fn init_container(container: &At, spec: &At, e: &mut Errors) {
+fn init_container(container: &At, spec: &At, errors: &mut Errors) {
     let policy = container.get("restartPolicy");
     if policy.is_set() {
-        restart_policy(container, e);
+        restart_policy(container, errors);
     }
     if policy.text() == "Always" {
-        return handlers::all(container, spec, e);
+        return handlers::all(container, spec, errors);
     }
     for hook in HOOKS {
         if container.get(hook).is_set() {
             container
                 .get(hook)
-                .forbidden(e, "may not be set for init containers without restartPolicy=Always");
+                .forbidden(errors, "may not be set for init containers without restartPolicy=Always");
         }
     }
 }
 
-fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, e: &mut Errors) {
+fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors: &mut Errors) {
     const FORBIDDEN: [&str; 8] = [
         "lifecycle",
         "livenessProbe",
@@ -119,55 +119,55 @@ fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, e: &mut Errors)
     ];
     for field in FORBIDDEN {
         if container.get(field).is_set() {
-            container.get(field).forbidden(e, "cannot be set for an Ephemeral Container");
+            container.get(field).forbidden(errors, "cannot be set for an Ephemeral Container");
         }
     }
     if !container.get("resources").is_empty() {
-        container.get("resources").forbidden(e, "cannot be set for an Ephemeral Container");
+        container.get("resources").forbidden(errors, "cannot be set for an Ephemeral Container");
     }
     let target = container.get("targetContainerName");
     if !target.is_empty() && !targets.contains(target.text()) {
-        target.not_found(e);
+        target.not_found(errors);
     }
     for mount in container.get("volumeMounts").items() {
         for field in ["subPath", "subPathExpr"] {
             if !mount.get(field).is_empty() {
-                mount.get(field).forbidden(e, "cannot be set for an Ephemeral Container");
+                mount.get(field).forbidden(errors, "cannot be set for an Ephemeral Container");
             }
         }
     }
 }
 
 /// A container's own `restartPolicy` and `restartPolicyRules`.
-fn restart_policy(container: &At, e: &mut Errors) {
+fn restart_policy(container: &At, errors: &mut Errors) {
     const MAX_RULES: usize = 20;
     const MAX_CODES: usize = 255;
     let policy = container.get("restartPolicy");
     let rules = container.get("restartPolicyRules");
-    check::one_of(&policy, RESTART, e);
+    check::one_of(&policy, RESTART, errors);
     if !policy.is_set() && !rules.is_empty() {
-        policy.required(e, "must specify restartPolicy when restart rules are used");
+        policy.required(errors, "must specify restartPolicy when restart rules are used");
     }
     if rules.len() > MAX_RULES {
         // Upstream's message counts bytes, here and below.
-        rules.too_long(e, MAX_RULES);
+        rules.too_long(errors, MAX_RULES);
     }
     for rule in rules.items() {
-        check::supported(&rule.get("action"), &["Restart", "RestartAllContainers"], e);
+        check::supported(&rule.get("action"), &["Restart", "RestartAllContainers"], errors);
         let codes = rule.get("exitCodes");
         if !codes.is_set() {
-            codes.required(e, "must be specified");
+            codes.required(errors, "must be specified");
             continue;
         }
-        check::supported(&codes.get("operator"), &["In", "NotIn"], e);
+        check::supported(&codes.get("operator"), &["In", "NotIn"], errors);
         let values = codes.get("values");
         if values.len() > MAX_CODES {
-            values.too_long(e, MAX_CODES);
+            values.too_long(errors, MAX_CODES);
         }
     }
 }
 
-fn ports(ports: &At, e: &mut Errors) {
+fn ports(ports: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -176,23 +176,27 @@ fn ports(ports: &At, e: &mut Errors) {
         if !name.is_empty() {
             let messages = names::is_valid_port_name(name.text());
             if messages.is_empty() && !seen.insert(name.text()) {
-                name.duplicate(e);
+                name.duplicate(errors);
             }
-            name.all_invalid(e, messages);
+            name.all_invalid(errors, messages);
         }
         match number.int() {
-            None | Some(0) => number.required(e, ""),
-            Some(_) => check::port_number(&number, e),
+            None | Some(0) => number.required(errors, ""),
+            Some(_) => check::port_number(&number, errors),
         }
         if host.int().unwrap_or(0) != 0 {
-            check::port_number(&host, e);
+            check::port_number(&host, errors);
         }
-        check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], e);
+        check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], errors);
     }
 }
 
 /// Host ports must be unique among these containers. Error indices count from the start of `list`.
-fn host_ports<'v>(list: &At<'_, 'v>, containers: impl Iterator<Item = Option<&'v Value>>, e: &mut Errors) {
+fn host_ports<'v>(
+    list: &At<'_, 'v>,
+    containers: impl Iterator<Item = Option<&'v Value>>,
+    errors: &mut Errors,
+) {
     let mut taken = BTreeSet::new();
     for (index, container) in containers.enumerate() {
         let place = list.index(index);
@@ -201,18 +205,18 @@ fn host_ports<'v>(list: &At<'_, 'v>, containers: impl Iterator<Item = Option<&'v
             let Some(number) = host.int().filter(|n| *n != 0) else { continue };
             let key = format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
             if !taken.insert(key.clone()) {
-                host.duplicate_as(e, key);
+                host.duplicate_as(errors, key);
             }
         }
     }
 }
 
-fn environment(variables: &At, e: &mut Errors) {
+fn environment(variables: &At, errors: &mut Errors) {
     for variable in variables.items() {
-        check::required_name(&variable.get("name"), names::is_env_var_name, e);
+        check::required_name(&variable.get("name"), names::is_env_var_name, errors);
         let from = variable.get("valueFrom");
         if from.is_set() {
-            value_from(&from, !variable.get("value").is_empty(), e);
+            value_from(&from, !variable.get("value").is_empty(), errors);
         }
     }
 }
@@ -226,7 +230,7 @@ const FILE_KEY: &Table = &[
 
 const KEY_REF: &Table = &[("key", Rule::RequiredName(names::is_config_map_key))];
 
-fn value_from(from: &At, has_value: bool, e: &mut Errors) {
+fn value_from(from: &At, has_value: bool, errors: &mut Errors) {
     let mut sources = 0;
     for source in ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"] {
         let at = from.get(source);
@@ -235,23 +239,23 @@ fn value_from(from: &At, has_value: bool, e: &mut Errors) {
         }
         sources += 1;
         match source {
-            "fieldRef" => field_ref(&at, ENV_FIELDS, e),
-            "resourceFieldRef" => resource_ref(&at, false, e),
+            "fieldRef" => field_ref(&at, ENV_FIELDS, errors),
+            "resourceFieldRef" => resource_ref(&at, false, errors),
             "fileKeyRef" => {
-                follow(&at, FILE_KEY, e);
+                follow(&at, FILE_KEY, errors);
             }
             _ => {
-                at.get("name").all_invalid(e, names::is_dns1123_subdomain(at.get("name").text()));
-                follow(&at, KEY_REF, e);
+                at.get("name").all_invalid(errors, names::is_dns1123_subdomain(at.get("name").text()));
+                follow(&at, KEY_REF, errors);
             }
         }
     }
     if sources == 0 {
-        from.invalid_as(e, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
+        from.invalid_as(errors, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
     } else if has_value {
-        from.invalid_as(e, "", "may not be specified when `value` is not empty");
+        from.invalid_as(errors, "", "may not be specified when `value` is not empty");
     } else if sources > 1 {
-        from.invalid_as(e, "", "may not have more than one field specified at a time");
+        from.invalid_as(errors, "", "may not have more than one field specified at a time");
     }
 }
 
@@ -291,15 +295,17 @@ const KNOWN_FIELDS: &[&str] = &[
     "spec.host",
 ];
 
-pub(crate) fn field_ref(at: &At, supported: &[&str], e: &mut Errors) {
+pub(crate) fn field_ref(at: &At, supported: &[&str], errors: &mut Errors) {
     let version = at.get("apiVersion");
     let path = at.get("fieldPath");
-    if !version.must_be_set(e) || !path.must_be_set(e) {
+    if !version.must_be_set(errors) || !path.must_be_set(errors) {
         return;
     }
     if version.text() != "v1" {
-        return path
-            .invalid(e, format!("error converting fieldPath: unsupported pod version: {}", version.text()));
+        return path.invalid(
+            errors,
+            format!("error converting fieldPath: unsupported pod version: {}", version.text()),
+        );
     }
     let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
     if let Some((map, key)) = subscript.filter(|(map, _)| !map.is_empty()) {
@@ -307,22 +313,24 @@ pub(crate) fn field_ref(at: &At, supported: &[&str], e: &mut Errors) {
             "metadata.annotations" => key.to_lowercase(),
             "metadata.labels" => key.to_owned(),
             _ => {
-                let why = "error converting fieldPath: field label does not support subscript";
-                return path.invalid(e, format!("{why}: {}", path.text()));
+                let detail = "error converting fieldPath: field label does not support subscript";
+                return path.invalid(errors, format!("{detail}: {}", path.text()));
             }
         };
         for message in names::is_qualified_name(&key) {
-            at.invalid_as(e, key.as_str(), message);
+            at.invalid_as(errors, key.as_str(), message);
         }
         return;
     }
     if !KNOWN_FIELDS.contains(&path.text()) {
-        return path
-            .invalid(e, format!("error converting fieldPath: field label not supported: {}", path.text()));
+        return path.invalid(
+            errors,
+            format!("error converting fieldPath: field label not supported: {}", path.text()),
+        );
     }
     let name = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
     if !supported.contains(&name) {
-        path.not_supported_as(e, name, supported);
+        path.not_supported_as(errors, name, supported);
     }
 }
 
@@ -335,12 +343,15 @@ const RESOURCES: &[&str] = &[
     "requests.memory",
 ];
 
-pub(crate) fn resource_ref(at: &At, in_volume: bool, e: &mut Errors) {
+pub(crate) fn resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
     let resource = at.get("resource");
     if in_volume && at.get("containerName").is_empty() {
-        at.get("containerName").required(e, "");
-    } else if resource.must_be_set(e) && !RESOURCES.contains(&resource.text()) && !is_huge(resource.text()) {
-        resource.not_supported(e, RESOURCES);
+        at.get("containerName").required(errors, "");
+    } else if resource.must_be_set(errors)
+        && !RESOURCES.contains(&resource.text())
+        && !is_huge(resource.text())
+    {
+        resource.not_supported(errors, RESOURCES);
     }
     let divisor = at.get("divisor");
     if resources::is_zero(&divisor) {
@@ -364,7 +375,7 @@ pub(crate) fn resource_ref(at: &At, in_volume: bool, e: &mut Errors) {
         _ => return,
     };
     if !allowed.contains(&shown.as_str()) {
-        divisor.invalid_as(e, resource.text(), format!("only divisor's values {words}"));
+        divisor.invalid_as(errors, resource.text(), format!("only divisor's values {words}"));
     }
 }
 
@@ -374,47 +385,47 @@ fn is_huge(resource: &str) -> bool {
     ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.starts_with(prefix))
 }
 
-fn environment_from(sources: &At, e: &mut Errors) {
+fn environment_from(sources: &At, errors: &mut Errors) {
     for source in sources.items() {
-        check::name(&source.get("prefix"), names::is_env_var_name, e);
+        check::name(&source.get("prefix"), names::is_env_var_name, errors);
         let mut count = 0;
         for reference in ["configMapRef", "secretRef"] {
             let at = source.get(reference);
             if at.is_set() {
                 count += 1;
                 // Upstream validates it as a prefix, which may end in a dash.
-                check::required_name(&at.get("name"), |name| names::dns_subdomain_name(name, true), e);
+                check::required_name(&at.get("name"), |name| names::dns_subdomain_name(name, true), errors);
             }
         }
         // Upstream names the list, not the item.
         match count {
-            0 => sources.invalid_as(e, "", "must specify one of: `configMapRef` or `secretRef`"),
+            0 => sources.invalid_as(errors, "", "must specify one of: `configMapRef` or `secretRef`"),
             1 => {}
-            _ => sources.invalid_as(e, "", "may not have more than one field specified at a time"),
+            _ => sources.invalid_as(errors, "", "may not have more than one field specified at a time"),
         }
     }
 }
 
 /// Upstream names the list of policies but for one that is there twice.
-fn resize_policy(policies: &At, restart_policy: &str, e: &mut Errors) {
+fn resize_policy(policies: &At, restart_policy: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
         let resource = policy.get("resourceName").text();
         let restart = policy.get("restartPolicy").text();
         if !seen.insert(resource) {
-            policy.duplicate_as(e, resource);
+            policy.duplicate_as(errors, resource);
         }
         let both: [(&str, &[&str]); 2] =
             [(resource, &["cpu", "memory"]), (restart, &["NotRequired", "RestartContainer"])];
         for (value, supported) in both {
             match value {
-                "" => policies.required(e, ""),
-                value if !supported.contains(&value) => policies.not_supported_as(e, value, supported),
+                "" => policies.required(errors, ""),
+                value if !supported.contains(&value) => policies.not_supported_as(errors, value, supported),
                 _ => {}
             }
         }
         if restart_policy == "Never" && restart != "NotRequired" {
-            policies.invalid_as(e, restart, "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
+            policies.invalid_as(errors, restart, "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
         }
     }
 }

@@ -20,12 +20,13 @@ fn prepare(new: &mut Value, old: &Value) {
     keep_old(&mut new["spec"], &wanted, "ephemeralContainers");
 }
 
-fn added(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, before) = (At::root(new), At::root(old));
+fn added(new: &Value, old: &Value, errors: &mut Errors) {
+    let root = At::root(new);
+    let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
-        return root.forbidden(e, "static pods do not support ephemeral containers");
+        return root.forbidden(errors, "static pods do not support ephemeral containers");
     }
-    validate::pod(new, e);
+    validate::pod(new, errors);
     let spec = root.get("spec");
     let before = before.get("spec");
     let list = spec.get("ephemeralContainers");
@@ -36,11 +37,13 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
     for old in known.items() {
         let name = old.get("name").text().to_owned();
         match current.get(name.as_str()).copied() {
-            None => {
-                list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be removed\n"))
-            }
+            None => list
+                .forbidden(errors, &format!("existing ephemeral containers {name:?} may not be removed\n")),
             Some(new) if !check::equivalent(Some(new), old.value()) => {
-                list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be changed\n"));
+                list.forbidden(
+                    errors,
+                    &format!("existing ephemeral containers {name:?} may not be changed\n"),
+                );
             }
             Some(_) => {}
         }

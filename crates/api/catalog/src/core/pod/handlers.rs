@@ -15,113 +15,117 @@ const PROBE: &Table = &[
     ("failureThreshold", Rule::NotNegative),
 ];
 
-pub(super) fn all(container: &At, spec: &At, e: &mut Errors) {
-    let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
+pub(super) fn all(container: &At, spec: &At, errors: &mut Errors) {
+    let grace_period = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
     let hooks = container.get("lifecycle");
-    lifecycle(&hooks, grace, e);
-    stop_signal(&hooks.get("stopSignal"), &spec.get("os"), e);
-    probes(container, grace, e);
+    lifecycle(&hooks, grace_period, errors);
+    stop_signal(&hooks.get("stopSignal"), &spec.get("os"), errors);
+    probes(container, grace_period, errors);
 }
 
 const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT RTMAX RTMIN SEGV STKFLT \
                        STOP SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
-fn stop_signal(signal: &At, os: &At, e: &mut Errors) {
+fn stop_signal(signal: &At, os: &At, errors: &mut Errors) {
     match os.get("name").text() {
         _ if !signal.is_set() => {}
-        _ if !os.is_set() => signal.forbidden(e, "may not be set for containers with empty `spec.os.name`"),
-        "windows" => check::one_of(signal, &["SIGKILL", "SIGTERM"], e),
+        _ if !os.is_set() => {
+            signal.forbidden(errors, "may not be set for containers with empty `spec.os.name`")
+        }
+        "windows" => check::one_of(signal, &["SIGKILL", "SIGTERM"], errors),
         "linux" => {
             let mut known: Vec<String> = SIGNALS.split(' ').map(|name| format!("SIG{name}")).collect();
             known.extend((1..=15).map(|offset| format!("SIGRTMIN+{offset}")));
             known.extend((1..=14).map(|offset| format!("SIGRTMAX-{offset}")));
             known.stable_sort();
-            check::one_of(signal, &known.iter().map(String::as_str).collect::<Vec<_>>(), e);
+            check::one_of(signal, &known.iter().map(String::as_str).collect::<Vec<_>>(), errors);
         }
         _ => {}
     }
 }
 
-fn probes(container: &At, grace: i64, e: &mut Errors) {
+fn probes(container: &At, grace_period: i64, errors: &mut Errors) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if !probe.is_set() {
             continue;
         }
-        handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], grace, e);
-        follow(&probe, PROBE, e);
+        handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], grace_period, errors);
+        follow(&probe, PROBE, errors);
         let own_grace = probe.get("terminationGracePeriodSeconds");
         if own_grace.int().is_some_and(|seconds| seconds <= 0) {
-            own_grace.invalid(e, "must be greater than 0");
+            own_grace.invalid(errors, "must be greater than 0");
         }
         if name == "readinessProbe" {
             if own_grace.is_set() {
-                own_grace.invalid(e, "must not be set for readinessProbes");
+                own_grace.invalid(errors, "must not be set for readinessProbes");
             }
         } else if probe.get("successThreshold").int().is_some_and(|n| n != 1) {
-            probe.get("successThreshold").invalid(e, "must be 1");
+            probe.get("successThreshold").invalid(errors, "must be 1");
         }
     }
 }
 
-fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
+fn lifecycle(lifecycle: &At, grace_period: i64, errors: &mut Errors) {
     for hook in ["postStart", "preStop"] {
         let at = lifecycle.get(hook);
         if at.is_set() {
-            handler(&at, &["exec", "httpGet", "tcpSocket", "sleep"], grace, e);
+            handler(&at, &["exec", "httpGet", "tcpSocket", "sleep"], grace_period, errors);
         }
     }
 }
 
-fn handler(at: &At, ways: &[&str], grace: i64, e: &mut Errors) {
+fn handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Errors) {
     let mut found = 0;
-    for way in ways {
-        let action = at.get(way);
+    for handler_type in handler_types {
+        let action = at.get(handler_type);
         if !action.is_set() {
             continue;
         }
         found += 1;
         if found > 1 {
-            action.forbidden(e, "may not specify more than 1 handler type");
+            action.forbidden(errors, "may not specify more than 1 handler type");
             continue;
         }
-        match *way {
+        match *handler_type {
             "exec" => {
-                action.get("command").must_be_set(e);
+                action.get("command").must_be_set(errors);
             }
-            "httpGet" => http_get(&action, e),
-            "sleep" => sleep(&action, grace, e),
-            "grpc" => check::port_number(&action.get("port"), e),
-            _ => check::port(&action.get("port"), e),
+            "httpGet" => http_get(&action, errors),
+            "sleep" => sleep(&action, grace_period, errors),
+            "grpc" => check::port_number(&action.get("port"), errors),
+            _ => check::port(&action.get("port"), errors),
         }
     }
     if found == 0 {
-        at.required(e, "must specify a handler type");
+        at.required(errors, "must specify a handler type");
     }
 }
 
-fn http_get(action: &At, e: &mut Errors) {
-    action.get("path").must_be_set(e);
-    check::port(&action.get("port"), e);
+fn http_get(action: &At, errors: &mut Errors) {
+    action.get("path").must_be_set(errors);
+    check::port(&action.get("port"), errors);
     let scheme = action.get("scheme");
     if !matches!(scheme.text(), "HTTP" | "HTTPS") {
-        scheme.not_supported(e, &["HTTP", "HTTPS"]);
+        scheme.not_supported(errors, &["HTTP", "HTTPS"]);
     }
     let headers = action.get("httpHeaders");
     for header in headers.items() {
         let name = header.get("name");
-        let sound = !name.is_empty() && name.text().bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-        if !sound {
+        let is_valid =
+            !name.is_empty() && name.text().bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        if !is_valid {
             // Upstream names the list, not the item.
-            headers.invalid_as(e, name.text(), "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')");
+            headers.invalid_as(errors, name.text(), "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')");
         }
     }
 }
 
-fn sleep(action: &At, grace: i64, e: &mut Errors) {
+fn sleep(action: &At, grace_period: i64, errors: &mut Errors) {
     let seconds = action.get("seconds").int().unwrap_or(0);
-    if seconds < 0 || seconds > grace {
-        let detail = format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-        action.invalid_as(e, seconds, detail);
+    if seconds < 0 || seconds > grace_period {
+        let detail =
+            format!("must be non-negative and less than terminationGracePeriodSeconds ({grace_period})");
+        action.invalid_as(errors, seconds, detail);
     }
 }

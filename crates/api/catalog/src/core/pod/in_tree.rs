@@ -18,34 +18,34 @@ pub(super) const STORAGE_OS: &Table = &[
 ];
 
 /// 0 stands for the whole disk.
-pub(super) fn partition(partition: &At, e: &mut Errors) {
+pub(super) fn partition(partition: &At, errors: &mut Errors) {
     if partition.int().is_some_and(|number| !(0..=255).contains(&number)) {
-        partition.invalid(e, names::inclusive_range(1, 255));
+        partition.invalid(errors, names::inclusive_range(1, 255));
     }
 }
 
-pub(super) fn glusterfs(source: &At, e: &mut Errors) {
-    source.get("endpoints").must_be_set(e);
-    source.get("path").must_be_set(e);
+pub(super) fn glusterfs(source: &At, errors: &mut Errors) {
+    source.get("endpoints").must_be_set(errors);
+    source.get("path").must_be_set(errors);
     let namespace = source.get("endpointsNamespace");
     if namespace.is_set() && namespace.is_empty() {
-        namespace.invalid(e, "if the endpointnamespace is set, it must be a valid namespace name");
+        namespace.invalid(errors, "if the endpointnamespace is set, it must be a valid namespace name");
     }
-    check::name(&namespace, LABEL, e);
+    check::name(&namespace, LABEL, errors);
 }
 
-pub(super) fn quobyte(source: &At, e: &mut Errors) {
+pub(super) fn quobyte(source: &At, errors: &mut Errors) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = source.get("registry");
     let tenant = source.get("tenant");
     if registry.is_empty() {
-        registry.required(e, PAIRS);
+        registry.required(errors, PAIRS);
     } else if tenant.text().len() > 64 {
-        tenant.required(e, "must be a UUID and may not exceed a length of 64 characters");
+        tenant.required(errors, "must be a UUID and may not exceed a length of 64 characters");
     } else if !registry.text().split(',').all(is_host_and_port) {
-        registry.invalid(e, PAIRS);
+        registry.invalid(errors, PAIRS);
     }
-    source.get("volume").must_be_set(e);
+    source.get("volume").must_be_set(errors);
 }
 
 fn is_host_and_port(pair: &str) -> bool {
@@ -57,74 +57,74 @@ fn is_host_and_port(pair: &str) -> bool {
     host_is_valid && !port.contains(['[', ']'])
 }
 
-pub(super) fn flex_volume(source: &At, e: &mut Errors) {
-    source.get("driver").must_be_set(e);
+pub(super) fn flex_volume(source: &At, errors: &mut Errors) {
+    source.get("driver").must_be_set(errors);
     for (key, option) in source.get("options").entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
-            option.invalid_as(e, key, "kubernetes.io and k8s.io namespaces are reserved");
+            option.invalid_as(errors, key, "kubernetes.io and k8s.io namespaces are reserved");
         }
     }
 }
 
-pub(super) fn azure_file(source: &At, e: &mut Errors) {
-    source.get("secretName").must_be_set(e);
-    source.get("shareName").must_be_set(e);
+pub(super) fn azure_file(source: &At, errors: &mut Errors) {
+    source.get("secretName").must_be_set(errors);
+    source.get("shareName").must_be_set(errors);
     if source.get("secretNamespace").is_set() {
-        source.get("secretNamespace").must_be_set(e);
+        source.get("secretNamespace").must_be_set(errors);
     }
 }
 
-pub(super) fn azure_disk(source: &At, e: &mut Errors) {
+pub(super) fn azure_disk(source: &At, errors: &mut Errors) {
     const MANAGED: &str =
         "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
     const BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
     let uri = source.get("diskURI");
     let kind = source.get("kind");
-    source.get("diskName").must_be_set(e);
-    uri.must_be_set(e);
-    check::one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], e);
-    check::one_of(&kind, &["Dedicated", "Managed", "Shared"], e);
+    source.get("diskName").must_be_set(errors);
+    uri.must_be_set(errors);
+    check::one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], errors);
+    check::one_of(&kind, &["Dedicated", "Managed", "Shared"], errors);
     let (prefix, form) =
         if kind.text() == "Managed" { ("/subscriptions/", MANAGED) } else { ("https://", BLOB) };
     if kind.is_set() && !uri.text().starts_with(prefix) {
-        uri.not_supported(e, &[form]);
+        uri.not_supported(errors, &[form]);
     }
 }
 
-pub(super) fn fibre_channel(source: &At, e: &mut Errors) {
+pub(super) fn fibre_channel(source: &At, errors: &mut Errors) {
     let targets = source.get("targetWWNs");
     let ids = source.get("wwids");
     let lun = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
-        (true, true) => targets.required(e, "must specify either targetWWNs or wwids, but not both"),
+        (true, true) => targets.required(errors, "must specify either targetWWNs or wwids, but not both"),
         (false, false) => {
-            targets.invalid(e, "targetWWNs and wwids can not be specified simultaneously");
+            targets.invalid(errors, "targetWWNs and wwids can not be specified simultaneously");
         }
         _ => {}
     }
     if !targets.is_empty() {
         if lun.is_set() {
-            check::between(&lun, 0, MAX_LUN, e)
+            check::between(&lun, 0, MAX_LUN, errors)
         } else {
-            lun.required(e, "lun is required if targetWWNs is specified")
+            lun.required(errors, "lun is required if targetWWNs is specified")
         }
     }
 }
 
-pub(super) fn flocker(source: &At, e: &mut Errors) {
+pub(super) fn flocker(source: &At, errors: &mut Errors) {
     let name = source.get("datasetName");
     let id = source.get("datasetUUID");
     match (name.is_empty(), id.is_empty()) {
-        (true, true) => source.required(e, "one of datasetName and datasetUUID is required"),
+        (true, true) => source.required(errors, "one of datasetName and datasetUUID is required"),
         (false, false) => {
             let detail = "datasetName and datasetUUID can not be specified simultaneously";
-            source.invalid_as(e, "resource", detail);
+            source.invalid_as(errors, "resource", detail);
         }
         _ => {}
     }
     if name.text().contains('/') {
-        name.invalid(e, "must not contain '/'");
+        name.invalid(errors, "must not contain '/'");
     }
 }
 
@@ -136,32 +136,32 @@ pub(crate) fn iscsi_name_is_too_long(source: &At, volume_name: &str) -> bool {
         && volume_name.len() + 1 + source.get("targetPortal").text().len() > 64
 }
 
-pub(super) fn iscsi(source: &At, e: &mut Errors) {
-    iscsi_with(source, "must be valid format starting with iqn, eui, or naa", e);
+pub(super) fn iscsi(source: &At, errors: &mut Errors) {
+    iscsi_with(source, "must be valid format starting with iqn, eui, or naa", errors);
 }
 
-pub(crate) fn persistent_iscsi(source: &At, e: &mut Errors) {
-    iscsi_with(source, ISCSI_FORMAT, e);
-    LOCAL_SECRET.apply(&source.get("secretRef"), e);
+pub(crate) fn persistent_iscsi(source: &At, errors: &mut Errors) {
+    iscsi_with(source, ISCSI_FORMAT, errors);
+    LOCAL_SECRET.apply(&source.get("secretRef"), errors);
 }
 
-fn iscsi_with(source: &At, unknown_prefix: &str, e: &mut Errors) {
-    let check_name = |name: &At, e: &mut Errors| match name.text().get(..3) {
+fn iscsi_with(source: &At, unknown_prefix: &str, errors: &mut Errors) {
+    let check_name = |name: &At, errors: &mut Errors| match name.text().get(..3) {
         Some("iqn" | "eui" | "naa") if is_iscsi_name(name.text()) => {}
-        Some("iqn" | "eui" | "naa") => name.invalid(e, ISCSI_FORMAT),
-        _ => name.invalid(e, unknown_prefix),
+        Some("iqn" | "eui" | "naa") => name.invalid(errors, ISCSI_FORMAT),
+        _ => name.invalid(errors, unknown_prefix),
     };
-    source.get("targetPortal").must_be_set(e);
-    if source.get("iqn").must_be_set(e) {
-        check_name(&source.get("iqn"), e);
+    source.get("targetPortal").must_be_set(errors);
+    if source.get("iqn").must_be_set(errors) {
+        check_name(&source.get("iqn"), errors);
     }
-    check::between(&source.get("lun"), 0, MAX_LUN, e);
+    check::between(&source.get("lun"), 0, MAX_LUN, errors);
     let login = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| source.get(field).flag());
     if login && !source.get("secretRef").is_set() {
-        source.get("secretRef").required(e, "");
+        source.get("secretRef").required(errors, "");
     }
     if let Some(initiator) = source.get("initiatorName").value() {
-        check_name(&source.at("initiatorname", Some(initiator)), e);
+        check_name(&source.at("initiatorname", Some(initiator)), errors);
     }
 }
 

@@ -10,13 +10,18 @@ pub(super) fn merge_into_selectors(pod: &mut Value) {
     let (Some(labels), Some(spec)) = (meta::labels(pod).cloned(), pod.get_mut("spec")) else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(affinity) = at_mut(spec, &["affinity", kind]) else { continue };
-        each_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution")
-            .for_each(|term| merge(term, &labels));
-        each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
+        for term in each_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
+            merge(term, &labels);
+        }
+        for term in each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
             .filter_map(|weighted| weighted.get_mut("podAffinityTerm"))
-            .for_each(|term| merge(term, &labels));
+        {
+            merge(term, &labels);
+        }
     }
-    each_mut(spec, "topologySpreadConstraints").for_each(|constraint| merge(constraint, &labels));
+    for constraint in each_mut(spec, "topologySpreadConstraints") {
+        merge(constraint, &labels);
+    }
 }
 
 fn merge(term: &mut Value, labels: &Map<String, Value>) {

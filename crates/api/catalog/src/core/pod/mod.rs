@@ -89,22 +89,22 @@ fn prepare_create(pod: &mut Value) {
 /// Resets a pod to the stored one and returns the spec that was sent, for subresources that change one part of the
 /// spec. They may not change labels or finalizers.
 fn restored(new: &mut Value, old: &Value) -> Value {
-    let wanted = new["spec"].take();
+    let requested_spec = new["spec"].take();
     for field in ["spec", "status"] {
         copy_field(new, old, field);
     }
     keep_metadata(new, old);
-    wanted
+    requested_spec
 }
 
 /// The deletion grace period: zero if no container can be running.
 fn grace_period(pod: &Value, requested: Option<i64>) -> i64 {
     let own = pod["spec"]["terminationGracePeriodSeconds"].as_i64();
     let period = requested.or(own).unwrap_or(30);
-    let unassigned = text(&pod["spec"], "nodeName").is_empty();
-    let ended = matches!(text(&pod["status"], "phase"), "Failed" | "Succeeded");
+    let is_unscheduled = text(&pod["spec"], "nodeName").is_empty();
+    let is_terminal = matches!(text(&pod["status"], "phase"), "Failed" | "Succeeded");
     match period {
-        _ if unassigned || ended => 0,
+        _ if is_unscheduled || is_terminal => 0,
         negative if negative < 0 => 1,
         period => period,
     }

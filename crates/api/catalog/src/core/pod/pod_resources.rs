@@ -32,18 +32,19 @@ fn aggregate(spec: &Value, side: &str) -> Amounts {
     let mut sidecars = Amounts::new();
     let mut phases = Vec::new();
     for container in items(spec, "initContainers") {
+        // An init container runs beside the sidecars that are listed before it.
         let running = sum(amounts(container, side), &sidecars);
         if container["restartPolicy"] == "Always" {
             sidecars.clone_from(&running);
         }
         phases.push(running);
     }
-    let mut most =
+    let mut max =
         items(spec, "containers").fold(sidecars, |total, container| sum(total, &amounts(container, side)));
     for (name, amount) in phases.into_iter().flatten() {
-        most.entry(name).and_modify(|known| *known = amount.max(*known)).or_insert(amount);
+        max.entry(name).and_modify(|known| *known = amount.max(*known)).or_insert(amount);
     }
-    most
+    max
 }
 
 fn fill_missing(spec: &mut Value, side: &str, defaults: impl Iterator<Item = (String, Quantity)>) {
@@ -70,46 +71,52 @@ pub(super) fn default(spec: &mut Value) {
     }
     let limits = amounts(spec, "limits");
     if !limits.is_empty() {
-        let together = aggregate(spec, "requests").into_iter();
+        let containers_total = aggregate(spec, "requests").into_iter();
         fill_missing(
             spec,
             "requests",
-            together.filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")),
+            containers_total.filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")),
         );
         fill_missing(spec, "requests", limits.into_iter().filter(|(name, _)| is_pod_level(name)));
     }
 }
 
-pub(super) fn validate(spec: &At, e: &mut Errors) {
-    let own = spec.get("resources");
-    let (true, Some(value)) = (own.is_set(), spec.value()) else { return };
+pub(super) fn validate(spec: &At, errors: &mut Errors) {
+    let pod_level = spec.get("resources");
+    if !pod_level.is_set() {
+        return;
+    }
+    let Some(value) = spec.value() else { return };
     if spec.get("os").get("name").text() == "windows" {
-        return own.forbidden(e, "may not be set for a windows pod");
+        return pod_level.forbidden(errors, "may not be set for a windows pod");
     }
-    if own.get("claims").is_set() {
-        own.get("claims").forbidden(e, "claims may not be set for Resources at pod-level");
+    if pod_level.get("claims").is_set() {
+        pod_level.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
     }
-    resources::requirements(&own, true, e);
-    resources::known_claims(&own, &spec.get("resourceClaims"), e);
+    resources::requirements(&pod_level, true, errors);
+    resources::known_claims(&pod_level, &spec.get("resourceClaims"), errors);
     for side in ["requests", "limits"] {
         let of_pod = amounts(value, side);
-        for (name, together) in aggregate(value, side) {
+        for (name, containers_total) in aggregate(value, side) {
             let bounds_the_sum = side == "requests" || name.starts_with(HUGE_PAGES);
-            if let Some(amount) = of_pod.get(&name).filter(|amount| bounds_the_sum && together > **amount) {
-                let detail =
-                    format!("must be greater than or equal to aggregate container {side} of {together}");
-                own.get(side).key(&name).invalid_as(e, amount.to_string(), detail);
+            if let Some(amount) =
+                of_pod.get(&name).filter(|amount| bounds_the_sum && containers_total > **amount)
+            {
+                let detail = format!(
+                    "must be greater than or equal to aggregate container {side} of {containers_total}"
+                );
+                pod_level.get(side).key(&name).invalid_as(errors, amount.to_string(), detail);
             }
         }
     }
     let limits = amounts(value, "limits");
     for (index, container) in items(value, "containers").enumerate() {
         for (name, limit) in amounts(container, "limits") {
-            if let Some(most) = limits.get(&name).filter(|most| limit > **most) {
+            if let Some(max) = limits.get(&name).filter(|max| limit > **max) {
                 // Upstream's path, which is not that of the field.
-                let detail = format!("must be less than or equal to pod limits of {most}");
-                own.get("containers").index(index).key(&name).get("limits").invalid_as(
-                    e,
+                let detail = format!("must be less than or equal to pod limits of {max}");
+                pod_level.get("containers").index(index).key(&name).get("limits").invalid_as(
+                    errors,
                     limit.to_string(),
                     detail,
                 );

@@ -5,6 +5,7 @@
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Part;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{status, validate};
@@ -21,101 +22,105 @@ const ONLY_SIDECARS: &str = "only cpu and memory resources for sidecar container
 /// Only resources and resize policies are taken from the request. A list with other containers, or in another order, is
 /// kept as sent, for validation to refuse.
 fn prepare(new: &mut Value, old: &Value) {
-    let wanted = super::restored(new, old);
+    let requested = super::restored(new, old);
     let spec = &mut new["spec"];
-    keep_old(spec, &wanted, "resources");
+    keep_old(spec, &requested, "resources");
     for list in LISTS {
-        if !names(&wanted[list]).eq(names(spec.get(list).unwrap_or(&Value::Null))) {
-            keep_old(spec, &wanted, list);
+        if !names(&requested[list]).eq(names(spec.get(list).unwrap_or(&Value::Null))) {
+            keep_old(spec, &requested, list);
             continue;
         }
-        for (container, wanted) in each_mut(spec, list).zip(wanted[list].as_array().into_iter().flatten()) {
-            keep_old(container, wanted, "resources");
-            keep_old(container, wanted, "resizePolicy");
+        for (container, requested) in each_mut(spec, list).zip(requested[list].array_or_empty()) {
+            keep_old(container, requested, "resources");
+            keep_old(container, requested, "resizePolicy");
         }
     }
 }
 
 fn names(containers: &Value) -> impl Iterator<Item = &str> {
-    containers.as_array().into_iter().flatten().map(|container| text(container, "name"))
+    containers.array_or_empty().iter().map(|container| text(container, "name"))
 }
 
 /// Reports containers that were added, removed, renamed or reordered, and says whether there were none.
-fn same_containers(spec: &At, before: &At, e: &mut Errors) -> bool {
-    let errors = e.len();
+fn same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool {
+    let error_count = errors.len();
     for list in LISTS {
         let new = spec.get(list);
         let old = before.get(list);
         if new.len() != old.len() {
-            new.forbidden(e, &format!("{list} may not be added or removed on resize"));
+            new.forbidden(errors, &format!("{list} may not be added or removed on resize"));
             continue;
         }
         for (new, old) in new.items().zip(old.items()) {
             if new.get("name").text() != old.get("name").text() {
-                new.get("name").forbidden(e, &format!("{list} may not be renamed or reordered on resize"));
+                new.get("name")
+                    .forbidden(errors, &format!("{list} may not be renamed or reordered on resize"));
             }
         }
     }
-    e.len() == errors
+    errors.len() == error_count
 }
 
-fn resized(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, before) = (At::root(new), At::root(old));
+fn resized(new: &Value, old: &Value, errors: &mut Errors) {
+    let root = At::root(new);
+    let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
-        return root.forbidden(e, "static pods cannot be resized");
+        return root.forbidden(errors, "static pods cannot be resized");
     }
     if old["spec"]["os"]["name"] == "windows" {
-        return root.forbidden(e, "windows pods cannot be resized");
+        return root.forbidden(errors, "windows pods cannot be resized");
     }
-    validate::pod(new, e);
+    validate::pod(new, errors);
     let spec = root.get("spec");
     let before = before.get("spec");
     // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
     let class = status::qos_class(&old["spec"]);
     if status::qos_class(&new["spec"]) != class {
-        spec.invalid_as(e, class, "Pod QOS Class may not change as a result of resizing");
+        spec.invalid_as(errors, class, "Pod QOS Class may not change as a result of resizing");
     }
     if !is_supported(old) {
-        spec.forbidden(e, "Pod running on node without support for resize");
+        spec.forbidden(errors, "Pod running on node without support for resize");
     }
-    if !same_containers(&spec, &before, e) {
+    if !same_containers(&spec, &before, errors) {
         return;
     }
-    only_compute(&spec, &spec, &before, ONLY_CPU_AND_MEMORY, e);
-    for (now, then) in spec.get("containers").items().zip(before.get("containers").items()) {
-        only_compute(&spec, &now, &then, ONLY_CPU_AND_MEMORY, e);
+    only_compute(&spec, &spec, &before, ONLY_CPU_AND_MEMORY, errors);
+    for (container, old_container) in spec.get("containers").items().zip(before.get("containers").items()) {
+        only_compute(&spec, &container, &old_container, ONLY_CPU_AND_MEMORY, errors);
     }
-    for (now, then) in spec.get("initContainers").items().zip(before.get("initContainers").items()) {
-        if now.get("restartPolicy").text() == "Always" {
-            only_compute(&spec, &now, &then, ONLY_SIDECARS, e);
-        } else if !check::equivalent(now.value(), then.value()) {
-            spec.forbidden(e, "resources for non-sidecar init containers are immutable");
+    for (container, old_container) in
+        spec.get("initContainers").items().zip(before.get("initContainers").items())
+    {
+        if container.get("restartPolicy").text() == "Always" {
+            only_compute(&spec, &container, &old_container, ONLY_SIDECARS, errors);
+        } else if !check::equivalent(container.value(), old_container.value()) {
+            spec.forbidden(errors, "resources for non-sidecar init containers are immutable");
         }
     }
 }
 
 /// A kubelet that supports resizing reports the resources of running containers (KEP-1287, version skew).
 fn is_supported(pod: &Value) -> bool {
-    let mut statuses = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
+    let mut statuses = pod["status"]["containerStatuses"].array_or_empty().iter();
     let running = statuses.find(|status| status["state"]["running"].is_object());
     running.is_none_or(|status| status["resources"].is_object())
 }
 
 /// CPU and memory may be changed or added, but not removed. Other resources are immutable.
-fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
+fn only_compute(spec: &At, new: &At, old: &At, detail: &str, errors: &mut Errors) {
     let same_policy = check::same(new.get("resizePolicy").value(), old.get("resizePolicy").value());
     let new = new.get("resources");
     let old = old.get("resources");
     for (side, removed) in
         [("requests", "resource requests cannot be removed"), ("limits", "resource limits cannot be removed")]
     {
-        let now = new.get(side);
-        if old.get(side).entries().any(|(name, _)| !now.key(name).is_set()) {
-            now.forbidden(e, removed);
+        let new_value = new.get(side);
+        if old.get(side).entries().any(|(name, _)| !new_value.key(name).is_set()) {
+            new_value.forbidden(errors, removed);
         }
     }
     if !same_policy || !check::equivalent(Some(&without_compute(&new)), Some(&without_compute(&old))) {
-        spec.forbidden(e, changed);
+        spec.forbidden(errors, detail);
     }
 }
 

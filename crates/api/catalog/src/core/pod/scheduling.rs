@@ -14,84 +14,84 @@ use crate::fill::text;
 
 const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-pub(crate) fn tolerations(list: &At, e: &mut Errors) {
+pub(crate) fn tolerations(list: &At, errors: &mut Errors) {
     for toleration in list.items() {
         let key = toleration.get("key");
         let value = toleration.get("value");
         let operator = toleration.get("operator");
         let effect = toleration.get("effect");
-        check::name(&key, QUALIFIED, e);
+        check::name(&key, QUALIFIED, errors);
         if key.is_empty() && operator.text() != "Exists" {
             operator.invalid_text(
-                e,
+                errors,
                 "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
             );
         }
         if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
-            effect.invalid_text(e, "effect must be 'NoExecute' when `tolerationSeconds` is set");
+            effect.invalid_text(errors, "effect must be 'NoExecute' when `tolerationSeconds` is set");
         }
         match operator.text() {
             "" | "Equal" => {
                 let messages = names::is_valid_label_value(value.text());
                 if !messages.is_empty() {
-                    operator.invalid_as(e, value.text(), messages.join(";"));
+                    operator.invalid_as(errors, value.text(), messages.join(";"));
                 }
             }
             "Exists" if !value.is_empty() => {
-                operator.invalid_as(e, value.text(), "value must be empty when `operator` is 'Exists'");
+                operator.invalid_as(errors, value.text(), "value must be empty when `operator` is 'Exists'");
             }
             "Exists" => {}
             "Gt" | "Lt"
                 if value.text().parse::<i64>().is_ok_and(|number| number.to_string() == value.text()) => {}
-            "Gt" | "Lt" => value.invalid_text(e, "must be a valid decimal integer in canonical form"),
-            _ => operator.not_supported(e, &["Equal", "Exists"]),
+            "Gt" | "Lt" => value.invalid_text(errors, "must be a valid decimal integer in canonical form"),
+            _ => operator.not_supported(errors, &["Equal", "Exists"]),
         }
-        check::one_of(&effect, EFFECTS, e);
+        check::one_of(&effect, EFFECTS, errors);
     }
 }
 
-pub(crate) fn affinity(affinity: &At, e: &mut Errors) {
+pub(crate) fn affinity(affinity: &At, errors: &mut Errors) {
     let node = affinity.get("nodeAffinity");
     let required = node.get("requiredDuringSchedulingIgnoredDuringExecution");
     if required.is_set() {
-        node_selector(&required, e);
+        node_selector(&required, errors);
     }
     for preferred in node.get("preferredDuringSchedulingIgnoredDuringExecution").items() {
-        weight(&preferred.get("weight"), e);
-        node_term(&preferred.get("preference"), |_| Vec::new(), e);
+        weight(&preferred.get("weight"), errors);
+        node_term(&preferred.get("preference"), |_| Vec::new(), errors);
     }
     for side in ["podAffinity", "podAntiAffinity"] {
         let side = affinity.get(side);
         for term in side.get("requiredDuringSchedulingIgnoredDuringExecution").items() {
-            pod_term(&term, e);
+            pod_term(&term, errors);
         }
         for preferred in side.get("preferredDuringSchedulingIgnoredDuringExecution").items() {
-            weight(&preferred.get("weight"), e);
-            pod_term(&preferred.get("podAffinityTerm"), e);
+            weight(&preferred.get("weight"), errors);
+            pod_term(&preferred.get("podAffinityTerm"), errors);
         }
     }
 }
 
 /// A node must match one of the terms.
-pub(crate) fn node_selector(selector: &At, e: &mut Errors) {
+pub(crate) fn node_selector(selector: &At, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
-        terms.required(e, "must have at least one node selector term");
+        terms.required(errors, "must have at least one node selector term");
     }
     for term in terms.items() {
-        node_term(&term, names::is_valid_label_value, e);
+        node_term(&term, names::is_valid_label_value, errors);
     }
 }
 
-fn weight(weight: &At, e: &mut Errors) {
+fn weight(weight: &At, errors: &mut Errors) {
     let value = weight.int().unwrap_or(0);
     if !(1..=100).contains(&value) {
-        weight.invalid_as(e, value, "must be in the range 1-100");
+        weight.invalid_as(errors, value, "must be in the range 1-100");
     }
 }
 
 /// Upstream checks the values of required terms only.
-fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
+fn node_term(term: &At, check_value: check::NameCheck, errors: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
         let key = requirement.get("key");
         let operator = requirement.get("operator");
@@ -99,24 +99,27 @@ fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
         match operator.text() {
             "In" | "NotIn" => {
                 if values.is_empty() {
-                    values.required(e, "must be specified when `operator` is 'In' or 'NotIn'");
+                    values.required(errors, "must be specified when `operator` is 'In' or 'NotIn'");
                 }
             }
             "Exists" | "DoesNotExist" => {
                 if !values.is_empty() {
-                    values.forbidden(e, "may not be specified when `operator` is 'Exists' or 'DoesNotExist'");
+                    values.forbidden(
+                        errors,
+                        "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
+                    );
                 }
             }
             "Gt" | "Lt" => {
                 if values.len() != 1 {
-                    values.required(e, "must be specified single value when `operator` is 'Lt' or 'Gt'");
+                    values.required(errors, "must be specified single value when `operator` is 'Lt' or 'Gt'");
                 }
             }
-            _ => operator.invalid_text(e, "not a valid selector operator"),
+            _ => operator.invalid_text(errors, "not a valid selector operator"),
         }
-        key.all_invalid(e, QUALIFIED(key.text()));
+        key.all_invalid(errors, QUALIFIED(key.text()));
         for value in values.items() {
-            value.all_invalid(e, check_value(value.text()));
+            value.all_invalid(errors, check_value(value.text()));
         }
     }
     for requirement in term.get("matchFields").items() {
@@ -126,50 +129,52 @@ fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
         match operator.text() {
             "In" | "NotIn" if values.len() != 1 => {
                 values.required(
-                    e,
+                    errors,
                     "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
                 );
             }
             "In" | "NotIn" => {}
-            _ => operator.invalid_text(e, "not a valid selector operator"),
+            _ => operator.invalid_text(errors, "not a valid selector operator"),
         }
         if key.text() != "metadata.name" {
-            key.invalid_text(e, "not a valid field selector key");
+            key.invalid_text(errors, "not a valid field selector key");
             continue;
         }
         for value in values.items() {
-            value.all_invalid(e, names::is_dns1123_subdomain(value.text()));
+            value.all_invalid(errors, names::is_dns1123_subdomain(value.text()));
         }
     }
 }
 
 const POD_TERM: &Table = &[("labelSelector", Rule::Selector), ("namespaceSelector", Rule::Selector)];
 
-fn pod_term(term: &At, e: &mut Errors) {
-    follow(term, POD_TERM, e);
+fn pod_term(term: &At, errors: &mut Errors) {
+    follow(term, POD_TERM, errors);
     for namespace in term.get("namespaces").texts() {
         for message in LABEL(namespace) {
-            term.get("namespace").invalid_as(e, namespace, message);
+            term.get("namespace").invalid_as(errors, namespace, message);
         }
     }
-    label_keys(term, e);
+    label_keys(term, errors);
     let topology = term.get("topologyKey");
     if topology.is_empty() {
-        topology.required(e, "can not be empty");
+        topology.required(errors, "can not be empty");
     }
-    qualified(&topology, e);
+    qualified(&topology, errors);
 }
 
 /// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint.
-fn label_keys(term: &At, e: &mut Errors) {
+fn label_keys(term: &At, errors: &mut Errors) {
     let selector = term.get("labelSelector");
     let matching = term.get("matchLabelKeys");
     let mismatching = term.get("mismatchLabelKeys");
     for keys in [&matching, &mismatching] {
         if selector.is_set() {
-            keys.items().for_each(|key| qualified(&key, e));
+            for key in keys.items() {
+                qualified(&key, errors);
+            }
         } else if !keys.is_empty() {
-            keys.forbidden(e, "must not be specified when labelSelector is not set");
+            keys.forbidden(errors, "must not be specified when labelSelector is not set");
         }
     }
     // A pod's keys have been merged into its selector by now, so only a second use is the client's.
@@ -180,20 +185,20 @@ fn label_keys(term: &At, e: &mut Errors) {
         listed.filter_map(|(index, key)| Some((key.as_str()?, index))).collect_btree();
     for requirement in selector.get("matchExpressions").items() {
         let key = requirement.get("key").text();
-        let index = last.get(key).copied();
-        if let (false, Some(index)) = (selected.insert(key), index) {
-            term.index(index).invalid_as(e, key, "exists in both matchLabelKeys and labelSelector");
+        let is_repeated = !selected.insert(key);
+        if is_repeated && let Some(&index) = last.get(key) {
+            term.index(index).invalid_as(errors, key, "exists in both matchLabelKeys and labelSelector");
         }
     }
     let mismatching: BTreeSet<&str> = mismatching.texts().collect_btree();
     for key in matching.items().filter(|key| mismatching.contains(key.text())) {
-        key.invalid_text(e, "exists in both matchLabelKeys and mismatchLabelKeys");
+        key.invalid_text(errors, "exists in both matchLabelKeys and mismatchLabelKeys");
     }
 }
 
 /// A qualified name, which may not be empty.
-pub(crate) fn qualified(name: &At, e: &mut Errors) {
-    name.all_invalid(e, QUALIFIED(name.text()));
+pub(crate) fn qualified(name: &At, errors: &mut Errors) {
+    name.all_invalid(errors, QUALIFIED(name.text()));
 }
 
 const SPREAD: &Table = &[
@@ -202,53 +207,53 @@ const SPREAD: &Table = &[
     ("labelSelector", Rule::Selector),
 ];
 
-pub(crate) fn spread(constraints: &At, e: &mut Errors) {
+pub(crate) fn spread(constraints: &At, errors: &mut Errors) {
     let pairs =
         constraints.array().iter().map(|one| [text(one, "topologyKey"), text(one, "whenUnsatisfiable")]);
     let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect_btree();
-    for (place, constraint) in constraints.items().enumerate() {
+    for (index, constraint) in constraints.items().enumerate() {
         let skew = constraint.get("maxSkew");
-        let least = constraint.get("minDomains");
+        let min_domains = constraint.get("minDomains");
         let key = constraint.get("topologyKey");
         let when = constraint.get("whenUnsatisfiable");
         if skew.int().unwrap_or(0) <= 0 {
-            skew.invalid_as(e, skew.int().unwrap_or(0), "must be greater than zero");
+            skew.invalid_as(errors, skew.int().unwrap_or(0), "must be greater than zero");
         }
         if key.is_empty() {
-            key.required(e, "can not be empty");
+            key.required(errors, "can not be empty");
         }
         if !matches!(when.text(), "DoNotSchedule" | "ScheduleAnyway") {
-            when.not_supported(e, &["DoNotSchedule", "ScheduleAnyway"]);
+            when.not_supported(errors, &["DoNotSchedule", "ScheduleAnyway"]);
         }
         // Upstream names the first of two.
-        if last.get(&[key.text(), when.text()]).is_some_and(|last| *last > place) {
+        if last.get(&[key.text(), when.text()]).is_some_and(|last| *last > index) {
             let pair = format!("{{{}, {}}}", key.text(), when.text());
-            constraint.get("{topologyKey, whenUnsatisfiable}").duplicate_as(e, Value::from(pair));
+            constraint.get("{topologyKey, whenUnsatisfiable}").duplicate_as(errors, Value::from(pair));
         }
-        if least.int().is_some_and(|domains| domains <= 0) {
-            least.invalid(e, "must be greater than zero");
+        if min_domains.int().is_some_and(|domains| domains <= 0) {
+            min_domains.invalid(errors, "must be greater than zero");
         }
-        if least.is_set() && when.text() != "DoNotSchedule" {
-            least.invalid(
-                e,
+        if min_domains.is_set() && when.text() != "DoNotSchedule" {
+            min_domains.invalid(
+                errors,
                 format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", when.text()),
             );
         }
-        follow(&constraint, SPREAD, e);
-        label_keys(&constraint, e);
+        follow(&constraint, SPREAD, errors);
+        label_keys(&constraint, errors);
     }
 }
 
-pub(crate) fn gates(gates: &At, e: &mut Errors) {
+pub(crate) fn gates(gates: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in gates.items() {
         let name = gate.get("name");
         // Upstream names the gate, not its name.
         for message in QUALIFIED(name.text()) {
-            gate.invalid_as(e, name.text(), message);
+            gate.invalid_as(errors, name.text(), message);
         }
         if !seen.insert(name.text()) {
-            gate.duplicate_as(e, name.text());
+            gate.duplicate_as(errors, name.text());
         }
     }
 }

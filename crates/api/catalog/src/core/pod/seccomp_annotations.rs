@@ -17,37 +17,37 @@ fn profile_type(annotation: &str) -> Option<&'static str> {
     }
 }
 
-pub(super) fn validate(annotations: &At, e: &mut Errors) {
+pub(super) fn validate(annotations: &At, errors: &mut Errors) {
     for (key, value) in
         annotations.entries().filter(|(key, _)| *key == POD || key.starts_with(CONTAINER_PREFIX))
     {
         // Upstream spells the key as a field.
         let annotation = annotations.get(key);
         if let Some(file) = value.text().strip_prefix("localhost/") {
-            volumes::descending(&At::named(&annotation.path(), &Value::from(file)), e);
+            volumes::descending(&At::named(&annotation.path(), &Value::from(file)), errors);
         } else if profile_type(value.text()).is_none() {
-            annotation.invalid(e, "must be a valid seccomp profile");
+            annotation.invalid(errors, "must be a valid seccomp profile");
         }
     }
 }
 
-pub(super) fn validate_against_fields(annotations: &At, spec: &At, e: &mut Errors) {
+pub(super) fn validate_against_fields(annotations: &At, spec: &At, errors: &mut Errors) {
     if annotations.is_empty() {
         return;
     }
-    agree(&annotations.key(POD), spec, e);
+    agree(&annotations.key(POD), spec, errors);
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             agree(
                 &annotations.key(&format!("{CONTAINER_PREFIX}{}", container.get("name").text())),
                 &container,
-                e,
+                errors,
             );
         }
     }
 }
 
-fn agree(annotation: &At, holder: &At, e: &mut Errors) {
+fn agree(annotation: &At, holder: &At, errors: &mut Errors) {
     let context = holder.get("securityContext");
     let profile = context.get("seccompProfile");
     let kind = profile.get("type");
@@ -56,8 +56,8 @@ fn agree(annotation: &At, holder: &At, e: &mut Errors) {
         return;
     }
     if profile_type(annotation.text()) != Some(kind.text()) {
-        kind.forbidden(e, "seccomp type in annotation and field must match");
+        kind.forbidden(errors, "seccomp type in annotation and field must match");
     } else if annotation.text().strip_prefix("localhost/").is_some_and(|name| name != file.text()) {
-        file.forbidden(e, "seccomp profile in annotation and field must match");
+        file.forbidden(errors, "seccomp profile in annotation and field must match");
     }
 }

@@ -32,70 +32,72 @@ const CONTAINER: &Table = &[
     ("appArmorProfile", Rule::Check(app_armor)),
 ];
 
-pub(crate) fn pod(spec: &At, e: &mut Errors) {
+pub(crate) fn pod(spec: &At, errors: &mut Errors) {
     let context = spec.get("securityContext");
-    follow(&context, POD, e);
-    sysctls(&context.get("sysctls"), spec, e);
+    follow(&context, POD, errors);
+    sysctls(&context.get("sysctls"), spec, errors);
     for group in context.get("supplementalGroups").items() {
-        crate::check::between(&group, 0, MAX_ID, e);
+        crate::check::between(&group, 0, MAX_ID, errors);
     }
     if spec.get("hostPID").flag() && spec.get("shareProcessNamespace").flag() {
         let shared = context.at("shareProcessNamespace", spec.get("shareProcessNamespace").value());
-        shared.invalid(e, "ShareProcessNamespace and HostPID cannot both be enabled");
+        shared.invalid(errors, "ShareProcessNamespace and HostPID cannot both be enabled");
     }
 }
 
-pub(crate) fn container(context: &At, spec: &At, e: &mut Errors) {
-    follow(context, CONTAINER, e);
+pub(crate) fn container(context: &At, spec: &At, errors: &mut Errors) {
+    follow(context, CONTAINER, errors);
     if context.get("procMount").text() == "Unmasked"
         && spec.get("hostUsers").value() != Some(&Value::Bool(false))
     {
-        context.get("procMount").invalid(e, "`hostUsers` must be false to use `Unmasked`");
+        context.get("procMount").invalid(errors, "`hostUsers` must be false to use `Unmasked`");
     }
     // A privileged container cannot forbid privilege escalation.
     if context.get("allowPrivilegeEscalation").value() != Some(&Value::Bool(false)) {
         return;
     }
     if context.get("privileged").flag() {
-        context.invalid(e, "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
+        context.invalid(errors, "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
     }
     let capabilities = context.get("capabilities");
     if capabilities.get("add").texts().any(|c| c == "CAP_SYS_ADMIN") {
         context.invalid(
-            e,
+            errors,
             "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN",
         );
     }
 }
 
-fn seccomp(profile: &At, e: &mut Errors) {
+fn seccomp(profile: &At, errors: &mut Errors) {
     let kind = profile.get("type");
     let file = profile.get("localhostProfile");
     match kind.text() {
-        "" => kind.required(e, "type is required when seccompProfile is set"),
-        _ => crate::check::one_of(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], e),
+        "" => kind.required(errors, "type is required when seccompProfile is set"),
+        _ => crate::check::one_of(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], errors),
     }
     match (kind.text(), file.is_set()) {
-        ("Localhost", false) => file.required(e, "must be set when seccomp type is Localhost"),
-        ("Localhost", true) => super::volumes::descending(&file, e),
-        (_, true) => {
-            file.invalid_as(e, profile.value().cloned(), "can only be set when seccomp type is Localhost")
-        }
+        ("Localhost", false) => file.required(errors, "must be set when seccomp type is Localhost"),
+        ("Localhost", true) => super::volumes::descending(&file, errors),
+        (_, true) => file.invalid_as(
+            errors,
+            profile.value().cloned(),
+            "can only be set when seccomp type is Localhost",
+        ),
         (_, false) => {}
     }
 }
 
-fn windows_options(options: &At, e: &mut Errors) {
+fn windows_options(options: &At, errors: &mut Errors) {
     const MAX_CREDENTIAL_SPEC_KIB: usize = 64;
-    crate::check::name_if_set(&options.get("gmsaCredentialSpecName"), crate::check::table::SUBDOMAIN, e);
+    crate::check::name_if_set(&options.get("gmsaCredentialSpecName"), crate::check::table::SUBDOMAIN, errors);
     let credentials = options.get("gmsaCredentialSpec");
     if credentials.is_set() && credentials.is_empty() {
-        credentials.invalid(e, "gmsaCredentialSpec cannot be an empty string");
+        credentials.invalid(errors, "gmsaCredentialSpec cannot be an empty string");
     } else if credentials.text().len() > MAX_CREDENTIAL_SPEC_KIB << 10 {
         credentials
-            .invalid(e, format!("gmsaCredentialSpec size must be under {MAX_CREDENTIAL_SPEC_KIB} KiB"));
+            .invalid(errors, format!("gmsaCredentialSpec size must be under {MAX_CREDENTIAL_SPEC_KIB} KiB"));
     }
-    crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name, e);
+    crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name, errors);
 }
 
 /// `user` or `DOMAIN\user`.
@@ -142,44 +144,46 @@ fn windows_user_name(name: &str) -> Vec<String> {
         .collect()
 }
 
-fn app_armor(profile: &At, e: &mut Errors) {
+fn app_armor(profile: &At, errors: &mut Errors) {
     let kind = profile.get("type");
     let name = profile.get("localhostProfile");
     match kind.text() {
-        "" => kind.required(e, "type is required when appArmorProfile is set"),
-        "Localhost" if !name.is_set() => name.required(e, "must be set when AppArmor type is Localhost"),
-        "Localhost" if name.is_empty() => name.required(e, "must be set when AppArmor type is Localhost"),
-        "Localhost" if name.text().trim() != name.text() => {
-            name.invalid(e, "must not be padded with whitespace")
+        "" => kind.required(errors, "type is required when appArmorProfile is set"),
+        "Localhost" if !name.is_set() => name.required(errors, "must be set when AppArmor type is Localhost"),
+        "Localhost" if name.is_empty() => {
+            name.required(errors, "must be set when AppArmor type is Localhost")
         }
-        "Localhost" if name.text().len() > MAX_PROFILE_NAME => name.too_long(e, MAX_PROFILE_NAME),
+        "Localhost" if name.text().trim() != name.text() => {
+            name.invalid(errors, "must not be padded with whitespace")
+        }
+        "Localhost" if name.text().len() > MAX_PROFILE_NAME => name.too_long(errors, MAX_PROFILE_NAME),
         "Localhost" => {}
         "RuntimeDefault" | "Unconfined" if name.is_set() => {
-            name.invalid(e, "can only be set when AppArmor type is Localhost");
+            name.invalid(errors, "can only be set when AppArmor type is Localhost");
         }
         "RuntimeDefault" | "Unconfined" => {}
-        _ => kind.not_supported(e, &["Localhost", "RuntimeDefault", "Unconfined"]),
+        _ => kind.not_supported(errors, &["Localhost", "RuntimeDefault", "Unconfined"]),
     }
 }
 
 const SYSCTL_MAX: usize = 253;
 const SYSCTL: &str = "([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
 
-fn sysctls(list: &At, spec: &At, e: &mut Errors) {
+fn sysctls(list: &At, spec: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for sysctl in list.items() {
         let name = sysctl.get("name");
-        if !name.must_be_set(e) {
+        if !name.must_be_set(errors) {
             continue;
         }
         if name.text().len() > SYSCTL_MAX || !name.text().split(['.', '/']).all(is_segment) {
             let detail = format!("must have at most {SYSCTL_MAX} characters and match regex ^{SYSCTL}$");
-            name.invalid(e, detail);
+            name.invalid(errors, detail);
         } else if !seen.insert(name.text()) {
-            name.duplicate(e);
+            name.duplicate(errors);
         }
         if let Some(shared) = host_namespace_field(name.text()).filter(|field| spec.get(field).flag()) {
-            name.invalid(e, format!("may not be specified when '{shared}' is true"));
+            name.invalid(errors, format!("may not be specified when '{shared}' is true"));
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 
@@ -14,7 +15,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
         return class_of(std::iter::once(pod_level));
     }
     let containers = ["initContainers", "containers"].into_iter();
-    let containers = containers.flat_map(|list| spec[list].as_array().into_iter().flatten());
+    let containers = containers.flat_map(|list| spec[list].array_or_empty().iter());
     class_of(containers.map(|container| &container["resources"]))
 }
 

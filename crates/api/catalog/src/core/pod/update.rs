@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::{CollectBTree, StableSort};
 
@@ -13,80 +14,82 @@ use crate::fill::{each_mut, keep_old, remove, set, text};
 
 const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, old_root) = (At::root(new), At::root(old));
-    annotations(&root, &old_root, e);
+pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
+    let root = At::root(new);
+    let old_root = At::root(old);
+    annotations(&root, &old_root, errors);
     let spec = root.get("spec");
-    let before = old_root.get("spec");
+    let old_spec = old_root.get("spec");
     for list in ["containers", "initContainers"] {
-        let now = spec.get(list);
-        let then = before.get(list);
-        if now.len() != then.len() {
-            return now.forbidden(e, "pod updates may not add or remove containers");
+        let current = spec.get(list);
+        let previous = old_spec.get(list);
+        if current.len() != previous.len() {
+            return current.forbidden(errors, "pod updates may not add or remove containers");
         }
     }
-    if !deadline(&spec.get("activeDeadlineSeconds"), &before.get("activeDeadlineSeconds"), e) {
+    if !deadline(&spec.get("activeDeadlineSeconds"), &old_spec.get("activeDeadlineSeconds"), errors) {
         return;
     }
-    only_added_tolerations(&spec.get("tolerations"), &before.get("tolerations"), e);
-    only_removed_gates(&spec.get("schedulingGates"), &before.get("schedulingGates"), e);
+    only_added_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), errors);
+    only_removed_gates(&spec.get("schedulingGates"), &old_spec.get("schedulingGates"), errors);
+    // With every permitted change undone, any remaining difference is a forbidden one.
     let mut unchanged = munged(new, old);
-    if !before.get("schedulingGates").is_empty() {
-        narrowed(&mut unchanged, &spec, &before, e);
+    if !old_spec.get("schedulingGates").is_empty() {
+        narrowed(&mut unchanged, &spec, &old_spec, errors);
     }
     if !check::equivalent(Some(&unchanged), old.get("spec")) {
         let changed = changed_fields(&unchanged, &old["spec"]);
-        spec.forbidden(e, &format!("{MUTABLE_FIELDS_DETAIL}\n{changed}"));
+        spec.forbidden(errors, &format!("{MUTABLE_FIELDS_DETAIL}\n{changed}"));
     }
 }
 
-pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
+pub(super) fn annotations(new: &At, old: &At, errors: &mut Errors) {
     let metadata = new.get("metadata");
     let before = old.get("metadata");
     let annotations = metadata.get("annotations");
     let before = before.get("annotations");
-    super::app_armor::validate_update(&annotations, &before, &new.get("spec"), &old.get("spec"), e);
+    super::app_armor::validate_update(&annotations, &before, &new.get("spec"), &old.get("spec"), errors);
     let mirror = annotations.key(MIRROR);
     let mirror_before = before.key(MIRROR);
     match (mirror.is_set(), mirror_before.is_set()) {
-        (true, false) => mirror.forbidden(e, "may not add mirror pod annotation"),
+        (true, false) => mirror.forbidden(errors, "may not add mirror pod annotation"),
         (_, true) if mirror.value() != mirror_before.value() => {
-            mirror.forbidden(e, "may not remove or update mirror pod annotation");
+            mirror.forbidden(errors, "may not remove or update mirror pod annotation");
         }
         _ => {}
     }
 }
 
-/// `activeDeadlineSeconds` may be set or lowered.
-fn deadline(new: &At, old: &At, e: &mut Errors) -> bool {
-    let before = e.len();
+/// `activeDeadlineSeconds` may be set or lowered. Returns whether validation continues.
+fn deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
+    let error_count = errors.len();
     match (new.int(), old.int()) {
-        (Some(now), _) if !(0..=i64::from(i32::MAX)).contains(&now) => {
-            new.invalid(e, api_machinery::names::inclusive_range(0, i64::from(i32::MAX)));
+        (Some(current), _) if !(0..=i64::from(i32::MAX)).contains(&current) => {
+            new.invalid(errors, api_machinery::names::inclusive_range(0, i64::from(i32::MAX)));
         }
-        (Some(now), Some(then)) if now > then => {
-            new.invalid(e, "must be less than or equal to previous value")
+        (Some(current), Some(previous)) if current > previous => {
+            new.invalid(errors, "must be less than or equal to previous value")
         }
         (None, Some(_)) => {
-            new.invalid(e, "must not update from a positive integer to nil value");
+            new.invalid(errors, "must not update from a positive integer to nil value");
             return true;
         }
         _ => {}
     }
-    e.len() == before
+    errors.len() == error_count
 }
 
-fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
-    fn essence(toleration: &Value) -> [&str; 4] {
+fn only_added_tolerations(new: &At, old: &At, errors: &mut Errors) {
+    fn toleration_key(toleration: &Value) -> [&str; 4] {
         ["key", "operator", "value", "effect"].map(|field| text(toleration, field))
     }
-    let now: BTreeSet<[&str; 4]> = new.array().iter().map(essence).collect_btree();
-    if !old.array().iter().all(|toleration| now.contains(&essence(toleration))) {
-        new.forbidden(e, "existing toleration can not be modified except its tolerationSeconds");
+    let current: BTreeSet<[&str; 4]> = new.array().iter().map(toleration_key).collect_btree();
+    if !old.array().iter().all(|toleration| current.contains(&toleration_key(toleration))) {
+        new.forbidden(errors, "existing toleration can not be modified except its tolerationSeconds");
     }
 }
 
-fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
+fn only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
     // A name that is added twice is reported at its last index.
     let last: BTreeMap<&str, usize> =
         new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect_btree();
@@ -95,7 +98,7 @@ fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
         let name = gate.get("name").text();
         if last.get(name) == Some(&index) && !known.contains_key(name) {
             let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            gate.get("name").forbidden(e, &detail);
+            gate.get("name").forbidden(errors, &detail);
         }
     }
 }
@@ -106,7 +109,7 @@ fn munged(new: &Value, old: &Value) -> Value {
     let before = old.get("spec").cloned().unwrap_or_default();
     for list in ["containers", "initContainers"] {
         let images: Vec<Value> =
-            before[list].as_array().into_iter().flatten().map(|c| c["image"].clone()).collect();
+            before[list].array_or_empty().iter().map(|container| container["image"].clone()).collect();
         for (container, image) in each_mut(&mut spec, list).zip(images) {
             set(container, "image", image);
         }
@@ -123,12 +126,12 @@ fn munged(new: &Value, old: &Value) -> Value {
 }
 
 /// A gated pod's scheduling directives may only be narrowed.
-fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
+fn narrowed(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) {
     let old = before.value().cloned().unwrap_or_default();
     let labels = spec.get("nodeSelector");
     let labels_before = before.get("nodeSelector");
     if !labels_before.entries().all(|(key, value)| labels.key(key).value() == value.value()) {
-        labels.invalid(e, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
+        labels.invalid(errors, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
     }
     keep_old(unchanged, &old, "nodeSelector");
     let affinity = spec.get("affinity");
@@ -138,7 +141,7 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     if check::unchanged(node.value(), node_before.value()) {
         return;
     }
-    narrowed_affinity(&node, &node_before, e);
+    narrowed_affinity(&node, &node_before, errors);
     let mut affinity = affinity.value().cloned().unwrap_or_else(|| json!({}));
     keep_old(&mut affinity, old.get("affinity").unwrap_or(&Value::Null), "nodeAffinity");
     if affinity == json!({}) && old.get("affinity").is_none() {
@@ -149,7 +152,7 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
 }
 
 /// Terms are ORed, so none may be added. A term's requirements are ANDed, so they may.
-fn narrowed_affinity(new: &At, old: &At, e: &mut Errors) {
+fn narrowed_affinity(new: &At, old: &At, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let required = new.get(REQUIRED);
     let required_before = old.get(REQUIRED);
@@ -159,33 +162,36 @@ fn narrowed_affinity(new: &At, old: &At, e: &mut Errors) {
         return;
     }
     if terms.len() != terms_before.len() {
-        return terms.invalid(e, "no additions/deletions to non-empty NodeSelectorTerms list are allowed");
+        return terms
+            .invalid(errors, "no additions/deletions to non-empty NodeSelectorTerms list are allowed");
     }
     for (term, before) in terms.items().zip(terms_before.items()) {
         let lists = ["matchExpressions", "matchFields"];
         let was_empty = lists.iter().all(|list| before.get(list).is_empty());
         let added_only = lists.iter().all(|list| {
-            let now = term.get(list);
-            let then = before.get(list);
-            (now.is_empty() || !was_empty) && now.array().starts_with(then.array())
+            let current = term.get(list);
+            let previous = before.get(list);
+            (current.is_empty() || !was_empty) && current.array().starts_with(previous.array())
         });
         if !added_only {
-            term.invalid(e, "only additions are allowed (no mutations or deletions)");
+            term.invalid(errors, "only additions are allowed (no mutations or deletions)");
         }
     }
 }
 
 /// The fields of the spec that differ, a line each.
 fn changed_fields(new: &Value, old: &Value) -> String {
-    let keys =
-        |v: &Value| v.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect::<Vec<_>>();
+    let keys = |value: &Value| {
+        value.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect::<Vec<_>>()
+    };
     let mut names: Vec<String> = keys(new);
     names.extend(keys(old));
     names.stable_sort();
     names.dedup();
     let differing = names.into_iter().filter(|name| !check::unchanged(new.get(name), old.get(name)));
     let line = |name: String| {
-        let show = |v: &Value| v.get(&name).map(Value::to_string).unwrap_or_else(|| "<unset>".to_owned());
+        let show =
+            |value: &Value| value.get(&name).map(Value::to_string).unwrap_or_else(|| "<unset>".to_owned());
         format!("  spec.{name}: {} -> {}", show(old), show(new))
     };
     differing.map(line).collect::<Vec<_>>().join("\n")

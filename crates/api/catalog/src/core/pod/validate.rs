@@ -14,55 +14,59 @@ use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
 
 /// A whole pod; `metadata` is checked elsewhere.
-pub(crate) fn pod(pod: &Value, e: &mut Errors) {
+pub(crate) fn pod(pod: &Value, errors: &mut Errors) {
     let root = At::root(pod);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let annotations = metadata.get("annotations");
-    super::annotations::validate(&annotations, &spec, e);
-    pod_spec(&spec, Some(&root), e);
+    super::annotations::validate(&annotations, &spec, errors);
+    pod_spec(&spec, Some(&root), errors);
     if spec.get("serviceAccountName").is_empty() {
-        volumes::no_tokens(&spec.get("volumes"), e);
+        volumes::no_tokens(&spec.get("volumes"), errors);
     }
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
-            containers::trimmed_image(&container, e);
+            containers::trimmed_image(&container, errors);
         }
     }
 }
 
-pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
+pub(crate) fn new_pod(pod: &Value, errors: &mut Errors) {
     let root = At::root(pod);
     let spec = root.get("spec");
-    app_armor::validate(&root.get("metadata").get("annotations"), &spec, e);
+    app_armor::validate(&root.get("metadata").get("annotations"), &spec, errors);
     if !spec.get("ephemeralContainers").is_empty() {
-        spec.get("ephemeralContainers").forbidden(e, "cannot be set on create");
+        spec.get("ephemeralContainers").forbidden(errors, "cannot be set on create");
     }
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
-        spec.get("nodeName").forbidden(e, "cannot be set until all schedulingGates have been cleared");
+        spec.get("nodeName").forbidden(errors, "cannot be set until all schedulingGates have been cleared");
     }
-    seccomp_annotations::validate_against_fields(&root.get("metadata").get("annotations"), &spec, e);
+    seccomp_annotations::validate_against_fields(&root.get("metadata").get("annotations"), &spec, errors);
 }
 
-pub(crate) fn template(template: &At, e: &mut Errors) {
+pub(crate) fn template(template: &At, errors: &mut Errors) {
     let metadata = template.get("metadata");
     // Upstream names them as if they were fields of the template.
     if let Some(labels) = metadata.get("labels").object() {
         let path = template.get("labels").path();
-        api_machinery::meta::validate_labels(labels, &api_machinery::field::Path::new(&path), e);
+        api_machinery::meta::validate_labels(labels, &api_machinery::field::Path::new(&path), errors);
     }
     if let Some(annotations) = metadata.get("annotations").object() {
         let path = template.get("annotations").path();
-        api_machinery::meta::validate_annotations(annotations, &api_machinery::field::Path::new(&path), e);
+        api_machinery::meta::validate_annotations(
+            annotations,
+            &api_machinery::field::Path::new(&path),
+            errors,
+        );
     }
     let spec = template.get("spec");
     let annotations = template.at("annotations", metadata.get("annotations").value());
-    super::annotations::validate(&annotations, &spec, e);
-    pod_spec(&spec, None, e);
-    seccomp_annotations::validate_against_fields(&annotations, &spec, e);
-    app_armor::validate(&annotations, &spec, e);
+    super::annotations::validate(&annotations, &spec, errors);
+    pod_spec(&spec, None, errors);
+    seccomp_annotations::validate_against_fields(&annotations, &spec, errors);
+    app_armor::validate(&annotations, &spec, errors);
     if !spec.get("ephemeralContainers").is_empty() {
-        spec.get("ephemeralContainers").forbidden(e, "ephemeral containers not allowed in pod template");
+        spec.get("ephemeralContainers").forbidden(errors, "ephemeral containers not allowed in pod template");
     }
 }
 
@@ -95,39 +99,39 @@ const REST: &Table = &[
     ("runtimeClassName", Rule::NameIfSet(SUBDOMAIN)),
     (
         "preemptionPolicy",
-        Rule::Check(|at, e| check::required_one_of(at, &["PreemptLowerPriority", "Never"], e)),
+        Rule::Check(|at, errors| check::required_one_of(at, &["PreemptLowerPriority", "Never"], errors)),
     ),
     ("overhead", Rule::Check(overhead)),
 ];
 
 /// A template has no `pod`, and may leave to its pods what they get as defaults.
-fn pod_spec(spec: &At, pod: Option<&At>, e: &mut Errors) {
+fn pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
     let pod_name = pod.map(|pod| pod.get("metadata").get("name").text());
-    let valid_volumes = volumes::volumes(&spec.get("volumes"), pod_name, e);
+    let valid_volumes = volumes::volumes(&spec.get("volumes"), pod_name, errors);
     let claims = spec.get("resourceClaims");
     match pod {
         Some(pod) if !claims.is_empty() && pod.get("metadata").get("annotations").key(MIRROR).is_set() => {
-            pod.forbidden(e, "static pods do not support resource claims");
+            pod.forbidden(errors, "static pods do not support resource claims");
         }
-        _ => resource_claims(&claims, e),
+        _ => resource_claims(&claims, errors),
     }
-    containers::all(spec, &valid_volumes, e);
-    pod_resources::validate(spec, e);
-    host_ports(spec, pod_name.is_none(), e);
-    follow(spec, BEFORE_DNS, e);
-    security::pod(spec, e);
-    scheduling::affinity(&spec.get("affinity"), e);
-    dns_config(spec, e);
-    follow(spec, AFTER_DNS, e);
-    windows::host_process(spec, e);
-    host_users(spec, e);
-    hostname_override(spec, e);
-    follow(spec, REST, e);
-    operating_system(spec, e);
-    volumes::files_of_environments(spec, e);
+    containers::all(spec, &valid_volumes, errors);
+    pod_resources::validate(spec, errors);
+    host_ports(spec, pod_name.is_none(), errors);
+    follow(spec, BEFORE_DNS, errors);
+    security::pod(spec, errors);
+    scheduling::affinity(&spec.get("affinity"), errors);
+    dns_config(spec, errors);
+    follow(spec, AFTER_DNS, errors);
+    windows::host_process(spec, errors);
+    host_users(spec, errors);
+    hostname_override(spec, errors);
+    follow(spec, REST, errors);
+    operating_system(spec, errors);
+    volumes::files_of_environments(spec, errors);
 }
 
-fn dns_config(spec: &At, e: &mut Errors) {
+fn dns_config(spec: &At, errors: &mut Errors) {
     const MAX_SERVERS: usize = 3;
     const MAX_SEARCHES: usize = 32;
     const MAX_LENGTH: usize = 2048;
@@ -136,36 +140,39 @@ fn dns_config(spec: &At, e: &mut Errors) {
     let searches = config.get("searches");
     if spec.get("dnsPolicy").text() == "None" {
         if !config.is_set() {
-            return config.required(e, "must provide `dnsConfig` when `dnsPolicy` is None");
+            return config.required(errors, "must provide `dnsConfig` when `dnsPolicy` is None");
         }
         if servers.is_empty() {
-            return servers.required(e, "must provide at least one DNS nameserver when `dnsPolicy` is None");
+            return servers
+                .required(errors, "must provide at least one DNS nameserver when `dnsPolicy` is None");
         }
     }
     if servers.len() > MAX_SERVERS {
-        servers.invalid(e, format!("must not have more than {MAX_SERVERS} nameservers"));
+        servers.invalid(errors, format!("must not have more than {MAX_SERVERS} nameservers"));
     }
     for server in servers.items() {
-        check::ip(&server, e);
+        check::ip(&server, errors);
     }
     if searches.len() > MAX_SEARCHES {
-        searches.invalid(e, format!("must not have more than {MAX_SEARCHES} search paths"));
+        searches.invalid(errors, format!("must not have more than {MAX_SEARCHES} search paths"));
     }
     if searches.texts().map(|s| s.len() + 1).sum::<usize>() > MAX_LENGTH + 1 {
         let detail =
             format!("must not have more than {MAX_LENGTH} characters (including spaces) in the search list");
-        searches.invalid(e, detail);
+        searches.invalid(errors, detail);
     }
     for search in searches.items() {
         let name = search.text().strip_suffix('.').unwrap_or(search.text());
         // A lone dot is the root.
         if search.text() != "." {
-            search_domain(name).into_iter().for_each(|message| search.invalid_as(e, name, message));
+            for message in search_domain(name) {
+                search.invalid_as(errors, name, message);
+            }
         }
     }
     for option in config.get("options").items() {
         if option.get("name").is_empty() {
-            option.required(e, "must not be empty");
+            option.required(errors, "must not be empty");
         }
     }
 }
@@ -190,7 +197,7 @@ fn search_domain(name: &str) -> Vec<String> {
     messages
 }
 
-fn hostname_override(spec: &At, e: &mut Errors) {
+fn hostname_override(spec: &At, errors: &mut Errors) {
     /// Linux's limit on the length of a hostname.
     const MAX: usize = 64;
     let name = spec.get("hostnameOverride");
@@ -199,38 +206,38 @@ fn hostname_override(spec: &At, e: &mut Errors) {
     }
     for other in ["setHostnameAsFQDN", "hostNetwork"] {
         if spec.get(other).flag() {
-            name.forbidden(e, &format!("may not be specified when {other} is true"));
+            name.forbidden(errors, &format!("may not be specified when {other} is true"));
         }
     }
     if name.text().len() > MAX {
-        name.too_long(e, MAX);
+        name.too_long(errors, MAX);
     }
-    name.all_invalid(e, SUBDOMAIN(name.text()));
+    name.all_invalid(errors, SUBDOMAIN(name.text()));
 }
 
-fn host_aliases(aliases: &At, e: &mut Errors) {
+fn host_aliases(aliases: &At, errors: &mut Errors) {
     for alias in aliases.items() {
-        check::ip(&alias.get("ip"), e);
+        check::ip(&alias.get("ip"), errors);
         for name in alias.get("hostnames").items() {
-            name.all_invalid(e, SUBDOMAIN(name.text()));
+            name.all_invalid(errors, SUBDOMAIN(name.text()));
         }
     }
 }
 
 /// Upstream validates it as container limits, and reports that path.
-pub(crate) fn overhead(overhead: &At, e: &mut Errors) {
+pub(crate) fn overhead(overhead: &At, errors: &mut Errors) {
     let as_limits = serde_json::json!({"limits": overhead.value()});
-    resources::requirements(&At::named(&overhead.path(), &as_limits), false, e);
+    resources::requirements(&At::named(&overhead.path(), &as_limits), false, errors);
 }
 
-fn resource_claims(claims: &At, e: &mut Errors) {
+fn resource_claims(claims: &At, errors: &mut Errors) {
     let mut seen = std::collections::BTreeSet::new();
     for claim in claims.items() {
         let name = claim.get("name");
         if name.is_empty() || seen.insert(name.text()) {
-            check::required_name(&name, LABEL, e);
+            check::required_name(&name, LABEL, errors);
         } else {
-            name.duplicate(e);
+            name.duplicate(errors);
         }
         let claim_name = claim.get("resourceClaimName");
         let template = claim.get("resourceClaimTemplateName");
@@ -238,51 +245,51 @@ fn resource_claims(claims: &At, e: &mut Errors) {
             (true, true) => {
                 let detail =
                     "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified";
-                claim.invalid(e, detail);
+                claim.invalid(errors, detail);
             }
             (false, false) => {
                 let detail = "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`";
-                claim.invalid(e, detail);
+                claim.invalid(errors, detail);
             }
             _ => {}
         }
-        check::name_if_set(&claim_name, SUBDOMAIN, e);
-        check::name_if_set(&template, SUBDOMAIN, e);
+        check::name_if_set(&claim_name, SUBDOMAIN, errors);
+        check::name_if_set(&template, SUBDOMAIN, errors);
     }
 }
 
 /// `hostUsers: false` excludes the host namespaces. The paths are upstream's.
-fn host_users(spec: &At, e: &mut Errors) {
+fn host_users(spec: &At, errors: &mut Errors) {
     if spec.get("hostUsers").value() != Some(&Value::Bool(false)) {
         return;
     }
     for (field, name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if spec.get(field).flag() {
-            spec.at(name, None).forbidden(e, "when `hostUsers` is false");
+            spec.at(name, None).forbidden(errors, "when `hostUsers` is false");
         }
     }
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             if !container.get("volumeDevices").is_empty() {
-                container.get("volumeDevices").forbidden(e, "when `hostUsers` is false");
+                container.get("volumeDevices").forbidden(errors, "when `hostUsers` is false");
             }
         }
     }
 }
 
 /// With `hostNetwork`, `hostPort` must equal `containerPort`. Upstream does not check init containers.
-fn host_ports(spec: &At, is_template: bool, e: &mut Errors) {
+fn host_ports(spec: &At, is_template: bool, errors: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
-            let inside = port.get("containerPort");
-            let outside = port.get("hostPort");
-            let number = outside.int().unwrap_or(0);
+            let container_port = port.get("containerPort");
+            let host_port = port.get("hostPort");
+            let number = host_port.int().unwrap_or(0);
             let left_out = is_template && number == 0;
-            if !left_out && number != inside.int().unwrap_or(0) {
-                outside.invalid_as(e, number, "must match `containerPort` when `hostNetwork` is true");
+            if !left_out && number != container_port.int().unwrap_or(0) {
+                host_port.invalid_as(errors, number, "must match `containerPort` when `hostNetwork` is true");
             }
         }
     }
@@ -309,42 +316,42 @@ const NOT_ON_WINDOWS: &[&str] = &[
 ];
 
 /// A pod with `spec.os` may set only the fields that this operating system supports.
-fn operating_system(spec: &At, e: &mut Errors) {
+fn operating_system(spec: &At, errors: &mut Errors) {
     let system = spec.get("os");
     let windows = match system.get("name").text() {
         "windows" => true,
         "linux" => false,
         _ if !system.is_set() => return,
-        "" => return system.get("name").required(e, ""),
+        "" => return system.get("name").required(errors, ""),
         // Upstream names the system and not its name.
-        other => return system.not_supported_as(e, other, &["linux", "windows"]),
+        other => return system.not_supported_as(errors, other, &["linux", "windows"]),
     };
     if windows {
         for field in ["hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"] {
             if spec.get(field).is_set() && (!matches!(field, "hostPID" | "hostIPC") || spec.get(field).flag())
             {
-                spec.get(field).forbidden(e, "cannot be set for a windows pod");
+                spec.get(field).forbidden(errors, "cannot be set for a windows pod");
             }
         }
     }
-    security_for(&spec.get("securityContext"), windows, e);
+    security_for(&spec.get("securityContext"), windows, errors);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
-            security_for(&container.get("securityContext"), windows, e);
+            security_for(&container.get("securityContext"), windows, errors);
         }
     }
 }
 
-fn security_for(context: &At, windows: bool, e: &mut Errors) {
+fn security_for(context: &At, windows: bool, errors: &mut Errors) {
     if !windows {
         if context.get("windowsOptions").is_set() {
-            context.get("windowsOptions").forbidden(e, "windows options cannot be set for a linux pod");
+            context.get("windowsOptions").forbidden(errors, "windows options cannot be set for a linux pod");
         }
         return;
     }
     for field in NOT_ON_WINDOWS {
         if context.get(field).is_set() {
-            context.get(field).forbidden(e, "cannot be set for a windows pod");
+            context.get(field).forbidden(errors, "cannot be set for a windows pod");
         }
     }
 }

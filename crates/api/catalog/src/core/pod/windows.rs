@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::at::At;
 
 /// Either all containers of a pod are host processes or none is, and host processes use the host's network.
-pub(super) fn host_process(spec: &At, e: &mut Errors) {
+pub(super) fn host_process(spec: &At, errors: &mut Errors) {
     let setting = |holder: &At| {
         holder
             .get("securityContext")
@@ -24,7 +24,11 @@ pub(super) fn host_process(spec: &At, e: &mut Errors) {
             if let Some((of_pod, _)) = of_pod.zip(own).filter(|(of_pod, own)| of_pod != own) {
                 let detail =
                     format!("pod hostProcess value must be identical if both are specified, was {of_pod}");
-                container.get("securityContext").get("windowsOptions").get("hostProcess").invalid(e, detail);
+                container
+                    .get("securityContext")
+                    .get("windowsOptions")
+                    .get("hostProcess")
+                    .invalid(errors, detail);
             }
             containers += 1;
             host_processes += usize::from(own.or(of_pod) == Some(true));
@@ -36,10 +40,10 @@ pub(super) fn host_process(spec: &At, e: &mut Errors) {
     if host_processes != containers {
         let detail =
             "If pod contains any hostProcess containers then all containers must be HostProcess containers";
-        spec.invalid_as(e, "", detail);
+        spec.invalid_as(errors, "", detail);
     }
     if !spec.get("hostNetwork").flag() {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
-        spec.get("hostNetwork").invalid_as(e, false, detail);
+        spec.get("hostNetwork").invalid_as(errors, false, detail);
     }
 }

@@ -14,15 +14,25 @@ use crate::fill::{set, text};
 const SINGLE: &str = "SingleStack";
 const PREFER: &str = "PreferDualStack";
 const REQUIRE: &str = "RequireDualStack";
-/// The lists with one entry per family, and the singular and plural that messages use.
-const LISTS: [(&str, &str, &str); 2] =
-    [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
+
 const IMMUTABLE_ONCE_SET: &str = "may not change once set";
+
+/// A list with one entry per IP family, and the words for its entries in messages.
+struct PerFamilyList {
+    field: &'static str,
+    singular: &'static str,
+    plural: &'static str,
+}
+
+const LISTS: [PerFamilyList; 2] = [
+    PerFamilyList { field: "clusterIPs", singular: "cluster IP", plural: "cluster IPs" },
+    PerFamilyList { field: "ipFamilies", singular: "IP family", plural: "IP families" },
+];
 
 /// Sets `ipFamilyPolicy` and `ipFamilies` of a new Service, or of one that replaces `old`, and drops the secondary IP
 /// and family if the policy says so. `configured` lists the cluster's families, the primary one first. Invalid address
 /// fields are reported before anything is derived from them.
-pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&str], e: &mut Errors) {
+pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&str], errors: &mut Errors) {
     let old = old.map(|old| &old["spec"]);
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
     if !needs_cluster_ip(spec) || old.is_some_and(|old| prefers_the_same(spec, old)) {
@@ -36,17 +46,17 @@ pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&
         };
         set(spec, "ipFamilyPolicy", policy);
     }
-    validate(&At::named("spec", spec), e);
-    if let Some(old) = old.filter(|_| !e.is_empty()) {
-        allow_known_addresses(&At::named("spec", old), e);
+    validate(&At::named("spec", spec), errors);
+    if let Some(old) = old.filter(|_| !errors.is_empty()) {
+        allow_known_addresses(&At::named("spec", old), errors);
     }
-    if !e.is_empty() {
+    if !errors.is_empty() {
         return;
     }
-    give_up(spec, old, e);
-    name_families(spec, configured, e);
-    if e.is_empty() {
-        complete(spec, configured, e);
+    give_up(spec, old, errors);
+    name_families(spec, configured, errors);
+    if errors.is_empty() {
+        complete(spec, configured, errors);
     }
 }
 
@@ -55,7 +65,7 @@ fn prefers_the_same(spec: &Value, old: &Value) -> bool {
     text(spec, "type") == text(old, "type")
         && text(spec, "ipFamilyPolicy") == PREFER
         && ["", PREFER].contains(&text(old, "ipFamilyPolicy"))
-        && LISTS.iter().all(|(list, ..)| texts(&spec[*list]) == texts(&old[*list]))
+        && LISTS.iter().all(|list| texts(&spec[list.field]) == texts(&old[list.field]))
 }
 
 /// A headless Service without a selector may have any families, since its endpoints are managed by others.
@@ -65,112 +75,115 @@ fn is_free(spec: &Value) -> bool {
 }
 
 /// The secondary IP and family are released only by changing the policy to SingleStack.
-fn give_up(spec: &mut Value, old: Option<&Value>, e: &mut Errors) {
+fn give_up(spec: &mut Value, old: Option<&Value>, errors: &mut Errors) {
     let single = text(spec, "ipFamilyPolicy") == SINGLE;
-    for (list, one, several) in LISTS {
-        let before = old.map(|old| texts(&old[list])).unwrap_or_default();
-        let now = texts(&spec[list]);
-        let why = match (single, now.len()) {
-            (true, 2..) if now == before => {
-                set(spec, list, json!([before[0]]));
+    for PerFamilyList { field, singular, plural } in LISTS {
+        let before = old.map(|old| texts(&old[field])).unwrap_or_default();
+        let current = texts(&spec[field]);
+        let detail = match (single, current.len()) {
+            (true, 2..) if current == before => {
+                set(spec, field, json!([before[0]]));
                 continue;
             }
             (true, 2) => format!(
-                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {several} are specified"
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {plural} are specified"
             ),
-            (false, 1..) if now.len() < before.len() => {
-                format!("must be 'SingleStack' to release the secondary {one}")
+            (false, 1..) if current.len() < before.len() => {
+                format!("must be 'SingleStack' to release the secondary {singular}")
             }
             _ => continue,
         };
-        At::named("spec", spec).get("ipFamilyPolicy").invalid(e, why);
+        At::named("spec", spec).get("ipFamilyPolicy").invalid(errors, detail);
     }
 }
 
 /// Derives the families from the cluster IPs.
-fn name_families(spec: &mut Value, configured: &[&str], e: &mut Errors) {
+fn name_families(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
     let mut families: Vec<String> = texts(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
-    let here = At::named("spec", spec);
-    let addresses = here.get("clusterIPs");
+    let spec_at = At::named("spec", spec);
+    let addresses = spec_at.get("clusterIPs");
     for address in addresses.items().skip(families.len()) {
         let Some(family) = check::parse_ip(address.text()).map(range::family) else { continue };
         if configured.contains(&family) {
             families.push(family.to_owned());
         } else {
-            let why = format!("{family} is not configured on this cluster");
-            address.invalid_as(e, addresses.value().cloned().unwrap_or_default(), why);
+            let detail = format!("{family} is not configured on this cluster");
+            address.invalid_as(errors, addresses.value().cloned().unwrap_or_default(), detail);
         }
     }
     set(spec, "ipFamilies", families);
 }
 
-fn complete(spec: &mut Value, configured: &[&str], e: &mut Errors) {
+fn complete(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
     let mut families: Vec<String> = texts(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
     let policy = text(spec, "ipFamilyPolicy").to_owned();
-    let free = is_free(spec);
-    if !free {
-        let here = At::named("spec", spec);
+    let allows_any_family = is_free(spec);
+    if !allows_any_family {
+        let spec_at = At::named("spec", spec);
         if policy == REQUIRE && configured.len() < 2 {
-            let why = "this cluster is not configured for dual-stack services";
-            here.get("ipFamilyPolicy").invalid(e, why);
+            let detail = "this cluster is not configured for dual-stack services";
+            spec_at.get("ipFamilyPolicy").invalid(errors, detail);
         }
-        for family in here.get("ipFamilies").items().filter(|family| !configured.contains(&family.text())) {
-            family.invalid(e, "not configured on this cluster");
+        for family in spec_at.get("ipFamilies").items().filter(|family| !configured.contains(&family.text()))
+        {
+            family.invalid(errors, "not configured on this cluster");
         }
-        if !e.is_empty() {
+        if !errors.is_empty() {
             return;
         }
     }
     if families.is_empty() {
         families.extend(configured.first().map(|&family| family.to_owned()));
     }
-    if policy != SINGLE && families.len() == 1 && (free || configured.len() == 2) {
+    if policy != SINGLE && families.len() == 1 && (allows_any_family || configured.len() == 2) {
         families.push(if families[0] == "IPv4" { "IPv6" } else { "IPv4" }.to_owned());
     }
     set(spec, "ipFamilies", families);
 }
 
 /// Cluster IPs, families and policy must be consistent.
-pub(super) fn validate(spec: &At, e: &mut Errors) {
+pub(super) fn validate(spec: &At, errors: &mut Errors) {
     let ips = spec.get("clusterIPs");
     let first = spec.get("clusterIP");
     match (first.text(), ips.texts().next()) {
-        ("", Some(_)) => ips.invalid(e, "must be empty when `clusterIP` is not specified"),
-        (address, None) if !address.is_empty() => ips.required(e, ""),
-        (address, Some(listed)) if address != listed => ips.invalid(e, "first value must match `clusterIP`"),
+        ("", Some(_)) => ips.invalid(errors, "must be empty when `clusterIP` is not specified"),
+        (address, None) if !address.is_empty() => ips.required(errors, ""),
+        (address, Some(listed)) if address != listed => {
+            ips.invalid(errors, "first value must match `clusterIP`")
+        }
         _ => {}
     }
     let families = spec.get("ipFamilies");
     for (index, family) in families.items().enumerate() {
-        check::supported(&family, &["IPv4", "IPv6"], e);
+        check::supported(&family, &["IPv4", "IPv6"], errors);
         if families.texts().take(index).any(|other| other == family.text()) {
-            family.duplicate(e);
+            family.duplicate(errors);
         }
     }
-    check::one_of(&spec.get("ipFamilyPolicy"), &[PREFER, REQUIRE, SINGLE], e);
-    let before = e.len();
+    check::one_of(&spec.get("ipFamilyPolicy"), &[PREFER, REQUIRE, SINGLE], errors);
+    let error_count = errors.len();
     for (index, ip) in ips.items().enumerate() {
         if index > 0 || ip.text() != HEADLESS {
-            check::ip(&ip, e);
+            check::ip(&ip, errors);
         } else if ips.len() > 1 {
-            ips.invalid(e, "'None' must be the first and only value");
+            ips.invalid(errors, "'None' must be the first and only value");
         }
     }
-    let well_formed = e.len() == before;
+    let well_formed = errors.len() == error_count;
     if ips.len() > 2 {
-        ips.invalid(e, "may only hold up to 2 values");
+        ips.invalid(errors, "may only hold up to 2 values");
     }
     if !well_formed {
         return;
     }
-    let of = |ip: &str| check::parse_ip(ip).map(range::family);
-    let kinds: Vec<_> = ips.texts().map(of).collect();
+    let family_of = |ip: &str| check::parse_ip(ip).map(range::family);
+    let kinds: Vec<_> = ips.texts().map(family_of).collect();
     if kinds.len() > 1 && kinds.iter().all(|family| *family == kinds[0]) {
-        ips.invalid(e, "may specify no more than one IP for each IP family");
+        ips.invalid(errors, "may specify no more than one IP for each IP family");
     }
     for (index, (ip, family)) in ips.items().zip(families.texts()).enumerate() {
-        if of(ip.text()).is_some_and(|own| own != family) && ["IPv4", "IPv6"].contains(&family) {
-            ip.invalid(e, format!("expected an {family} value as indicated by `ipFamilies[{index}]`"));
+        if family_of(ip.text()).is_some_and(|own| own != family) && ["IPv4", "IPv6"].contains(&family) {
+            ip.invalid(errors, format!("expected an {family} value as indicated by `ipFamilies[{index}]`"));
         }
     }
 }
@@ -180,9 +193,9 @@ fn is_headless(spec: &At) -> bool {
 }
 
 /// An address that the Service has is valid at any index.
-fn allow_known_addresses(old: &At, e: &mut Errors) {
+fn allow_known_addresses(old: &At, errors: &mut Errors) {
     let known: Vec<String> = old.get("clusterIPs").texts().map(api_machinery::field::go_quote).collect();
-    e.retain(|error| {
+    errors.retain(|error| {
         let is_malformed =
             error.field.starts_with("spec.clusterIPs[") && error.detail.starts_with("must be a valid IP");
         !is_malformed || error.value.as_ref().is_none_or(|value| !known.contains(value))
@@ -190,44 +203,44 @@ fn allow_known_addresses(old: &At, e: &mut Errors) {
 }
 
 /// The primary IP and family are immutable. A secondary one may be added, or removed by changing the policy.
-pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
-    allow_known_addresses(old, e);
+pub(super) fn validate_change(new: &At, old: &At, errors: &mut Errors) {
+    allow_known_addresses(old, errors);
     if [new, old].iter().any(|spec| spec.get("type").text() == EXTERNAL_NAME) {
         return;
     }
-    let headless = (is_headless(old), is_headless(new));
-    if headless != (true, true) {
-        validate_list(new, old, ("clusterIPs", "clusterIP"), e);
+    if !is_headless(old) || !is_headless(new) {
+        validate_list(new, old, "clusterIPs", "clusterIP", errors);
     }
-    if headless == (false, false) {
-        validate_list(new, old, ("ipFamilies", "ipFamily"), e);
+    if !is_headless(old) && !is_headless(new) {
+        validate_list(new, old, "ipFamilies", "ipFamily", errors);
     }
 }
 
-fn validate_list(new: &At, old: &At, (list, one): (&str, &str), e: &mut Errors) {
-    let now = new.get(list);
+fn validate_list(new: &At, old: &At, list: &str, singular: &str, errors: &mut Errors) {
+    let current = new.get(list);
     let before = old.get(list);
-    let shown = || now.value().cloned().unwrap_or_else(|| json!([]));
-    if now.len() == before.len() {
+    let shown = || current.value().cloned().unwrap_or_else(|| json!([]));
+    if current.len() == before.len() {
         for (index, _) in
-            now.texts().zip(before.texts()).enumerate().filter(|(_, (now, before))| now != before)
+            current.texts().zip(before.texts()).enumerate().filter(|(_, (current, before))| current != before)
         {
             // Upstream reports all family errors at index 0.
-            now.index(if list == "ipFamilies" { 0 } else { index }).invalid_as(
-                e,
+            current.index(if list == "ipFamilies" { 0 } else { index }).invalid_as(
+                errors,
                 shown(),
                 IMMUTABLE_ONCE_SET,
             );
         }
         return;
     }
-    if now.is_empty() {
-        now.index(0).invalid_as(e, shown(), format!("primary {one} can not be unset"));
-    } else if !before.is_empty() && now.texts().next() != before.texts().next() {
-        now.index(0).invalid_as(e, shown(), IMMUTABLE_ONCE_SET);
+    if current.is_empty() {
+        current.index(0).invalid_as(errors, shown(), format!("primary {singular} can not be unset"));
+    } else if !before.is_empty() && current.texts().next() != before.texts().next() {
+        current.index(0).invalid_as(errors, shown(), IMMUTABLE_ONCE_SET);
     }
     let policy = new.get("ipFamilyPolicy");
-    if now.len() == 1 && before.len() == 2 && policy.text() != SINGLE {
-        policy.invalid(e, format!("must be set to 'SingleStack' when releasing the secondary {one}"));
+    if current.len() == 1 && before.len() == 2 && policy.text() != SINGLE {
+        policy
+            .invalid(errors, format!("must be set to 'SingleStack' when releasing the secondary {singular}"));
     }
 }

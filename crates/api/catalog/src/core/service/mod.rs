@@ -12,13 +12,14 @@ use std::collections::BTreeSet;
 use api_machinery::field::Errors;
 use api_machinery::names;
 use api_machinery::resource::{Cell, Column};
+use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, each_mut, fill, get, items, keep_old, object_at, remove, set, set_if_absent, text};
 use crate::print::{NONE, number};
 
@@ -32,17 +33,25 @@ const HEADLESS: &str = "None";
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        ("Type", "string", 0, Cell::Path(".spec.type".into())),
-        ("Cluster-IP", "string", 0, computed(|s, _| crate::print::or_none(text(&s["spec"], "clusterIP")))),
-        ("External-IP", "string", 0, computed(external_ip)),
-        ("Port(s)", "string", 0, computed(ports)),
-        ("Age", "string", 0, Cell::Age),
-        ("Selector", "string", 1, computed(|s, _| crate::print::labels(&s["spec"]["selector"]))),
+        column("Type", "string", Cell::Path(".spec.type".into())),
+        column(
+            "Cluster-IP",
+            "string",
+            computed(|object, _| crate::print::or_none(text(&object["spec"], "clusterIP"))),
+        ),
+        column("External-IP", "string", computed(external_ip)),
+        column("Port(s)", "string", computed(ports)),
+        column("Age", "string", Cell::Age),
+        wide_column(
+            "Selector",
+            "string",
+            computed(|object, _| crate::print::labels(&object["spec"]["selector"])),
+        ),
     ])
 }
 
 fn texts(list: &Value) -> Vec<&str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+    list.array_or_empty().iter().filter_map(Value::as_str).collect()
 }
 
 fn external_ip(service: &Value, _: Timestamp) -> Value {
@@ -51,7 +60,7 @@ fn external_ip(service: &Value, _: Timestamp) -> Value {
     match text(spec, "type") {
         EXTERNAL_NAME => return Value::from(text(spec, "externalName")),
         LOAD_BALANCER => {
-            let ingress = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+            let ingress = service["status"]["loadBalancer"]["ingress"].array_or_empty().iter();
             all.extend(
                 ingress.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }),
             );
@@ -66,11 +75,11 @@ fn external_ip(service: &Value, _: Timestamp) -> Value {
 }
 
 fn ports(service: &Value, _: Timestamp) -> Value {
-    let ports = service["spec"]["ports"].as_array().into_iter().flatten();
+    let ports = service["spec"]["ports"].array_or_empty().iter();
     let pieces: Vec<String> = ports
         .map(|p| match (number(&p["port"]), number(&p["nodePort"]), text(p, "protocol")) {
             (port, 0, protocol) => format!("{port}/{protocol}"),
-            (port, node, protocol) => format!("{port}:{node}/{protocol}"),
+            (port, node_port, protocol) => format!("{port}:{node_port}/{protocol}"),
         })
         .collect();
     if pieces.is_empty() { Value::from(NONE) } else { Value::from(pieces.join(",")) }
@@ -90,7 +99,7 @@ pub(crate) fn default(service: &mut Value) {
     for port in each_mut(spec, "ports") {
         fill(port, &[("protocol", Fill::Text("TCP"))]);
         let unset = get(port, "targetPort").is_none_or(|t| t == 0 || t == "");
-        if let (true, Some(number)) = (unset, get(port, "port").cloned()) {
+        if unset && let Some(number) = get(port, "port").cloned() {
             set(port, "targetPort", number);
         }
     }
@@ -195,17 +204,19 @@ fn drop_unchanged(spec: &mut Value, old: &Value, fields: &[&str]) {
 
 /// Keeps `clusterIP` and `clusterIPs` consistent: older clients set only the former.
 fn addresses(spec: &mut Value, old: &Value) {
-    let both = needs_cluster_ip(old) && needs_cluster_ip(spec);
-    if both && text(spec, "clusterIP").is_empty() {
+    let keeps_cluster_ip = needs_cluster_ip(old) && needs_cluster_ip(spec);
+    if keeps_cluster_ip && text(spec, "clusterIP").is_empty() {
         keep_old(spec, old, "clusterIP");
     }
     let same = text(spec, "clusterIP") == text(old, "clusterIP");
-    if texts(&spec["clusterIPs"]).is_empty() && (both || same) {
+    if texts(&spec["clusterIPs"]).is_empty() && (keeps_cluster_ip || same) {
         keep_old(spec, old, "clusterIPs");
     }
     if !same && texts(&spec["clusterIPs"]) == texts(&old["clusterIPs"]) {
         match text(spec, "clusterIP").to_owned().as_str() {
-            "" => drop(remove(spec, "clusterIPs")),
+            "" => {
+                remove(spec, "clusterIPs");
+            }
             address => set(spec, "clusterIPs", json!([address])),
         }
     }
@@ -228,75 +239,77 @@ fn node_ports(spec: &mut Value, old: &Value) {
             }
         }
     } else if may_have(old) && !may_have(spec) && taken.is_subset(&numbers(old)) {
-        each_mut(spec, "ports").for_each(|port| drop(remove(port, "nodePort")));
+        for port in each_mut(spec, "ports") {
+            remove(port, "nodePort");
+        }
     }
 }
 
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const TYPES: [&str; 4] = [CLUSTER_IP, EXTERNAL_NAME, LOAD_BALANCER, NODE_PORT];
 
-pub(crate) fn validate(service: &Value, e: &mut Errors) {
+pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let root = At::root(service);
     let spec = root.get("spec");
     let kind = spec.get("type").text();
     let headless =
         spec.get("clusterIP").text() == HEADLESS || spec.get("clusterIPs").texts().next() == Some(HEADLESS);
-    topology_annotations(&root.get("metadata").get("annotations"), e);
+    topology_annotations(&root.get("metadata").get("annotations"), errors);
     let ports = spec.get("ports");
     if ports.is_empty() && !headless && kind != EXTERNAL_NAME {
-        ports.required(e, "");
+        ports.required(errors, "");
     }
-    by_type(&spec, kind, headless, e);
-    validate_ports(&ports, kind, e);
-    check::labels(&spec.get("selector"), e);
-    affinity(&spec, e);
+    by_type(&spec, kind, headless, errors);
+    validate_ports(&ports, kind, errors);
+    check::labels(&spec.get("selector"), errors);
+    affinity(&spec, errors);
     if kind != EXTERNAL_NAME {
-        families::validate(&spec, e);
+        families::validate(&spec, errors);
     }
     for ip in spec.get("externalIPs").items() {
-        if check::ip(&ip, e) {
-            super::endpoint_ip(&ip, e);
+        if check::ip(&ip, errors) {
+            super::endpoint_ip(&ip, errors);
         }
     }
     // Upstream spells the field with a capital letter, and allows spaces around a range.
     for range in spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value()).items() {
         if let Some(problem) = check::cidr_problem(range.text().trim()) {
-            range.invalid_as(e, range.text().trim(), problem);
+            range.invalid_as(errors, range.text().trim(), problem);
         }
     }
-    check::required_one_of(&spec.get("type"), &TYPES, e);
-    policies(&spec, kind, e);
+    check::required_one_of(&spec.get("type"), &TYPES, errors);
+    policies(&spec, kind, errors);
 }
 
-fn topology_annotations(annotations: &At, e: &mut Errors) {
+fn topology_annotations(annotations: &At, errors: &mut Errors) {
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
     let mode = annotations.key("service.kubernetes.io/topology-mode");
     let hints = annotations.key(HINTS);
     if mode.is_set() && hints.is_set() && mode.text() != hints.text() {
-        mode.invalid(e, format!("must match annotations[{HINTS}] when both are specified"));
+        mode.invalid(errors, format!("must match annotations[{HINTS}] when both are specified"));
     }
 }
 
-fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
-    let first = spec.get("clusterIPs");
+fn by_type(spec: &At, kind: &str, headless: bool, errors: &mut Errors) {
+    let cluster_ips = spec.get("clusterIPs");
     match kind {
         LOAD_BALANCER | NODE_PORT if headless => {
             let detail = format!("may not be set to 'None' for {kind} services");
-            first.index(0).invalid_as(e, HEADLESS, detail);
+            cluster_ips.index(0).invalid_as(errors, HEADLESS, detail);
         }
         EXTERNAL_NAME => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
                 if spec.get(field).is_set() {
-                    spec.get(field).forbidden(e, "may not be set for ExternalName services");
+                    spec.get(field).forbidden(errors, "may not be set for ExternalName services");
                 }
             }
             let name = spec.get("externalName");
             let plain = name.text().strip_suffix('.').unwrap_or(name.text());
             if plain.is_empty() {
-                name.required(e, "");
+                name.required(errors, "");
             } else {
                 for message in names::is_dns1123_subdomain(plain) {
-                    name.invalid_as(e, plain, message);
+                    name.invalid_as(errors, plain, message);
                 }
             }
         }
@@ -304,7 +317,7 @@ fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
     }
 }
 
-fn validate_ports(ports: &At, kind: &str, e: &mut Errors) {
+fn validate_ports(ports: &At, kind: &str, errors: &mut Errors) {
     let mut names_seen = BTreeSet::new();
     let mut node_seen = BTreeSet::new();
     let mut seen = BTreeSet::new();
@@ -313,122 +326,127 @@ fn validate_ports(ports: &At, kind: &str, e: &mut Errors) {
         let number = port.get("port");
         let protocol = port.get("protocol");
         if name.is_empty() && ports.len() > 1 {
-            name.required(e, "");
+            name.required(errors, "");
         } else if !name.is_empty() {
-            name.all_invalid(e, names::is_dns1123_label(name.text()));
+            name.all_invalid(errors, names::is_dns1123_label(name.text()));
             if !names_seen.insert(name.text()) {
-                name.duplicate(e);
+                name.duplicate(errors);
             }
         }
-        check::port_number(&number, e);
-        check::required_one_of(&protocol, &PROTOCOLS, e);
-        check::port(&port.get("targetPort"), e);
-        check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
-        let node = port.get("nodePort");
-        if let Some(requested) = node.int().filter(|n| *n != 0) {
+        check::port_number(&number, errors);
+        check::required_one_of(&protocol, &PROTOCOLS, errors);
+        check::port(&port.get("targetPort"), errors);
+        check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, errors);
+        let node_port = port.get("nodePort");
+        if let Some(requested) = node_port.int().filter(|n| *n != 0) {
             if kind == CLUSTER_IP {
-                node.forbidden(e, "may not be used when `type` is 'ClusterIP'");
+                node_port.forbidden(errors, "may not be used when `type` is 'ClusterIP'");
             }
             if !node_seen.insert((requested, protocol.text())) {
-                node.duplicate(e);
+                node_port.duplicate(errors);
             }
         }
         if !seen.insert((number.int(), protocol.text())) {
-            port.duplicate_as(e, json!({"port": number.int().unwrap_or(0), "protocol": protocol.text()}));
+            port.duplicate_as(
+                errors,
+                json!({"port": number.int().unwrap_or(0), "protocol": protocol.text()}),
+            );
         }
     }
 }
 
-fn affinity(spec: &At, e: &mut Errors) {
+fn affinity(spec: &At, errors: &mut Errors) {
     let affinity = spec.get("sessionAffinity");
-    check::required_one_of(&affinity, &["ClientIP", "None"], e);
+    check::required_one_of(&affinity, &["ClientIP", "None"], errors);
     let config = spec.get("sessionAffinityConfig");
     if affinity.text() == "ClientIP" {
         let client = config.get("clientIP");
         let timeout = client.get("timeoutSeconds");
         match timeout.int() {
-            None => timeout.required(e, "when session affinity type is ClientIP"),
+            None => timeout.required(errors, "when session affinity type is ClientIP"),
             Some(1..=86_400) => {}
-            Some(_) => timeout.invalid(e, "must be greater than 0 and less than 86400"),
+            Some(_) => timeout.invalid(errors, "must be greater than 0 and less than 86400"),
         }
     }
 }
 
 const TRAFFIC_POLICIES: [&str; 2] = ["Cluster", "Local"];
 
-fn policies(spec: &At, kind: &str, e: &mut Errors) {
+fn policies(spec: &At, kind: &str, errors: &mut Errors) {
     let allocate = spec.get("allocateLoadBalancerNodePorts");
     if kind == LOAD_BALANCER && !allocate.is_set() {
-        allocate.required(e, "");
+        allocate.required(errors, "");
     } else if kind != LOAD_BALANCER && allocate.is_set() {
-        allocate.forbidden(e, "may only be used when `type` is 'LoadBalancer'");
+        allocate.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
     }
     let class = spec.get("loadBalancerClass");
     if kind != LOAD_BALANCER && class.is_set() {
-        class.forbidden(e, "may only be used when `type` is 'LoadBalancer'");
+        class.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
     } else {
-        check::name_if_set(&class, names::is_qualified_name, e);
+        check::name_if_set(&class, names::is_qualified_name, errors);
     }
     let external = spec.get("externalTrafficPolicy");
     let accessible = spec.value().is_some_and(externally_accessible);
     if accessible {
-        check::required_one_of(&external, &TRAFFIC_POLICIES, e);
+        check::required_one_of(&external, &TRAFFIC_POLICIES, errors);
     } else if !external.is_empty() {
-        external.invalid(e, "may only be set for externally-accessible services");
+        external.invalid(errors, "may only be set for externally-accessible services");
     }
-    check::one_of(&spec.get("internalTrafficPolicy"), &TRAFFIC_POLICIES, e);
+    check::one_of(&spec.get("internalTrafficPolicy"), &TRAFFIC_POLICIES, errors);
     let distribution = ["PreferClose", "PreferSameZone", "PreferSameNode"];
-    check::one_of(&spec.get("trafficDistribution"), &distribution, e);
-    let health = spec.get("healthCheckNodePort");
+    check::one_of(&spec.get("trafficDistribution"), &distribution, errors);
+    let health_check_port = spec.get("healthCheckNodePort");
     let local = kind == LOAD_BALANCER && external.text() == "Local";
-    if !local && health.int().is_some_and(|port| port != 0) {
-        health.invalid(
-            e,
+    if !local && health_check_port.int().is_some_and(|port| port != 0) {
+        health_check_port.invalid(
+            errors,
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
         );
-    } else if health.int().is_some_and(|port| port != 0) {
-        check::port_number(&health, e);
+    } else if health_check_port.int().is_some_and(|port| port != 0) {
+        check::port_number(&health_check_port, errors);
     }
 }
 
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    source_ranges::validate_update(new, old, e);
+pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
+    source_ranges::validate_update(new, old, errors);
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
-    let before = old.get("spec");
-    families::validate_change(&spec, &before, e);
+    let old_spec = old.get("spec");
+    families::validate_change(&spec, &old_spec, errors);
     let class = spec.get("loadBalancerClass");
-    let class_before = before.get("loadBalancerClass");
-    let stays = spec.get("type").text() == LOAD_BALANCER && before.get("type").text() == LOAD_BALANCER;
-    if stays && !check::same(class.value(), class_before.value()) {
-        class.invalid(e, "may not change once set");
+    let class_before = old_spec.get("loadBalancerClass");
+    let stays_load_balancer =
+        spec.get("type").text() == LOAD_BALANCER && old_spec.get("type").text() == LOAD_BALANCER;
+    if stays_load_balancer && !check::same(class.value(), class_before.value()) {
+        class.invalid(errors, "may not change once set");
     }
-    let health = spec.get("healthCheckNodePort");
-    let keeps_health_check = [&spec, &before].iter().all(|spec| spec.value().is_some_and(needs_health_check));
-    if keeps_health_check && health.int() != before.get("healthCheckNodePort").int() {
-        health.forbidden(e, check::IMMUTABLE);
+    let health_check_port = spec.get("healthCheckNodePort");
+    let keeps_health_check =
+        [&spec, &old_spec].iter().all(|spec| spec.value().is_some_and(needs_health_check));
+    if keeps_health_check && health_check_port.int() != old_spec.get("healthCheckNodePort").int() {
+        health_check_port.forbidden(errors, check::IMMUTABLE);
     }
 }
 
-pub(crate) fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
+pub(crate) fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
     let list = At::named("status.loadBalancer.ingress", &new["status"]["loadBalancer"]["ingress"]);
     if !list.is_empty() && text(&new["spec"], "type") != LOAD_BALANCER {
-        return list.forbidden(e, "may only be used when `spec.type` is 'LoadBalancer'");
+        return list.forbidden(errors, "may only be used when `spec.type` is 'LoadBalancer'");
     }
     for ingress in list.items() {
         let ip = ingress.get("ip");
         let mode = ingress.get("ipMode");
         let hostname = ingress.get("hostname");
         if !ip.is_empty() {
-            check::ip(&ip, e);
-            check::one_of(&mode, &["Proxy", "VIP"], e);
+            check::ip(&ip, errors);
+            check::one_of(&mode, &["Proxy", "VIP"], errors);
         } else if mode.is_set() {
-            mode.forbidden(e, "may not be specified when `ip` is not set");
+            mode.forbidden(errors, "may not be specified when `ip` is not set");
         }
-        check::name(&hostname, names::is_dns1123_subdomain, e);
+        check::name(&hostname, names::is_dns1123_subdomain, errors);
         if check::parse_sloppy_ip(hostname.text()).is_some() {
-            hostname.invalid(e, "must be a DNS name, not an IP address");
+            hostname.invalid(errors, "must be a DNS name, not an IP address");
         }
     }
 }

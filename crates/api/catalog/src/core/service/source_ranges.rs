@@ -14,13 +14,13 @@ fn inputs(service: &Value) -> [&Value; 3] {
 }
 
 /// Stored Services stay updatable as long as their ranges and type do not change.
-pub(super) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+pub(super) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     if inputs(new) != inputs(old) {
-        validate(new, e);
+        validate(new, errors);
     }
 }
 
-pub(crate) fn validate(service: &Value, e: &mut Errors) {
+pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let root = At::root(service);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
@@ -29,7 +29,7 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
     let field = spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());
     let used = if field.is_empty() { annotations.key(ANNOTATION) } else { field };
     if used.is_set() && spec.get("type").text() != LOAD_BALANCER {
-        used.forbidden(e, "may only be used when `type` is 'LoadBalancer'");
+        used.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
     }
     let annotation = used.text().trim();
     if annotation.is_empty() {
@@ -37,7 +37,7 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
     }
     for range in annotation.split(',').map(str::trim) {
         if let Some(problem) = check::cidr_problem(range) {
-            used.invalid_as(e, range, problem);
+            used.invalid_as(errors, range, problem);
         }
     }
 }

@@ -5,7 +5,7 @@ mod validate;
 use api_machinery::resource::{Cell, Column, DerivedFields, keep_status};
 use serde_json::{Value, json};
 
-use crate::entry::{columns, computed};
+use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, fill, get, object_at, round_resources, set, set_if_absent, text};
 use crate::print::access_modes;
 
@@ -16,29 +16,26 @@ pub(crate) use validate::{
 
 pub(crate) fn claim_table() -> Vec<Column> {
     columns(&[
-        ("Status", "string", 0, computed(|claim, _| phase(claim))),
-        ("Volume", "string", 0, computed(|claim, _| Value::from(text(&claim["spec"], "volumeName")))),
-        (
+        column("Status", "string", computed(|claim, _| phase(claim))),
+        column("Volume", "string", computed(|claim, _| Value::from(text(&claim["spec"], "volumeName")))),
+        column(
             "Capacity",
             "string",
-            0,
             computed(|claim, _| bound(claim, text(&claim["status"]["capacity"], "storage"))),
         ),
-        (
+        column(
             "Access Modes",
             "string",
-            0,
             computed(|claim, _| bound(claim, &access_modes(&claim["status"]["accessModes"]))),
         ),
-        (
+        column(
             "StorageClass",
             "string",
-            0,
             computed(|claim, _| Value::from(text(&claim["spec"], "storageClassName"))),
         ),
-        ("VolumeAttributesClass", "string", 0, computed(attributes_class)),
-        ("Age", "string", 0, Cell::Age),
-        ("VolumeMode", "string", 1, computed(|claim, _| mode(&claim["spec"]))),
+        column("VolumeAttributesClass", "string", computed(attributes_class)),
+        column("Age", "string", Cell::Age),
+        wide_column("VolumeMode", "string", computed(|claim, _| mode(&claim["spec"]))),
     ])
 }
 
@@ -67,31 +64,28 @@ fn phase(object: &Value) -> Value {
 
 pub(crate) fn volume_table() -> Vec<Column> {
     columns(&[
-        (
+        column(
             "Capacity",
             "string",
-            0,
             computed(|volume, _| Value::from(text(&volume["spec"]["capacity"], "storage"))),
         ),
-        (
+        column(
             "Access Modes",
             "string",
-            0,
             computed(|volume, _| Value::from(access_modes(&volume["spec"]["accessModes"]))),
         ),
-        ("Reclaim Policy", "string", 0, Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
-        ("Status", "string", 0, computed(|volume, _| phase(volume))),
-        ("Claim", "string", 0, computed(claim_of)),
-        (
+        column("Reclaim Policy", "string", Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
+        column("Status", "string", computed(|volume, _| phase(volume))),
+        column("Claim", "string", computed(claim_of)),
+        column(
             "StorageClass",
             "string",
-            0,
             computed(|volume, _| Value::from(text(&volume["spec"], "storageClassName"))),
         ),
-        ("VolumeAttributesClass", "string", 0, computed(attributes_class)),
-        ("Reason", "string", 0, computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
-        ("Age", "string", 0, Cell::Age),
-        ("VolumeMode", "string", 1, computed(|volume, _| mode(&volume["spec"]))),
+        column("VolumeAttributesClass", "string", computed(attributes_class)),
+        column("Reason", "string", computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
+        column("Age", "string", Cell::Age),
+        wide_column("VolumeMode", "string", computed(|volume, _| mode(&volume["spec"]))),
     ])
 }
 
@@ -189,13 +183,14 @@ fn date_first_phase(volume: &mut Value) -> Vec<String> {
 
 /// Sets `lastPhaseTransitionTime` on a phase change, unless the client sets another time.
 fn date_phase_change(new: &mut Value, old: &Value, now: &str) {
-    let (Some(status), before) = (new.get_mut("status"), &old["status"]) else { return };
+    let Some(status) = new.get_mut("status") else { return };
+    let old_status = &old["status"];
     let sent = get(status, PHASE_TIME);
-    if text(status, "phase") == text(before, "phase") {
+    if text(status, "phase") == text(old_status, "phase") {
         if sent.is_none() {
-            crate::fill::keep_old(status, before, PHASE_TIME);
+            crate::fill::keep_old(status, old_status, PHASE_TIME);
         }
-    } else if sent.is_none() || sent == get(before, PHASE_TIME) {
+    } else if sent.is_none() || sent == get(old_status, PHASE_TIME) {
         set(status, PHASE_TIME, now);
     }
 }

@@ -55,8 +55,8 @@ pub enum Node {
     /// `operand.field`, `operand.?field`.
     Select(Box<Select>),
     Call(Box<Call>),
-    /// `[a, ?b]`: whether each is optional.
-    List(Vec<(bool, Expr)>),
+    /// `[a, ?b]`.
+    List(Vec<ListItem>),
     /// `{k: v, ?k: v}`.
     Map(Vec<Entry>),
     /// `Name{field: value, ?field: value}`.
@@ -65,7 +65,18 @@ pub enum Node {
     /// `cel.bind(name, value, body)`.
     Bind(Box<Bind>),
     /// `value.optMap(name, body)`; `flat` for `optFlatMap`.
-    OptionalMap(Box<Bind>, bool),
+    OptionalMap {
+        bind: Box<Bind>,
+        flat: bool,
+    },
+}
+
+/// An item of a list literal.
+#[derive(Clone, Debug)]
+pub struct ListItem {
+    /// `?value`.
+    pub optional: bool,
+    pub value: Expr,
 }
 
 /// A constant.
@@ -86,7 +97,7 @@ pub struct Select {
     pub operand: Expr,
     pub field: String,
     /// `has(operand.field)`.
-    pub test: bool,
+    pub test_only: bool,
     /// `operand.?field`.
     pub optional: bool,
     /// The whole chain is the name of a variable, such as `variables.x`: set by the checker.
@@ -220,11 +231,11 @@ impl Expr {
             Node::Literal(_) | Node::Ident(_) => Vec::new(),
             Node::Select(select) => vec![&select.operand],
             Node::Call(call) => call.target.iter().chain(&call.arguments).collect(),
-            Node::List(items) => items.iter().map(|(_, item)| item).collect(),
+            Node::List(items) => items.iter().map(|item| &item.value).collect(),
             Node::Map(entries) => entries.iter().flat_map(|entry| [&entry.key, &entry.value]).collect(),
             Node::Message(message) => message.fields.iter().map(|member| &member.value).collect(),
             Node::Fold(fold) => [&fold.range].into_iter().chain(&fold.filter).chain([&fold.body]).collect(),
-            Node::Bind(bind) | Node::OptionalMap(bind, _) => vec![&bind.value, &bind.body],
+            Node::Bind(bind) | Node::OptionalMap { bind, .. } => vec![&bind.value, &bind.body],
         }
     }
 
@@ -242,7 +253,7 @@ impl Expr {
     pub fn dotted(&self) -> Option<String> {
         match &self.node {
             Node::Ident(name) => Some(name.clone()),
-            Node::Select(select) if !select.test && !select.optional => {
+            Node::Select(select) if !select.test_only && !select.optional => {
                 Some(format!("{}.{}", select.operand.dotted()?, select.field))
             }
             _ => None,

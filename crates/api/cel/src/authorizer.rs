@@ -17,11 +17,11 @@ pub fn request_resource_type() -> Type {
 }
 
 /// The value of the variable `authorizer`.
-pub fn authorizer<'a>(who: &'a dyn Authorizer) -> Value<'a> {
-    Value::opaque(Opaque::Authorization(Stage::Authorizer(who, Attributes::default())))
+pub fn authorizer<'a>(authorizer: &'a dyn Authorizer) -> Value<'a> {
+    Value::opaque(Opaque::Authorization(Stage::Authorizer(authorizer, Attributes::default())))
 }
 
 /// The value of the variable `authorizer.requestResource`: the resource of the request.
-pub fn request_resource<'a>(who: &'a dyn Authorizer, request: Attributes) -> Value<'a> {
-    Value::opaque(Opaque::Authorization(Stage::Resource(who, request)))
+pub fn request_resource<'a>(authorizer: &'a dyn Authorizer, request: Attributes) -> Value<'a> {
+    Value::opaque(Opaque::Authorization(Stage::Resource(authorizer, request)))
 }

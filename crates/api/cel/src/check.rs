@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
+use crate::ast::{
+    Bind, Call, Class, Comprehension, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select,
+};
 use crate::library::{self, Function};
 use crate::mutation;
 use crate::pattern::Pattern;
@@ -26,16 +28,20 @@ pub(crate) struct Checked {
 }
 
 /// Checks, and notes in the tree what its calls are.
-pub(crate) fn check(expr: &mut Expr, variables: &BTreeMap<String, Arc<Schema>>, makes: bool) -> Checked {
+pub(crate) fn check(
+    expr: &mut Expr,
+    variables: &BTreeMap<String, Arc<Schema>>,
+    may_construct: bool,
+) -> Checked {
     let mut checker = Checker {
         variables,
-        makes,
+        may_construct,
         in_format: false,
         scopes: Vec::new(),
         bindings: Vec::new(),
         issues: Vec::new(),
         patterns: BTreeMap::new(),
-        read_patterns: 0,
+        pattern_effort: 0,
         used: BTreeSet::new(),
     };
     let found = checker.at(expr);
@@ -78,7 +84,7 @@ fn is_wider(one: &Type, other: &Type) -> bool {
 struct Checker<'e> {
     variables: &'e BTreeMap<String, Arc<Schema>>,
     /// Whether objects and JSON patches may be constructed.
-    makes: bool,
+    may_construct: bool,
     /// Inside a call of `format`, where literals may mix types.
     in_format: bool,
     scopes: Vec<(String, Type)>,
@@ -86,7 +92,7 @@ struct Checker<'e> {
     issues: Vec<Issue>,
     patterns: BTreeMap<String, Arc<Pattern>>,
     /// The work spent on compiling patterns so far.
-    read_patterns: u64,
+    pattern_effort: u64,
     used: BTreeSet<String>,
 }
 
@@ -210,7 +216,7 @@ impl Checker<'_> {
                 let value = self.at(&mut bind.value);
                 self.scoped(vec![(bind.name.clone(), value)], &mut bind.body)
             }
-            Node::OptionalMap(bind, flat) => self.optional_map(bind, *flat, offset),
+            Node::OptionalMap { bind, flat } => self.optional_map(bind, *flat, offset),
         };
         expr.class = Class::of(&self.resolved(&ty));
         ty
@@ -248,7 +254,7 @@ impl Checker<'_> {
             && let Some(ty) = self.name(&name)
         {
             select.variable = Some(name);
-            return match (select.test, select.optional) {
+            return match (select.test_only, select.optional) {
                 (true, _) => Type::Bool,
                 (false, true) => Type::optional(ty),
                 (false, false) => ty,
@@ -268,14 +274,14 @@ impl Checker<'_> {
         let found = match &target {
             Type::Dyn | Type::Param(_) => Type::Dyn,
             Type::Map(_, value) => Type::clone(value),
-            Type::Object(object) if self.makes && mutation::is_open(&object.name) => Type::Dyn,
+            Type::Object(object) if self.may_construct && mutation::is_open(&object.name) => Type::Dyn,
             Type::Object(object) => match object.field(&select.field) {
                 Some(field) => field.schema.ty.clone(),
                 None => self.issue(offset, format!("undefined field '{}'", select.field)),
             },
             other => self.issue(offset, format!("type '{other}' does not support field selection")),
         };
-        match (select.test, optional) {
+        match (select.test_only, optional) {
             (true, _) => Type::Bool,
             (false, true) => Type::optional(found),
             (false, false) => found,
@@ -327,14 +333,14 @@ impl Checker<'_> {
     }
 
     fn function(&self, name: &str) -> Option<&'static Function> {
-        library::function(name).filter(|_| self.makes || name != mutation::ESCAPE)
+        library::function(name).filter(|_| self.may_construct || name != mutation::ESCAPE)
     }
 
     /// The overloads that fit, and what they give.
     fn overloads(&mut self, function: &Function, method: bool, types: &[Type]) -> Option<(Vec<usize>, Type)> {
         let mut found = Vec::new();
         let mut result = None;
-        let mut kept = None;
+        let mut first_match_bindings = None;
         for (index, overload) in function.overloads.iter().enumerate() {
             if overload.method != method || overload.params.len() != types.len() {
                 continue;
@@ -342,28 +348,29 @@ impl Checker<'_> {
             let saved = self.bindings.clone();
             let mut names = BTreeMap::new();
             let params: Vec<Type> = overload.params.iter().map(|ty| self.renamed(ty, &mut names)).collect();
-            let gives = self.renamed(&overload.result, &mut names);
+            let result_type = self.renamed(&overload.result, &mut names);
             let fits = types.iter().zip(&params).all(|(ty, param)| self.assignable(ty, param));
             if fits {
                 found.push(index);
-                let gives = self.resolved(&gives);
+                let result_type = self.resolved(&result_type);
                 result = Some(match result {
-                    None => gives,
-                    Some(earlier) => match (self.settled(&earlier), self.settled(&gives)) {
-                        (earlier, gives) if earlier == gives => earlier,
+                    None => result_type,
+                    Some(earlier) => match (self.settled(&earlier), self.settled(&result_type)) {
+                        (earlier, result_type) if earlier == result_type => earlier,
                         _ => Type::Dyn,
                     },
                 });
-                kept.get_or_insert(std::mem::take(&mut self.bindings));
+                first_match_bindings.get_or_insert(std::mem::take(&mut self.bindings));
             }
             // Numbers of parameters must stay unique, whether the overload fits or not.
-            let used = kept.as_ref().map_or(0, Vec::len).max(self.bindings.len());
+            let used = first_match_bindings.as_ref().map_or(0, Vec::len).max(self.bindings.len());
             self.bindings = saved;
             self.bindings.resize(used.max(self.bindings.len()), None);
         }
-        if let (1, Some(mut kept)) = (found.len(), kept) {
-            kept.resize(self.bindings.len().max(kept.len()), None);
-            self.bindings = kept;
+        // Type parameters stay bound only if the call is unambiguous.
+        if let (1, Some(mut first_match_bindings)) = (found.len(), first_match_bindings) {
+            first_match_bindings.resize(self.bindings.len().max(first_match_bindings.len()), None);
+            self.bindings = first_match_bindings;
         }
         result.map(|result| (found, result))
     }
@@ -401,11 +408,11 @@ impl Checker<'_> {
             _ => None,
         };
         if let Some((source, offset)) = pattern.and_then(|expr| Some((text(expr)?, expr.offset))) {
-            if self.read_patterns > PATTERN_COMPILE_BUDGET {
+            if self.pattern_effort > PATTERN_COMPILE_BUDGET {
                 self.issue(offset, format!("too many large patterns before this {function} argument"));
             } else if !self.patterns.contains_key(&source) {
                 let (pattern, effort) = Pattern::measured(&source);
-                self.read_patterns += effort;
+                self.pattern_effort += effort;
                 match pattern {
                     Ok(pattern) => {
                         self.patterns.insert(source, Arc::new(pattern));
@@ -416,12 +423,12 @@ impl Checker<'_> {
                 }
             }
         }
-        let wrong = match (function, text(argument)) {
+        let is_invalid = match (function, text(argument)) {
             ("duration", Some(source)) => crate::time::Duration::parse(&source).is_none(),
             ("timestamp", Some(source)) => crate::time::Timestamp::parse(&source).is_none(),
             _ => false,
         };
-        if wrong {
+        if is_invalid {
             self.issue(argument.offset, format!("invalid {function} argument"));
         }
     }
@@ -448,9 +455,9 @@ impl Checker<'_> {
         })
     }
 
-    fn list(&mut self, items: &mut [(bool, Expr)]) -> Type {
+    fn list(&mut self, items: &mut [ListItem]) -> Type {
         let mut inner = None;
-        for (optional, item) in items {
+        for ListItem { optional, value: item } in items {
             let mut ty = self.at(item);
             if *optional {
                 ty = self.unwrapped(ty, item.offset);
@@ -479,7 +486,7 @@ impl Checker<'_> {
     }
 
     fn message(&mut self, message: &mut Message, offset: u32) -> Type {
-        let ty = mutation::named(&message.name).filter(|_| self.makes);
+        let ty = mutation::named(&message.name).filter(|_| self.may_construct);
         for field in &mut message.fields {
             let mut given = self.at(&mut field.value);
             if field.optional {

@@ -134,10 +134,16 @@ pub enum Charge {
     Decode,
     /// Text with escapes.
     Quote,
-    /// Two addresses; whether the second is text.
-    InRange(bool),
-    /// Two ranges; whether the second is text.
-    RangeInRange(bool),
+    /// `containsIP`.
+    InRange {
+        /// Whether the argument is a string.
+        parses_text: bool,
+    },
+    /// `containsCIDR`.
+    RangeInRange {
+        /// Whether the argument is a string.
+        parses_text: bool,
+    },
     /// Each item of one with each of the other, so many times.
     Pairs(u64),
 }
@@ -186,8 +192,10 @@ impl Charge {
             Charge::Quote => {
                 (size(0).walked(), Some(Range { min: size(0).min, max: size(0).max.saturating_mul(2) }))
             }
-            Charge::InRange(text) => (addresses(text, size(1)), None),
-            Charge::RangeInRange(text) => (addresses(text, size(1)).plus(ADDRESS.walked()).plus(one), None),
+            Charge::InRange { parses_text } => (addresses(parses_text, size(1)), None),
+            Charge::RangeInRange { parses_text } => {
+                (addresses(parses_text, size(1)).plus(ADDRESS.walked()).plus(one), None)
+            }
             Charge::Pairs(times) => (size(0).times(size(1)).times(Range::exactly(times)).plus(one), None),
         };
         Estimate { cost, result }
@@ -204,9 +212,9 @@ fn pattern(text: Range, pattern: Range) -> Range {
     text.plus(Range::exactly(1)).walked().times(pattern.scaled(REGEX_COST_FACTOR))
 }
 
-fn addresses(text: bool, other: Range) -> Range {
+fn addresses(parses_text: bool, other: Range) -> Range {
     let compared = ADDRESS.plus(ADDRESS).walked();
-    if text { compared.plus(other.walked()) } else { compared }
+    if parses_text { compared.plus(other.walked()) } else { compared }
 }
 
 /// The length after replacing: longest when the shortest is replaced by the longest.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
+use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select};
 use crate::cost::{Charge, NEW_LIST, NEW_MAP, NEW_MESSAGE, Range};
 use crate::library::{self, Outcome};
 use crate::meter::Meter;
@@ -53,7 +53,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                 let value = self.eval(&bind.value)?;
                 self.with(&bind.name, value, &bind.body)
             }
-            Node::OptionalMap(bind, flat) => self.optional_map(bind, *flat),
+            Node::OptionalMap { bind, flat } => self.optional_map(bind, *flat),
         }
     }
 
@@ -81,14 +81,14 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     fn select(&mut self, select: &'a Select) -> Outcome<'a> {
         if let Some(name) = &select.variable {
             let found = self.name(name)?;
-            return Ok(match (select.test, select.optional) {
+            return Ok(match (select.test_only, select.optional) {
                 (true, _) => Value::Bool(true),
                 (false, true) => Value::some(found),
                 (false, false) => found,
             });
         }
         let operand = self.eval(&select.operand)?;
-        if !select.test {
+        if !select.test_only {
             self.meter.charge(1)?;
         }
         let (found, optional) = match &operand {
@@ -96,7 +96,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             Value::Optional(Some(inner)) => (field(inner, &select.field)?, true),
             other => (field(other, &select.field)?, select.optional),
         };
-        if select.test {
+        if select.test_only {
             return Ok(Value::Bool(found.is_some()));
         }
         match found {
@@ -137,8 +137,9 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
         let candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
-        let mut fitting =
-            candidates.filter(|o| o.params.iter().zip(values).all(|(ty, value)| library::fits(ty, value)));
+        let mut fitting = candidates.filter(|overload| {
+            overload.params.iter().zip(values).all(|(ty, value)| library::fits(ty, value))
+        });
         let overload = fitting.next().ok_or(EvalError::NoOverload)?;
         let cost = match overload.charge {
             Charge::Free => 0,
@@ -164,27 +165,31 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     }
 
     /// `&&` and `||`: one side that decides is enough, even if the other one fails.
-    fn logic(&mut self, left: &'a Expr, right: &'a Expr, decides: bool) -> Outcome<'a> {
+    fn logic(&mut self, left: &'a Expr, right: &'a Expr, short_circuit_value: bool) -> Outcome<'a> {
         let first = self.eval(left);
         match first {
-            Ok(Value::Bool(value)) if value == decides => return Ok(Value::Bool(decides)),
+            Ok(Value::Bool(value)) if value == short_circuit_value => {
+                return Ok(Value::Bool(short_circuit_value));
+            }
             Err(EvalError::CostExceeded) => return first,
             _ => {}
         }
         let second = self.eval(right);
         match (first, second) {
-            (_, Ok(Value::Bool(value))) if value == decides => Ok(Value::Bool(decides)),
+            (_, Ok(Value::Bool(value))) if value == short_circuit_value => {
+                Ok(Value::Bool(short_circuit_value))
+            }
             (_, Err(EvalError::CostExceeded)) => Err(EvalError::CostExceeded),
             (Err(error), _) | (Ok(Value::Bool(_)), Err(error)) => Err(error),
-            (Ok(Value::Bool(_)), Ok(Value::Bool(_))) => Ok(Value::Bool(!decides)),
+            (Ok(Value::Bool(_)), Ok(Value::Bool(_))) => Ok(Value::Bool(!short_circuit_value)),
             _ => Err(EvalError::NoOverload),
         }
     }
 
-    fn list(&mut self, items: &'a [(bool, Expr)]) -> Outcome<'a> {
+    fn list(&mut self, items: &'a [ListItem]) -> Outcome<'a> {
         self.meter.charge(NEW_LIST)?;
         let mut values = Vec::with_capacity(items.len());
-        for (optional, item) in items {
+        for ListItem { optional, value: item } in items {
             match self.eval(item)? {
                 Value::Optional(inner) if *optional => values.extend(inner.map(|inner| Value::clone(&inner))),
                 _ if *optional => return Err(EvalError::NoOverload),
@@ -246,15 +251,18 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         let depth = self.locals.len();
         let result = match &range {
             Value::List(list) => {
-                let two = fold.second.is_some();
+                let has_two_variables = fold.second.is_some();
                 let items = list.iter().enumerate().map(|(index, item)| {
-                    if two { (Value::Int(index as i64), Some(item)) } else { (item, None) }
+                    if has_two_variables { (Value::Int(index as i64), Some(item)) } else { (item, None) }
                 });
                 self.fold_over(fold, items)
             }
             Value::Map(map) => {
-                let two = fold.second.is_some();
-                self.fold_over(fold, map.iter().map(|(key, value)| (key.value(), two.then_some(value))))
+                let has_two_variables = fold.second.is_some();
+                self.fold_over(
+                    fold,
+                    map.iter().map(|(key, value)| (key.value(), has_two_variables.then_some(value))),
+                )
             }
             _ => Err(EvalError::NoOverload),
         };
@@ -298,9 +306,9 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         let taken = !fold.fold.asks() || matches!(found, Ok(Value::Bool(true)));
         self.meter.charge(if taken { price.taken } else { price.skipped })?;
         match state {
-            State::Any { decides, failed, decided } => {
+            State::Any { short_circuit_value, failed, decided } => {
                 match found {
-                    Ok(Value::Bool(value)) => *decided = value == *decides,
+                    Ok(Value::Bool(value)) => *decided = value == *short_circuit_value,
                     Ok(_) => *failed = Some(EvalError::NoOverload),
                     Err(EvalError::CostExceeded) => return Err(EvalError::CostExceeded),
                     Err(error) => *failed = failed.take().or(Some(error)),
@@ -334,7 +342,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 enum State<'a> {
     /// `all` and `exists`, which stop at the first deciding item.
     Any {
-        decides: bool,
+        short_circuit_value: bool,
         decided: bool,
         failed: Option<EvalError>,
     },
@@ -348,8 +356,8 @@ enum State<'a> {
 impl<'a> State<'a> {
     fn of(fold: Fold) -> State<'a> {
         match fold {
-            Fold::All => State::Any { decides: false, decided: false, failed: None },
-            Fold::Exists => State::Any { decides: true, decided: false, failed: None },
+            Fold::All => State::Any { short_circuit_value: false, decided: false, failed: None },
+            Fold::Exists => State::Any { short_circuit_value: true, decided: false, failed: None },
             Fold::ExistsOne => State::Count(0),
             Fold::SortBy => State::Keyed(Vec::new()),
             Fold::Map | Fold::Filter | Fold::TransformList => State::List(Vec::new()),
@@ -359,9 +367,9 @@ impl<'a> State<'a> {
 
     fn finish(self, meter: &mut Meter<'a>) -> Outcome<'a> {
         match self {
-            State::Any { decides, decided: true, .. } => Ok(Value::Bool(decides)),
+            State::Any { short_circuit_value, decided: true, .. } => Ok(Value::Bool(short_circuit_value)),
             State::Any { failed: Some(error), .. } => Err(error),
-            State::Any { decides, .. } => Ok(Value::Bool(!decides)),
+            State::Any { short_circuit_value, .. } => Ok(Value::Bool(!short_circuit_value)),
             State::Keyed(pairs) => library::sort_by_keys(meter, pairs),
             State::Count(count) => Ok(Value::Bool(count == 1)),
             State::List(items) => Ok(Value::List(List::Owned(Rc::new(items)))),

@@ -33,6 +33,6 @@ pub mod value;
 
 pub use cost::{Charge, Estimate, PER_CALL_LIMIT, PER_OBJECT_BUDGET, Range};
 pub use eval::{Activation, Variables};
-pub use pattern::Pattern;
+pub use pattern::{Pattern, PatternError};
 pub use program::{Environment, Evaluation, Program, fatal_error};
 pub use source::{CompileError, Issue};

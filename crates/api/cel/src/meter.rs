@@ -59,15 +59,15 @@ impl<'a> Meter<'a> {
     /// A compiled pattern. Charges for matching `subject` if the automaton is larger than the pattern's length
     /// suggests.
     pub(crate) fn pattern(&mut self, source: &str, subject: &str) -> Result<Arc<Pattern>, EvalError> {
-        let made =
+        let cached =
             || self.cached_patterns.iter().find(|(known, _)| known == source).map(|(_, pattern)| pattern);
-        let pattern = match self.patterns.get(source).or_else(made) {
+        let pattern = match self.patterns.get(source).or_else(cached) {
             Some(pattern) => Arc::clone(pattern),
             None => {
                 self.charge(COMPILE_COST)?;
                 let (pattern, effort) = Pattern::measured(source);
                 self.charge(COMPILE_COST_PER_UNIT * effort)?;
-                let pattern = Arc::new(pattern.map_err(EvalError::failed)?);
+                let pattern = Arc::new(pattern.map_err(|error| EvalError::failed(error.to_string()))?);
                 if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
                     self.cached_patterns.remove(0);
                 }

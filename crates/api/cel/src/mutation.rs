@@ -57,55 +57,80 @@ pub fn patch_type() -> Type {
 
 /// Errors for nested objects whose type names do not match their field paths.
 pub fn misnamed(value: &Value<'_>) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let Value::Map(Map::Message(message)) = value else { return wrong };
+    let mut errors = Vec::new();
+    let Value::Map(Map::Message(message)) = value else { return errors };
     if is_open(&message.ty.name) {
-        check(value, &mut vec![message.ty.name.clone()], &mut wrong);
+        check(value, &mut vec![message.ty.name.clone()], &mut errors);
     }
-    wrong
+    errors
 }
 
-fn check(value: &Value<'_>, path: &mut Vec<String>, wrong: &mut Vec<String>) {
+fn check(value: &Value<'_>, path: &mut Vec<String>, errors: &mut Vec<String>) {
     match value {
         Value::Map(Map::Message(message)) => {
             let name = &message.ty.name;
             let expected = path.join(".");
             if *name != expected {
-                wrong.push(format!(
+                errors.push(format!(
                     "unexpected type name {name:?}, expected {expected:?}, which matches field name path from root Object type"
                 ));
             }
             for (key, value) in &message.fields {
                 if let Key::String(field) = key {
                     path.push(field.as_str().to_owned());
-                    check(value, path, wrong);
+                    check(value, path, errors);
                     path.pop();
                 }
             }
         }
-        Value::List(list) => list.iter().for_each(|item| check(&item, path, wrong)),
-        Value::Map(Map::Owned(map)) => map.values().for_each(|value| check(value, path, wrong)),
+        Value::List(list) => {
+            for item in list.iter() {
+                check(&item, path, errors);
+            }
+        }
+        Value::Map(Map::Owned(map)) => {
+            for value in map.values() {
+                check(value, path, errors);
+            }
+        }
         _ => {}
     }
 }
 
+/// A value that JSON cannot express.
+#[derive(Debug, thiserror::Error)]
+pub enum ToJsonError {
+    /// It is nested too deeply.
+    #[error("exceeded max depth")]
+    TooDeep,
+    /// NaN or an infinity.
+    #[error("unsupported value: {0}")]
+    NotFinite(f64),
+    /// A map has a key of this type.
+    #[error("map key of type {0} is not a string")]
+    NonStringKey(Type),
+    /// A type, or a value of a library's type.
+    #[error("unsupported conversion from {0} to JSON")]
+    UnsupportedType(Type),
+}
+
 /// A value as JSON.
-pub fn to_json(value: &Value<'_>) -> Result<Json, String> {
+pub fn to_json(value: &Value<'_>) -> Result<Json, ToJsonError> {
     json_at(value, 0)
 }
 
-fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, String> {
+fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
     if depth > MAX_VALUE_DEPTH {
-        return Err("exceeded max depth".to_owned());
+        return Err(ToJsonError::TooDeep);
     }
     Ok(match value {
         Value::Null => Json::Null,
         Value::Bool(value) => (*value).into(),
         Value::Int(value) => (*value).into(),
         Value::Uint(value) => (*value).into(),
-        Value::Double(value) => serde_json::Number::from_f64(*value)
-            .map(Json::Number)
-            .ok_or_else(|| format!("unsupported value: {value}"))?,
+        Value::Double(value) => {
+            serde_json::Number::from_f64(*value).map(Json::Number).ok_or(ToJsonError::NotFinite(*value))?
+        }
         Value::String(text) => text.as_str().into(),
         Value::Bytes(bytes) => STANDARD.encode(bytes).into(),
         Value::Timestamp(at) => at.to_string().into(),
@@ -117,7 +142,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, String> {
             let mut fields = JsonMap::new();
             for (key, value) in map.iter() {
                 let Key::String(key) = &key else {
-                    return Err(format!("map key of type {} is not a string", key.value().ty()));
+                    return Err(ToJsonError::NonStringKey(key.value().ty()));
                 };
                 fields.insert(key.as_str().to_owned(), json_at(&value, depth + 1)?);
             }
@@ -126,7 +151,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, String> {
         Value::Optional(Some(inner)) => json_at(inner, depth + 1)?,
         Value::Optional(None) => Json::Null,
         Value::Type(_) | Value::Opaque(_) => {
-            return Err(format!("unsupported conversion from {} to JSON", value.ty()));
+            return Err(ToJsonError::UnsupportedType(value.ty()));
         }
     })
 }
@@ -154,7 +179,7 @@ mod tests {
         let object = json!({"metadata": {"labels": {"a/b": "c~d"}}, "spec": {"replicas": 2}});
         let variables = Variables(vec![("object", Value::from_json(&object, None))]);
         let value = program.evaluate(&variables, PER_CALL_LIMIT).result.map_err(|error| error.to_string())?;
-        Ok((to_json(&value)?, misnamed(&value)))
+        Ok((to_json(&value).map_err(|error| error.to_string())?, misnamed(&value)))
     }
 
     fn fine(source: &str) -> Json {

@@ -21,6 +21,25 @@ const TOO_LARGE: u64 = MAX_AUTOMATON as u64 / BYTES;
 /// One unit of work, in bytes of an automaton or in case-folded characters.
 const BYTES: u64 = 16;
 
+/// A pattern that does not compile, with Go's message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    /// It exceeds a limit on size or work.
+    #[error("error parsing regexp: expression too large")]
+    TooLarge,
+    /// It is malformed.
+    #[error("error parsing regexp: {problem}: `{text}`")]
+    Syntax {
+        /// What is wrong.
+        problem: &'static str,
+        /// The pattern, or the part of it that is wrong.
+        text: String,
+    },
+    /// The engine refuses its automaton.
+    #[error("{0}")]
+    Engine(String),
+}
+
 /// A compiled pattern.
 #[derive(Debug)]
 pub struct Pattern {
@@ -31,16 +50,15 @@ pub struct Pattern {
 
 impl Pattern {
     /// Compiles a pattern. The error has Go's wording.
-    pub fn new(source: &str) -> Result<Pattern, String> {
+    pub fn new(source: &str) -> Result<Pattern, PatternError> {
         Pattern::measured(source).0
     }
 
     /// Compiles a pattern and returns the work, in roughly the microseconds of a debug build. A short or invalid
     /// pattern can be much work.
-    pub fn measured(source: &str) -> (Result<Pattern, String>, u64) {
-        let too_large = || Err("error parsing regexp: expression too large".to_owned());
+    pub fn measured(source: &str) -> (Result<Pattern, PatternError>, u64) {
         if source.len() > MAX_PATTERN {
-            return (too_large(), 1);
+            return (Err(PatternError::TooLarge), 1);
         }
         let translated = translate(source);
         let mut effort = source.len() as u64;
@@ -50,7 +68,7 @@ impl Pattern {
         };
         effort += classes(&parsed);
         if effort > MAX_EFFORT {
-            return (too_large(), source.len() as u64);
+            return (Err(PatternError::TooLarge), source.len() as u64);
         }
         let hir = match TranslatorBuilder::new().build().translate(&translated, &parsed) {
             Ok(hir) => hir,
@@ -59,17 +77,17 @@ impl Pattern {
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
             let error = match repetitions(&parsed) {
-                Ok(_) => too_large(),
+                Ok(_) => Err(PatternError::TooLarge),
                 Err(span) => {
                     let operator = &translated[span.start.offset..span.end.offset];
-                    Err(format!("error parsing regexp: invalid repeat count: `{operator}`"))
+                    Err(PatternError::Syntax { problem: "invalid repeat count", text: operator.to_owned() })
                 }
             };
             return (error, effort + TOO_LARGE);
         };
         effort += automaton.memory_usage() as u64 / BYTES;
         let weight = (source.chars().count() as u64).max(automaton.states().len() as u64);
-        let engine = PikeVM::new_from_nfa(automaton).map_err(|error| error.to_string());
+        let engine = PikeVM::new_from_nfa(automaton).map_err(|error| PatternError::Engine(error.to_string()));
         (engine.map(|engine| Pattern { engine, weight }), effort)
     }
 
@@ -141,7 +159,11 @@ impl ast::Visitor for &mut Classes {
     fn visit_pre(&mut self, part: &Ast) -> Result<(), Self::Err> {
         match part {
             Ast::Flags(set) => self.flags(&set.flags),
-            Ast::Group(group) => group.flags().into_iter().for_each(|flags| self.flags(flags)),
+            Ast::Group(group) => {
+                if let Some(flags) = group.flags() {
+                    self.flags(flags);
+                }
+            }
             Ast::ClassUnicode(_) => self.named(),
             _ => {}
         }
@@ -161,8 +183,8 @@ impl ast::Visitor for &mut Classes {
 }
 
 /// Go's words for what is wrong.
-fn explain(error: &regex_syntax::Error, source: &str) -> String {
-    let what = match error {
+fn explain(error: &regex_syntax::Error, source: &str) -> PatternError {
+    let problem = match error {
         regex_syntax::Error::Parse(error) => match error.kind() {
             ErrorKind::ClassUnclosed => "missing closing ]",
             ErrorKind::GroupUnclosed => "missing closing )",
@@ -181,7 +203,7 @@ fn explain(error: &regex_syntax::Error, source: &str) -> String {
         },
         _ => "invalid character class range",
     };
-    format!("error parsing regexp: {what}: `{source}`")
+    PatternError::Syntax { problem, text: source.to_owned() }
 }
 
 /// RE2's syntax in the engine's.
@@ -314,7 +336,7 @@ mod tests {
         ];
         for (pattern, expected) in cases {
             let error = Pattern::new(pattern).map(|_| ()).expect_err("is wrong");
-            assert_eq!(error, format!("error parsing regexp: {expected}"));
+            assert_eq!(error.to_string(), format!("error parsing regexp: {expected}"));
         }
         assert!(Pattern::new(&"(".repeat(70_000)).is_err());
         for class in ["[\\pL]", "[\\x{0}-\\x{10ffff}]"] {

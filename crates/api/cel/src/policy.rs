@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::field::{Errors, Path};
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value as Json;
 
 use crate::conditions::{self, Conditions, Verdict};
@@ -39,7 +40,7 @@ pub struct Policy {
 struct Mutation {
     expression: Expression,
     /// Whether it is an ApplyConfiguration and not a JSONPatch.
-    merges: bool,
+    is_apply_configuration: bool,
 }
 
 /// The result of one mutation.
@@ -93,7 +94,7 @@ pub struct FailedValidation {
 pub(crate) fn environment(spec: &Json, authorizer: bool) -> Environment {
     let mut environment = if authorizer { conditions::environment() } else { conditions::objects() };
     // Upstream does not declare `variables` in a validating policy that has none.
-    if items(spec, "variables").chain(items(spec, "mutations")).next().is_some() {
+    if !spec.array_field("variables").is_empty() || !spec.array_field("mutations").is_empty() {
         // Each variable is declared by its dotted name; this makes any other one an undefined field.
         let variables = Object { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new() };
         environment = environment.with_type("variables", Type::Object(Arc::new(variables)));
@@ -103,14 +104,15 @@ pub(crate) fn environment(spec: &Json, authorizer: bool) -> Environment {
 
 /// The name by which expressions refer to an item of `spec.variables`.
 pub(crate) fn variable_name(variable: &Json) -> String {
-    format!("{VARIABLES}{}", text(variable, "name"))
+    format!("{VARIABLES}{}", variable.str_field("name"))
 }
 
 /// Compiles an expression whose type must be one of `wanted`, which `described` names. Errors show `shown`.
 fn compile(
     environment: &Environment,
     at: &Path<'_>,
-    (text, shown): (&str, &str),
+    text: &str,
+    shown: &str,
     wanted: &[Type],
     described: &str,
     errors: &mut Errors,
@@ -126,66 +128,80 @@ fn compile(
     None
 }
 
-pub(crate) fn items<'a>(spec: &'a Json, field: &str) -> impl Iterator<Item = (usize, &'a Json)> {
-    spec[field].as_array().into_iter().flatten().enumerate()
-}
-
-pub(crate) fn text<'a>(value: &'a Json, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
-}
-
 impl Policy {
     /// Compiles the expressions of the policy spec at `path`, adding to `errors`. Absent expressions are skipped.
     pub fn compile(spec: &Json, path: &Path<'_>, errors: &mut Errors) -> Policy {
-        let mut full = environment(spec, true);
-        let mut bare = environment(spec, false);
-        let conditions =
-            Conditions::compile(&spec["matchConditions"], &full, &path.child("matchConditions"), errors);
+        let mut with_authorizer = environment(spec, true);
+        let mut without_authorizer = environment(spec, false);
+        let conditions = Conditions::compile(
+            &spec["matchConditions"],
+            &with_authorizer,
+            &path.child("matchConditions"),
+            errors,
+        );
         let mut variables = Vec::new();
-        for (index, variable) in items(spec, "variables") {
+        for (index, variable) in spec.array_field("variables").iter().enumerate() {
             let list = path.child("variables");
-            let source = text(variable, "expression");
+            let source = variable.str_field("expression");
             let item = list.index(index);
             if source.trim().is_empty() {
                 continue;
             }
-            let compiled = compile(&full, &item.child("expression"), (source, source), &[], "", errors);
+            let compiled =
+                compile(&with_authorizer, &item.child("expression"), source, source, &[], "", errors);
             // An invalid variable is still declared, so that its uses are no further errors.
             let ty = compiled.as_ref().map_or(Type::Dyn, |compiled| compiled.program.result().clone());
             let name = variable_name(variable);
-            full = full.with_type(&name, ty.clone());
-            bare = bare.with_type(&name, ty);
+            with_authorizer = with_authorizer.with_type(&name, ty.clone());
+            without_authorizer = without_authorizer.with_type(&name, ty);
             variables.extend(compiled.map(|compiled| (name, compiled.program)));
         }
-        let validations = items(spec, "validations")
-            .filter_map(|(index, one)| {
-                validation((&full, &bare), one, &path.child("validations").index(index), errors)
+        let validations = spec
+            .array_field("validations")
+            .iter()
+            .enumerate()
+            .filter_map(|(index, entry)| {
+                validation(
+                    &with_authorizer,
+                    &without_authorizer,
+                    entry,
+                    &path.child("validations").index(index),
+                    errors,
+                )
             })
             .collect();
-        let annotations = items(spec, "auditAnnotations")
-            .filter_map(|(index, one)| {
+        let annotations = spec
+            .array_field("auditAnnotations")
+            .iter()
+            .enumerate()
+            .filter_map(|(index, entry)| {
                 let list = path.child("auditAnnotations");
-                let source = text(one, "valueExpression");
+                let source = entry.str_field("valueExpression");
                 let item = list.index(index);
                 let at = item.child("valueExpression");
                 let wanted = [Type::String, Type::Null];
                 let described = "must evaluate to one of [string null_type]";
                 // Upstream compiles the trimmed text, and shows it as it was sent.
                 let trimmed = Some(source.trim()).filter(|trimmed| !trimmed.is_empty())?;
-                let compiled = compile(&full, &at, (trimmed, source), &wanted, described, errors)?;
-                Some((text(one, "key").to_owned(), compiled))
+                let compiled = compile(&with_authorizer, &at, trimmed, source, &wanted, described, errors)?;
+                Some((entry.str_field("key").to_owned(), compiled))
             })
             .collect();
-        let making = full.making_objects();
-        let mutations = items(spec, "mutations")
-            .filter_map(|(index, one)| mutation(&making, one, &path.child("mutations").index(index), errors))
+        let for_mutations = with_authorizer.making_objects();
+        let mutations = spec
+            .array_field("mutations")
+            .iter()
+            .enumerate()
+            .filter_map(|(index, entry)| {
+                mutation(&for_mutations, entry, &path.child("mutations").index(index), errors)
+            })
             .collect();
         Policy { conditions, variables, validations, annotations, mutations }
     }
 
     /// Whether its conditions hold of a request.
-    pub fn applies<'a>(&'a self, known: &dyn Activation<'a>) -> Verdict {
-        self.conditions.evaluate(&self.scope(known, conditions::BUDGET))
+    pub fn applies<'a>(&'a self, request: &dyn Activation<'a>) -> Verdict {
+        self.conditions.evaluate(&self.scope(request, conditions::BUDGET))
     }
 
     /// How many mutations it has.
@@ -197,12 +213,12 @@ impl Policy {
     ///
     /// # Errors
     /// Evaluation fails or its result is invalid, with upstream's message.
-    pub fn mutate<'a>(&'a self, index: usize, known: &dyn Activation<'a>) -> Result<Change, String> {
-        let Mutation { expression, merges } = &self.mutations[index];
-        let made = self.scope(known, BUDGET).evaluate(&expression.program);
-        let made = made.map_err(|error| expression.complaint(&error))?;
-        let values = match &made {
-            Value::List(steps) if !merges => {
+    pub fn mutate<'a>(&'a self, index: usize, request: &dyn Activation<'a>) -> Result<Change, String> {
+        let Mutation { expression, is_apply_configuration } = &self.mutations[index];
+        let result = self.scope(request, BUDGET).evaluate(&expression.program);
+        let result = result.map_err(|error| expression.complaint(&error))?;
+        let values = match &result {
+            Value::List(steps) if !is_apply_configuration => {
                 let steps = steps.iter().filter_map(|step| match step {
                     Value::Map(step) => step.field("value"),
                     _ => None,
@@ -211,28 +227,28 @@ impl Policy {
             }
             other => vec![other.clone()],
         };
-        let wrong: Vec<String> = values.iter().flat_map(mutation::misnamed).collect();
-        if !wrong.is_empty() {
-            return Err(format!("type mismatch: {}", wrong.join("\n")));
+        let mismatches: Vec<String> = values.iter().flat_map(mutation::misnamed).collect();
+        if !mismatches.is_empty() {
+            return Err(format!("type mismatch: {}", mismatches.join("\n")));
         }
-        match (to_json(&made), merges) {
+        match (to_json(&result), is_apply_configuration) {
             (Ok(value), true) => Ok(Change::Merge(value)),
             (Ok(value), false) => Ok(Change::Patch(value)),
-            (Err(why), true) => Err(format!("invalid return type: {why}")),
-            (Err(why), false) => {
+            (Err(error), true) => Err(format!("invalid return type: {error}")),
+            (Err(error), false) => {
                 let what = "JSONPath valueExpression evaluated to a type that could not marshal to JSON";
-                Err(format!("{what}: {why}"))
+                Err(format!("{what}: {error}"))
             }
         }
     }
 
-    fn scope<'p, 'a>(&'a self, known: &'p dyn Activation<'a>, budget: u64) -> Scope<'p, 'a> {
-        Scope { policy: self, known, budget: Cell::new(budget), values: RefCell::default() }
+    fn scope<'p, 'a>(&'a self, request: &'p dyn Activation<'a>, budget: u64) -> Scope<'p, 'a> {
+        Scope { policy: self, request, budget: Cell::new(budget), values: RefCell::default() }
     }
 
     /// Evaluates the policy for a request; `None` if its match conditions exclude it.
-    pub fn evaluate<'a>(&'a self, known: &dyn Activation<'a>) -> Option<Findings> {
-        match self.applies(known) {
+    pub fn evaluate<'a>(&'a self, request: &dyn Activation<'a>) -> Option<Findings> {
+        match self.applies(request) {
             Verdict::Matches => {}
             Verdict::Excluded(_) => return None,
             Verdict::Failed(why) => {
@@ -241,7 +257,7 @@ impl Policy {
             }
         }
         let mut findings = Findings::default();
-        let scope = self.scope(known, BUDGET);
+        let scope = self.scope(request, BUDGET);
         for (index, validation) in self.validations.iter().enumerate() {
             match scope.evaluate(&validation.expression.program) {
                 Ok(Value::Bool(true)) => {}
@@ -257,7 +273,7 @@ impl Policy {
                 }
             }
         }
-        let scope = self.scope(known, BUDGET);
+        let scope = self.scope(request, BUDGET);
         for (key, expression) in &self.annotations {
             match scope.evaluate(&expression.program) {
                 Ok(Value::String(text)) if text.as_str().trim().is_empty() => {}
@@ -275,51 +291,48 @@ impl Policy {
 }
 
 fn validation(
-    (full, bare): (&Environment, &Environment),
-    one: &Json,
+    with_authorizer: &Environment,
+    without_authorizer: &Environment,
+    entry: &Json,
     path: &Path<'_>,
     errors: &mut Errors,
 ) -> Option<Validation> {
-    let source = text(one, "expression");
-    let message = text(one, "messageExpression");
-    let bool = "must evaluate to bool";
-    let expression = (!source.trim().is_empty())
-        .then(|| compile(full, &path.child("expression"), (source, source), &[Type::Bool], bool, errors))
-        .flatten();
-    let string = "must evaluate to string";
-    let message_expression = (!message.trim().is_empty())
-        .then(|| {
-            compile(
-                bare,
-                &path.child("messageExpression"),
-                (message, message),
-                &[Type::String],
-                string,
-                errors,
-            )
-        })
-        .flatten();
-    let reason = Some(text(one, "reason")).filter(|reason| !reason.is_empty()).unwrap_or("Invalid");
-    let message = text(one, "message").trim().to_owned();
+    let mut compile_field = |environment: &Environment, field: &str, wanted: Type, described: &str| {
+        let source = entry.str_field(field);
+        if source.trim().is_empty() {
+            return None;
+        }
+        compile(environment, &path.child(field), source, source, &[wanted], described, errors)
+    };
+    let expression = compile_field(with_authorizer, "expression", Type::Bool, "must evaluate to bool");
+    let message_expression =
+        compile_field(without_authorizer, "messageExpression", Type::String, "must evaluate to string");
+    let reason = Some(entry.str_field("reason")).filter(|reason| !reason.is_empty()).unwrap_or("Invalid");
+    let message = entry.str_field("message").trim().to_owned();
     Some(Validation { expression: expression?, message, message_expression, reason: reason.to_owned() })
 }
 
-fn mutation(making: &Environment, one: &Json, path: &Path<'_>, errors: &mut Errors) -> Option<Mutation> {
-    let (field, merges, wanted, described) = match text(one, "patchType") {
+fn mutation(
+    for_mutations: &Environment,
+    entry: &Json,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) -> Option<Mutation> {
+    let (field, is_apply_configuration, wanted, described) = match entry.str_field("patchType") {
         "ApplyConfiguration" => {
             ("applyConfiguration", true, mutation::object_type(), "must evaluate to Object")
         }
         "JSONPatch" => ("jsonPatch", false, mutation::patch_type(), "must evaluate to list(JSONPatch)"),
         _ => return None,
     };
-    let source = text(&one[field], "expression").trim();
+    let source = entry[field].str_field("expression").trim();
     if source.is_empty() {
         return None;
     }
     let child = path.child(field);
     let at = child.child("expression");
-    let expression = compile(making, &at, (source, source), &[wanted], described, errors)?;
-    Some(Mutation { expression, merges })
+    let expression = compile(for_mutations, &at, source, source, &[wanted], described, errors)?;
+    Some(Mutation { expression, is_apply_configuration })
 }
 
 impl FailedValidation {
@@ -356,7 +369,7 @@ impl Validation {
 /// The variables of one evaluation: the request's, and the policy's own, which are evaluated lazily.
 struct Scope<'p, 'a> {
     policy: &'a Policy,
-    known: &'p dyn Activation<'a>,
+    request: &'p dyn Activation<'a>,
     budget: Cell<u64>,
     values: RefCell<BTreeMap<&'a str, Result<Value<'a>, EvalError>>>,
 }
@@ -372,7 +385,7 @@ impl<'a> Scope<'_, 'a> {
 impl<'a> Activation<'a> for Scope<'_, 'a> {
     fn variable(&self, name: &str) -> Option<Result<Value<'a>, EvalError>> {
         let Some((own, program)) = self.policy.variables.iter().find(|(own, _)| own == name) else {
-            return self.known.variable(name);
+            return self.request.variable(name);
         };
         if let Some(value) = self.values.borrow().get(own.as_str()) {
             return Some(value.clone());

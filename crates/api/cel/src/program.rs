@@ -27,7 +27,7 @@ pub fn fatal_error(errors: &Errors) -> Option<&FieldError> {
 pub struct Environment {
     variables: BTreeMap<String, Arc<Schema>>,
     /// Whether expressions may construct objects and JSON patches.
-    makes: bool,
+    may_construct: bool,
 }
 
 impl Environment {
@@ -52,14 +52,14 @@ impl Environment {
     /// Allows expressions to construct objects and JSON patches.
     #[must_use]
     pub fn making_objects(mut self) -> Environment {
-        self.makes = true;
+        self.may_construct = true;
         self
     }
 
     /// Parses, checks and estimates.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
         let mut expr = parse::parse(source)?;
-        let checked = check::check(&mut expr, &self.variables, self.makes);
+        let checked = check::check(&mut expr, &self.variables, self.may_construct);
         if !checked.issues.is_empty() {
             return Err(CompileError::new(source, checked.issues));
         }

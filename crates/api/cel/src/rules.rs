@@ -15,6 +15,7 @@ use crate::cost::{PER_CALL_LIMIT, PER_OBJECT_BUDGET};
 use crate::eval::Variables;
 use crate::program::{Environment, Program};
 use crate::schema::{MAX_REQUEST, declare};
+use crate::source::CompileError;
 use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
 
@@ -156,6 +157,23 @@ enum Scope {
     Untyped,
 }
 
+/// An unusable `rule` or `messageExpression`, with upstream's message.
+#[derive(Debug, thiserror::Error)]
+enum ExpressionError {
+    #[error("compilation failed: {0}")]
+    RuleCompilation(CompileError),
+    #[error("program instantiation failed: {0}")]
+    RuleInstantiation(EvalError),
+    #[error("cel expression must evaluate to a bool")]
+    RuleNotBool,
+    #[error("messageExpression compilation failed: {0}")]
+    MessageCompilation(CompileError),
+    #[error("messageExpression instantiation failed: {0}")]
+    MessageInstantiation(EvalError),
+    #[error("messageExpression must evaluate to a string")]
+    MessageNotString,
+}
+
 struct Compiler<'e> {
     errors: &'e mut Errors,
     purpose: Purpose,
@@ -273,21 +291,22 @@ impl<'e> Compiler<'e> {
         let environment = environment(declared, optional_old);
         let program = match self.program(&environment, source, &Type::Bool) {
             Ok(program) => program,
-            Err(why) => {
-                self.note_failure(format!("rule compile error: {why}"));
+            Err(error) => {
+                self.note_failure(format!("rule compile error: {error}"));
                 // Errors show the whole rule, as upstream's do.
-                self.errors.invalid(&path.child("rule"), rule.clone(), why);
+                self.errors.invalid(&path.child("rule"), rule.clone(), error.to_string());
                 self.transition(rule, false, path);
                 return None;
             }
         };
+        // Without a bound in the schema, the value can occur as often as it fits into a request.
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
         self.spend(&program, times, "estimated rule cost", &path.child("rule"));
         let at = path.child("messageExpression");
         let message_source = rule["messageExpression"].as_str().filter(|source| !source.is_empty());
         let message_expression = message_source.and_then(|source| {
             let compiled = self.program(&environment, source, &Type::String);
-            compiled.map_err(|why| self.errors.invalid(&at, rule.clone(), why)).ok()
+            compiled.map_err(|error| self.errors.invalid(&at, rule.clone(), error.to_string())).ok()
         });
         if let Some(program) = &message_expression {
             self.spend(program, 1, "estimated messageExpression cost", &at);
@@ -315,21 +334,26 @@ impl<'e> Compiler<'e> {
     fn transition(&mut self, rule: &Json, uses_old: bool, path: &Path<'_>) {
         match (uses_old, &self.uncorrelatable, rule["optionalOldSelf"].as_bool()) {
             (true, Some(within), _) => {
-                let why = format!(
+                let detail = format!(
                     "oldSelf cannot be used on the uncorrelatable portion of the schema within {within}"
                 );
-                self.errors.invalid(&path.child("rule"), rule["rule"].as_str(), why);
+                self.errors.invalid(&path.child("rule"), rule["rule"].as_str(), detail);
             }
             (false, _, Some(set)) => {
-                let why = "may not be set if oldSelf is not used in rule";
-                self.errors.invalid(&path.child("optionalOldSelf"), set, why);
+                let detail = "may not be set if oldSelf is not used in rule";
+                self.errors.invalid(&path.child("optionalOldSelf"), set, detail);
             }
             _ => {}
         }
     }
 
     /// Compiles a rule, whose type is `bool`, or a message.
-    fn program(&self, environment: &Environment, source: &str, ty: &Type) -> Result<Program, String> {
+    fn program(
+        &self,
+        environment: &Environment,
+        source: &str,
+        ty: &Type,
+    ) -> Result<Program, ExpressionError> {
         let is_rule = *ty == Type::Bool;
         match environment.compile(source) {
             Ok(program) if program.result() == ty => {
@@ -337,13 +361,16 @@ impl<'e> Compiler<'e> {
                 else {
                     return Ok(program);
                 };
-                let what = if is_rule { "program" } else { "messageExpression" };
-                Err(format!("{what} instantiation failed: {error}"))
+                if is_rule {
+                    Err(ExpressionError::RuleInstantiation(error))
+                } else {
+                    Err(ExpressionError::MessageInstantiation(error))
+                }
             }
-            Ok(_) if is_rule => Err("cel expression must evaluate to a bool".to_owned()),
-            Ok(_) => Err("messageExpression must evaluate to a string".to_owned()),
-            Err(error) if is_rule => Err(format!("compilation failed: {error}")),
-            Err(error) => Err(format!("messageExpression compilation failed: {error}")),
+            Ok(_) if is_rule => Err(ExpressionError::RuleNotBool),
+            Ok(_) => Err(ExpressionError::MessageNotString),
+            Err(error) if is_rule => Err(ExpressionError::RuleCompilation(error)),
+            Err(error) => Err(ExpressionError::MessageCompilation(error)),
         }
     }
 
@@ -370,11 +397,14 @@ pub struct Findings {
 
 /// Evaluates the rules over an object, and over what it was before if there was one.
 pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) -> Findings {
-    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: true };
+    let mut evaluator =
+        RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: true };
     let pair = CorrelatedValue { new, old, nearest: None };
     // If evaluation stops early, an error says why.
-    rules.0.as_ref().and_then(|level| run.level(level, pair, path));
-    run.findings
+    if let Some(level) = &rules.0 {
+        evaluator.level(level, pair, path);
+    }
+    evaluator.findings
 }
 
 /// Evaluates the rules of `schema` over its default: as an update that keeps it, then as a new value. A rule that does
@@ -383,13 +413,14 @@ pub fn validate_default(schema: &Json, is_resource: bool, default: &Json, path: 
     let mut reported_later = Errors::new();
     let mut compiler = Compiler::new(&mut reported_later, Purpose::Default);
     let Some(level) = compiler.level(schema, is_resource, Some(1), path, 0) else { return Errors::new() };
-    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: false };
+    let mut evaluator =
+        RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: false };
     for old in [Some(default), None] {
-        if run.findings.errors.is_empty() {
-            run.level(&level, CorrelatedValue { new: default, old, nearest: None }, path);
+        if evaluator.findings.errors.is_empty() {
+            evaluator.level(&level, CorrelatedValue { new: default, old, nearest: None }, path);
         }
     }
-    run.findings.errors
+    evaluator.findings.errors
 }
 
 /// A value and its correlated old value.
@@ -449,9 +480,9 @@ impl RuleEvaluator {
             }
             Json::Array(items) => {
                 let Some(inner) = &level.inner else { return Some(()) };
-                let earlier = OldItems::new(&level.keys, pair.old, items.len());
+                let old_items = OldItems::new(&level.keys, pair.old, items.len());
                 for (index, item) in items.iter().enumerate() {
-                    self.level(inner, pair.below(item, earlier.of(item)), &path.index(index))?;
+                    self.level(inner, pair.below(item, old_items.of(item)), &path.index(index))?;
                 }
             }
             _ => {}
@@ -472,47 +503,48 @@ impl RuleEvaluator {
         } else if let Some(old) = old {
             variables.0.push(("oldSelf", old));
         }
-        let shown = level.type_name.as_str();
-        let said = rule.message.as_deref().unwrap_or(&rule.source);
+        let type_name = level.type_name.as_str();
+        let rule_text = rule.message.as_deref().unwrap_or(&rule.source);
         let evaluation = rule.program.evaluate(&variables, PER_CALL_LIMIT);
         let errors = &mut self.findings.errors;
-        let Some(left) = self.budget.checked_sub(evaluation.cost) else {
-            let what = "validation failed due to running out of cost budget, no further validation rules will be run";
-            errors.invalid(path, shown, what);
+        let Some(remaining) = self.budget.checked_sub(evaluation.cost) else {
+            let detail = "validation failed due to running out of cost budget, no further validation rules will be run";
+            errors.invalid(path, type_name, detail);
             return None;
         };
-        self.budget = left;
+        self.budget = remaining;
         match evaluation.result {
             Ok(Value::Bool(true)) => return Some(()),
             Ok(_) => {}
             Err(error @ EvalError::CostExceeded) => {
-                let what = "no further validation rules will be run due to call cost exceeds limit for rule";
-                errors.invalid(path, shown, format!("'{error}': {what}: {said}"));
+                let detail =
+                    "no further validation rules will be run due to call cost exceeds limit for rule";
+                errors.invalid(path, type_name, format!("'{error}': {detail}: {rule_text}"));
                 return None;
             }
             Err(error @ EvalError::NoOverload) => {
-                let what =
+                let detail =
                     "call arguments did not match a supported operator, function or macro signature for rule";
-                errors.invalid(path, shown, format!("'{error}': {what}: {said}"));
+                errors.invalid(path, type_name, format!("'{error}': {detail}: {rule_text}"));
                 return Some(());
             }
             Err(error) => {
-                errors.invalid(path, shown, format!("{error} evaluating rule: {said}"));
+                errors.invalid(path, type_name, format!("{error} evaluating rule: {rule_text}"));
                 return Some(());
             }
         }
-        let detail = match self.message(rule, &variables, path, shown)? {
+        let detail = match self.message(rule, &variables, path, type_name)? {
             Some(message) => message,
             None => rule.message.clone().unwrap_or_else(|| format!("failed rule: {}", rule.source)),
         };
-        self.fail(rule, shown, detail, self.ratchets && !transition && pair.is_unchanged(), path);
+        self.fail(rule, type_name, detail, self.ratchets && !transition && pair.is_unchanged(), path);
         Some(())
     }
 
-    fn fail(&mut self, rule: &Rule, shown: &str, detail: String, unchanged: bool, path: &Path<'_>) {
+    fn fail(&mut self, rule: &Rule, type_name: &str, detail: String, unchanged: bool, path: &Path<'_>) {
         let below = rule.field_path.as_deref().map(|below| path.child(below));
         let path = below.as_ref().unwrap_or(path);
-        let value = Some(&Json::from(shown));
+        let value = Some(&Json::from(type_name));
         let mut found = match rule.reason.as_deref() {
             Some("FieldValueForbidden") => FieldError::new(ErrorKind::Forbidden, path, None, detail),
             Some("FieldValueRequired") => FieldError::new(ErrorKind::Required, path, None, detail),
@@ -535,19 +567,19 @@ impl RuleEvaluator {
         rule: &'a Rule,
         variables: &Variables<'a>,
         path: &Path<'_>,
-        shown: &str,
+        type_name: &str,
     ) -> Option<Option<String>> {
         let Some(program) = &rule.message_expression else { return Some(None) };
         let evaluation = program.evaluate(variables, PER_CALL_LIMIT);
-        let left = self.budget.checked_sub(evaluation.cost);
+        let remaining = self.budget.checked_sub(evaluation.cost);
         let exceeded = matches!(evaluation.result, Err(EvalError::CostExceeded));
-        let Some(left) = left.filter(|_| !exceeded) else {
-            let what = "messageExpression evaluation failed due to running out of cost budget, no further validation \
+        let Some(remaining) = remaining.filter(|_| !exceeded) else {
+            let detail = "messageExpression evaluation failed due to running out of cost budget, no further validation \
                         rules will be run";
-            self.findings.errors.invalid(path, shown, what);
+            self.findings.errors.invalid(path, type_name, detail);
             return None;
         };
-        self.budget = left;
+        self.budget = remaining;
         let Ok(Value::String(text)) = evaluation.result else { return Some(None) };
         let text = text.as_str().trim();
         let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
@@ -660,11 +692,11 @@ mod tests {
 
     #[test]
     fn a_conversion_that_always_fails_is_refused_unless_it_is_stored() {
-        let why = "instantiation failed: type conversion error from 'string' to 'int'";
+        let error = "instantiation failed: type conversion error from 'string' to 'int'";
         let rule = json!({"rule": "self.a == 1 || [1].all(x, x == int(string('a')))"});
-        assert!(compiled(rule).1[0].ends_with(&format!("program {why}")));
+        assert!(compiled(rule).1[0].ends_with(&format!("program {error}")));
         let rule = json!({"rule": "int('1') == 1", "messageExpression": "string(int('a'))"});
-        assert!(compiled(rule).1[0].ends_with(&format!("messageExpression {why}")));
+        assert!(compiled(rule).1[0].ends_with(&format!("messageExpression {error}")));
         let stored =
             json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == 1 || int('a') == 1"}]});
         let rules = load(&stored);

@@ -26,16 +26,24 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds of 0001-01-01T00:00:00Z and of the last second of 9999.
 const FIRST: i64 = -62_135_596_800;
 const LAST: i64 = 253_402_300_799;
-/// Units of the format `duration`: abbreviations, the start of the word, nanoseconds.
-const UNITS: [(&[&str], &str, i64); 8] = [
-    (&["ns"], "nano", 1),
-    (&["us", "µs"], "micro", 1_000),
-    (&["ms"], "milli", 1_000_000),
-    (&["s"], "sec", 1_000_000_000),
-    (&["m"], "min", 60_000_000_000),
-    (&["h", "hr", "hrs"], "hour", 3_600_000_000_000),
-    (&["d"], "day", 86_400_000_000_000),
-    (&["w", "wk", "wks"], "week", 604_800_000_000_000),
+
+/// A unit of the OpenAPI format `duration`.
+struct Unit {
+    abbreviations: &'static [&'static str],
+    /// Any word that starts with this names the unit.
+    prefix: &'static str,
+    nanos: i64,
+}
+
+const UNITS: [Unit; 8] = [
+    Unit { abbreviations: &["ns"], prefix: "nano", nanos: 1 },
+    Unit { abbreviations: &["us", "µs"], prefix: "micro", nanos: 1_000 },
+    Unit { abbreviations: &["ms"], prefix: "milli", nanos: 1_000_000 },
+    Unit { abbreviations: &["s"], prefix: "sec", nanos: 1_000_000_000 },
+    Unit { abbreviations: &["m"], prefix: "min", nanos: 60_000_000_000 },
+    Unit { abbreviations: &["h", "hr", "hrs"], prefix: "hour", nanos: 3_600_000_000_000 },
+    Unit { abbreviations: &["d"], prefix: "day", nanos: 86_400_000_000_000 },
+    Unit { abbreviations: &["w", "wk", "wks"], prefix: "week", nanos: 604_800_000_000_000 },
 ];
 
 impl Duration {
@@ -57,10 +65,11 @@ impl Duration {
             let (word, after) =
                 after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
             let word = word.to_lowercase();
-            let (.., unit) = UNITS
+            let unit = UNITS
                 .iter()
-                .find(|(short, long, _)| short.contains(&word.as_str()) || word.starts_with(long))?;
-            total = Some(total.unwrap_or(0).checked_add(count.parse::<i64>().ok()?.checked_mul(*unit)?)?);
+                .find(|unit| unit.abbreviations.contains(&word.as_str()) || word.starts_with(unit.prefix))?;
+            let nanos = count.parse::<i64>().ok()?.checked_mul(unit.nanos)?;
+            total = Some(total.unwrap_or(0).checked_add(nanos)?);
             rest = after.trim_start();
         }
         total.map(Duration)
@@ -115,7 +124,10 @@ impl Timestamp {
 
     /// A day, at its start.
     pub fn parse_date(text: &str) -> Option<Timestamp> {
-        (text.len() == 10).then(|| Timestamp::parse(&format!("{text}T00:00:00Z")))?
+        if text.len() != "YYYY-MM-DD".len() {
+            return None;
+        }
+        Timestamp::parse(&format!("{text}T00:00:00Z"))
     }
 
     /// From Unix time.
@@ -133,7 +145,7 @@ impl Timestamp {
         self.seconds == FIRST && self.nanos == 0
     }
 
-    /// Later.
+    /// Returns `None` if the sum is outside the years 1 to 9999.
     pub fn plus(self, duration: Duration) -> Option<Timestamp> {
         Timestamp::from_nanos(self.as_nanos() + i128::from(duration.0), self.offset)
     }

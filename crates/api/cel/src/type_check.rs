@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value as Json;
 
-use crate::policy::{environment, items, text, variable_name};
+use crate::policy::{environment, variable_name};
 use crate::types::{Schema, Type};
 
 /// An expression that does not compile against a schema.
@@ -25,20 +26,20 @@ pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) ->
     if let Some(params) = params {
         environment = environment.with("params", Arc::clone(params));
     }
-    for (_, variable) in items(spec, "variables") {
+    for variable in spec.array_field("variables") {
         // Upstream reports nothing about variables, and takes one that does not compile to be `dyn`.
-        let compiled = environment.compile(text(variable, "expression"));
+        let compiled = environment.compile(variable.str_field("expression"));
         let ty = compiled.map_or(Type::Dyn, |program| erased(program.result()));
         environment = environment.with_type(&variable_name(variable), ty);
     }
     let mut mismatches = Vec::new();
-    for (validation, one) in items(spec, "validations") {
+    for (index, validation) in spec.array_field("validations").iter().enumerate() {
         for field in ["expression", "messageExpression"] {
-            let source = text(one, field);
+            let source = validation.str_field(field);
             if !source.trim().is_empty()
                 && let Err(error) = environment.compile(source)
             {
-                mismatches.push(Mismatch { validation, field, message: error.to_string() });
+                mismatches.push(Mismatch { validation: index, field, message: error.to_string() });
             }
         }
     }

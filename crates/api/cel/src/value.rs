@@ -171,7 +171,7 @@ impl<'a> Value<'a> {
         Value::Opaque(Rc::new(opaque))
     }
 
-    /// Something that is there.
+    /// An optional that has a value.
     pub fn some(value: Value<'a>) -> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
@@ -191,11 +191,11 @@ impl<'a> Value<'a> {
                 ty.and_then(|ty| formatted(text, ty)).unwrap_or(Value::String(Text::Borrowed(text)))
             }
             Json::Array(items) => {
-                Value::List(List::Json(items, schema.filter(|s| matches!(s.ty, Type::List(_)))))
+                Value::List(List::Json(items, schema.filter(|schema| matches!(schema.ty, Type::List(_)))))
             }
             Json::Object(entries) => Value::Map(Map::Json(
                 entries,
-                schema.filter(|s| matches!(s.ty, Type::Map(..) | Type::Object(_))),
+                schema.filter(|schema| matches!(schema.ty, Type::Map(..) | Type::Object(_))),
             )),
         }
     }
@@ -376,7 +376,7 @@ pub enum EvalError {
 
 impl EvalError {
     /// A failure with a reason of its own.
-    pub fn failed(why: impl Into<Cow<'static, str>>) -> EvalError {
-        EvalError::Failed(why.into())
+    pub fn failed(message: impl Into<Cow<'static, str>>) -> EvalError {
+        EvalError::Failed(message.into())
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use self::bounds::Bounds;
 use self::path::{FieldPath, Step};
-use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, Literal, Node, Select};
+use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, ListItem, Literal, Node, Select};
 use crate::cost::{NEW_LIST, NEW_MAP, NEW_MESSAGE, Range, pairwise};
 use crate::types::{Schema, Type};
 
@@ -70,7 +70,7 @@ impl<'e> Estimator<'e> {
             }
             Node::Fold(fold) => self.fold(fold),
             Node::Bind(bind) => self.bind(bind, true),
-            Node::OptionalMap(bind, _) => self.bind(bind, false),
+            Node::OptionalMap { bind, .. } => self.bind(bind, false),
         };
         let looked_up = path.size(self.root, None);
         if expr.class == Class::Scalar && looked_up.is_none() {
@@ -100,7 +100,7 @@ impl<'e> Estimator<'e> {
             return (STEP, self.name(name));
         }
         let (cost, operand) = self.at(&select.operand);
-        if select.test {
+        if select.test_only {
             return (cost, Operand::computed(Bounds::UNKNOWN));
         }
         if select.optional {
@@ -150,11 +150,11 @@ impl<'e> Estimator<'e> {
         *bounds = bounds.union(&operand.bounds);
     }
 
-    fn list(&mut self, items: &'e [(bool, Expr)]) -> (Range, Operand<'e>) {
+    fn list(&mut self, items: &'e [ListItem]) -> (Range, Operand<'e>) {
         let mut cost = Range::exactly(NEW_LIST);
         let mut inner = Bounds::ABSENT;
-        for (_, item) in items {
-            self.element(item, &mut cost, &mut inner);
+        for item in items {
+            self.element(&item.value, &mut cost, &mut inner);
         }
         (cost, Operand::computed(Bounds::list(Range::exactly(items.len() as u64), inner)))
     }

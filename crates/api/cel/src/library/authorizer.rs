@@ -15,9 +15,10 @@ macro_rules! resource_part {
             One,
             |_, args| {
                 step(args, |stage, text| match stage {
-                    Stage::Resource(who, question) => {
-                        Some(Stage::Resource(who, Attributes { $field: text.to_owned(), ..question }))
-                    }
+                    Stage::Resource(authorizer, attributes) => Some(Stage::Resource(
+                        authorizer,
+                        Attributes { $field: text.to_owned(), ..attributes },
+                    )),
                     _ => None,
                 })
             },
@@ -32,8 +33,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         One,
         |_, args| {
             step(args, |stage, text| match stage {
-                Stage::Authorizer(who, question) => {
-                    Some(Stage::Path(who, Attributes { path: Some(text.to_owned()), ..question }))
+                Stage::Authorizer(authorizer, attributes) => {
+                    Some(Stage::Path(authorizer, Attributes { path: Some(text.to_owned()), ..attributes }))
                 }
                 _ => None,
             })
@@ -45,8 +46,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         One,
         |_, args| {
             step(args, |stage, text| match stage {
-                Stage::Authorizer(who, question) => {
-                    Some(Stage::Group(who, Attributes { group: text.to_owned(), ..question }))
+                Stage::Authorizer(authorizer, attributes) => {
+                    Some(Stage::Group(authorizer, Attributes { group: text.to_owned(), ..attributes }))
                 }
                 _ => None,
             })
@@ -59,9 +60,9 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         |_, args| {
             let name = text(&args[2])?.to_owned();
             step(args, |stage, namespace| match stage {
-                Stage::Authorizer(who, question) => {
+                Stage::Authorizer(authorizer, attributes) => {
                     let service_account = Some((namespace.to_owned(), name));
-                    Some(Stage::Authorizer(who, Attributes { service_account, ..question }))
+                    Some(Stage::Authorizer(authorizer, Attributes { service_account, ..attributes }))
                 }
                 _ => None,
             })
@@ -73,8 +74,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         One,
         |_, args| {
             step(args, |stage, text| match stage {
-                Stage::Group(who, question) => {
-                    Some(Stage::Resource(who, Attributes { resource: text.to_owned(), ..question }))
+                Stage::Group(authorizer, attributes) => {
+                    Some(Stage::Resource(authorizer, Attributes { resource: text.to_owned(), ..attributes }))
                 }
                 _ => None,
             })
@@ -125,8 +126,8 @@ fn step<'a>(args: &[Value<'a>], next: impl FnOnce(Stage<'a>, &str) -> Option<Sta
 
 fn check<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     step(args, |stage, verb| match stage {
-        Stage::Path(who, question) | Stage::Resource(who, question) => {
-            Some(Stage::Decision(who.authorize(&Attributes { verb: verb.to_owned(), ..question })))
+        Stage::Path(authorizer, attributes) | Stage::Resource(authorizer, attributes) => {
+            Some(Stage::Decision(authorizer.authorize(&Attributes { verb: verb.to_owned(), ..attributes })))
         }
         _ => None,
     })

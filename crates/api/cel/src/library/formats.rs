@@ -14,8 +14,8 @@ fn prefix(value: &str, check: fn(&str) -> Vec<String>) -> Vec<String> {
     check(&value.strip_suffix('-').map_or(value.to_owned(), |rest| format!("{rest}a")))
 }
 
-fn one(fine: bool, message: &str) -> Vec<String> {
-    if fine { Vec::new() } else { vec![message.to_owned()] }
+fn one(is_valid: bool, message: &str) -> Vec<String> {
+    if is_valid { Vec::new() } else { vec![message.to_owned()] }
 }
 
 static FORMATS: [NamedFormat; 13] = [
@@ -31,8 +31,8 @@ static FORMATS: [NamedFormat; 13] = [
     NamedFormat {
         name: "byte",
         check: |value| {
-            let fine = base64::engine::general_purpose::STANDARD.decode(value).is_ok();
-            one(fine, "invalid base64")
+            let is_valid = base64::engine::general_purpose::STANDARD.decode(value).is_ok();
+            one(is_valid, "invalid base64")
         },
     },
     NamedFormat { name: "date", check: |value| one(Timestamp::parse_date(value).is_some(), "invalid date") },

@@ -64,14 +64,15 @@ fn flatten<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = list(&args[0])?;
     meter.charge(NEW_LIST + list.len() as u64)?;
     let mut items = Vec::new();
-    flatten_into(meter, list, (0, levels), &mut items)?;
+    flatten_into(meter, list, 0, levels, &mut items)?;
     Ok(Value::list(items))
 }
 
 fn flatten_into<'a>(
     meter: &mut Meter<'a>,
     list: &List<'a>,
-    (depth, levels): (usize, usize),
+    depth: usize,
+    levels: usize,
     items: &mut Vec<Value<'a>>,
 ) -> Result<(), EvalError> {
     if depth > MAX_VALUE_DEPTH {
@@ -80,7 +81,7 @@ fn flatten_into<'a>(
     meter.charge_work(2 * list.len())?;
     for item in list.iter() {
         match item {
-            Value::List(inner) if depth < levels => flatten_into(meter, &inner, (depth + 1, levels), items)?,
+            Value::List(inner) if depth < levels => flatten_into(meter, &inner, depth + 1, levels, items)?,
             other => items.push(other),
         }
     }

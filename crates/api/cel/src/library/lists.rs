@@ -77,22 +77,7 @@ const OTHERS: [Declaration; 9] = [
     }),
 ];
 
-pub(super) const DECLARATIONS: &[Declaration] = &{
-    let mut lines = [OTHERS[0]; 33];
-    let mut index = 0;
-    while index < 8 {
-        lines[index] = SORTED[index];
-        lines[8 + index] = MIN[index];
-        lines[16 + index] = MAX[index];
-        index += 1;
-    }
-    index = 0;
-    while index < 9 {
-        lines[24 + index] = OTHERS[index];
-        index += 1;
-    }
-    lines
-};
+pub(super) const TABLES: [&[Declaration]; 4] = [SORTED, MIN, MAX, &OTHERS];
 
 pub(super) fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalError> {
     match value {

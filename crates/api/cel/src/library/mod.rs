@@ -67,11 +67,11 @@ pub(crate) type Outcome<'a> = Result<Value<'a>, EvalError>;
 
 static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| {
     let tables = [
-        operators::DECLARATIONS,
+        &operators::TABLES.concat()[..],
         conversions::DECLARATIONS,
         times::DECLARATIONS,
         strings::DECLARATIONS,
-        lists::DECLARATIONS,
+        &lists::TABLES.concat()[..],
         list_extensions::DECLARATIONS,
         optionals::DECLARATIONS,
         patterns::DECLARATIONS,
@@ -84,7 +84,7 @@ static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| 
     ];
     let mut functions: BTreeMap<&'static str, Function> = BTreeMap::new();
     for (name, signature, charge, call) in tables.into_iter().flatten() {
-        let (method, params, result) = signature_of(signature);
+        let Signature { method, params, result } = parse_signature(signature);
         let overload = Overload { method, params, result, charge: *charge, call: *call };
         functions
             .entry(name)
@@ -100,8 +100,15 @@ pub fn function(name: &str) -> Option<&'static Function> {
     FUNCTIONS.get(name)
 }
 
-fn signature_of(text: &'static str) -> (bool, Vec<Type>, Type) {
-    let (left, result) = text.split_once(" -> ").expect("a signature has a result");
+struct Signature {
+    /// Whether the first parameter is written before the dot.
+    method: bool,
+    params: Vec<Type>,
+    result: Type,
+}
+
+fn parse_signature(signature: &'static str) -> Signature {
+    let (left, result) = signature.split_once(" -> ").expect("a signature has a result");
     let open = if left.starts_with('(') { 0 } else { left.find(".(").map_or(0, |dot| dot + 1) };
     let (target, arguments) = left.split_at(open);
     let method = !target.is_empty();
@@ -110,7 +117,7 @@ fn signature_of(text: &'static str) -> (bool, Vec<Type>, Type) {
         params.push(type_of(target.trim_end_matches('.')));
     }
     params.extend(split(&arguments[1..arguments.len() - 1]).into_iter().map(type_of));
-    (method, params, type_of(result))
+    Signature { method, params, result: type_of(result) }
 }
 
 fn split(text: &'static str) -> Vec<&'static str> {
@@ -219,13 +226,14 @@ mod tests {
     #[test]
     fn every_signature_is_read() {
         assert!(FUNCTIONS.len() > 100);
-        let (method, params, result) = signature_of("map(A, list(B)).(dyn, optional_type(B)) -> net.IP");
+        let Signature { method, params, result } =
+            parse_signature("map(A, list(B)).(dyn, optional_type(B)) -> net.IP");
         assert!(method);
         let shown: Vec<String> = params.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["map(T0, list(T1))", "dyn", "optional_type(T1)"]);
         assert_eq!(result, Type::Opaque(IP));
-        let (method, params, _) = signature_of("net.CIDR.(net.IP) -> bool");
+        let Signature { method, params, .. } = parse_signature("net.CIDR.(net.IP) -> bool");
         assert_eq!((method, params), (true, vec![Type::Opaque(CIDR), Type::Opaque(IP)]));
-        assert_eq!(signature_of("() -> bool").1, []);
+        assert_eq!(parse_signature("() -> bool").params, []);
     }
 }

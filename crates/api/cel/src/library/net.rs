@@ -45,16 +45,16 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     }),
     ("cidr", "(string) -> net.CIDR", Walked(0), |_, args| parse_cidr(text(&args[0])?).map(cidr)),
     ("isCIDR", "(string) -> bool", Walked(0), |_, args| Ok(Value::Bool(parse_cidr(text(&args[0])?).is_ok()))),
-    ("containsIP", "net.CIDR.(net.IP) -> bool", InRange(false), |_, args| {
+    ("containsIP", "net.CIDR.(net.IP) -> bool", InRange { parses_text: false }, |_, args| {
         Ok(Value::Bool(range(&args[0])?.contains(&address(&args[1])?)))
     }),
-    ("containsIP", "net.CIDR.(string) -> bool", InRange(true), |_, args| {
+    ("containsIP", "net.CIDR.(string) -> bool", InRange { parses_text: true }, |_, args| {
         Ok(Value::Bool(range(&args[0])?.contains(&parse_ip(text(&args[1])?)?)))
     }),
-    ("containsCIDR", "net.CIDR.(net.CIDR) -> bool", RangeInRange(false), |_, args| {
+    ("containsCIDR", "net.CIDR.(net.CIDR) -> bool", RangeInRange { parses_text: false }, |_, args| {
         Ok(Value::Bool(range(&args[0])?.contains(&range(&args[1])?)))
     }),
-    ("containsCIDR", "net.CIDR.(string) -> bool", RangeInRange(true), |_, args| {
+    ("containsCIDR", "net.CIDR.(string) -> bool", RangeInRange { parses_text: true }, |_, args| {
         Ok(Value::Bool(range(&args[0])?.contains(&parse_cidr(text(&args[1])?)?)))
     }),
     ("ip", "net.CIDR.() -> net.IP", One, |_, args| Ok(ip(range(&args[0])?.addr()))),

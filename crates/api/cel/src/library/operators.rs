@@ -101,34 +101,20 @@ const OTHERS: [Declaration; 41] = [
 ];
 
 /// The operators, under the function names that the parser gives them.
-pub(super) const DECLARATIONS: &[Declaration] = &{
-    let mut lines = [LESS[0]; 41 + 4 * 14];
-    let mut index = 0;
-    while index < 14 {
-        lines[index] = LESS[index];
-        lines[14 + index] = LESS_EQUAL[index];
-        lines[28 + index] = GREATER[index];
-        lines[42 + index] = GREATER_EQUAL[index];
-        index += 1;
-    }
-    index = 0;
-    while index < 41 {
-        lines[56 + index] = OTHERS[index];
-        index += 1;
-    }
-    lines
-};
+pub(super) const TABLES: [&[Declaration]; 5] = [&LESS, &LESS_EQUAL, &GREATER, &GREATER_EQUAL, &OTHERS];
 
-fn ints<'a>(args: &[Value<'a>], op: fn(i64, i64) -> Option<i64>, why: &'static str) -> Outcome<'a> {
+fn ints<'a>(args: &[Value<'a>], op: fn(i64, i64) -> Option<i64>, message: &'static str) -> Outcome<'a> {
     match args {
-        [Value::Int(a), Value::Int(b)] => op(*a, *b).map(Value::Int).ok_or(EvalError::Failed(why.into())),
+        [Value::Int(a), Value::Int(b)] => op(*a, *b).map(Value::Int).ok_or(EvalError::Failed(message.into())),
         _ => Err(EvalError::NoOverload),
     }
 }
 
-fn uints<'a>(args: &[Value<'a>], op: fn(u64, u64) -> Option<u64>, why: &'static str) -> Outcome<'a> {
+fn uints<'a>(args: &[Value<'a>], op: fn(u64, u64) -> Option<u64>, message: &'static str) -> Outcome<'a> {
     match args {
-        [Value::Uint(a), Value::Uint(b)] => op(*a, *b).map(Value::Uint).ok_or(EvalError::Failed(why.into())),
+        [Value::Uint(a), Value::Uint(b)] => {
+            op(*a, *b).map(Value::Uint).ok_or(EvalError::Failed(message.into()))
+        }
         _ => Err(EvalError::NoOverload),
     }
 }

@@ -26,11 +26,11 @@ fn matches<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 fn find_all<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let subject = text(&args[0])?;
     let pattern = meter.pattern(text(&args[1])?, subject)?;
-    let most = match args.get(2) {
-        Some(most) => usize::try_from(int(most)?).unwrap_or(usize::MAX),
+    let limit = match args.get(2) {
+        Some(limit) => usize::try_from(int(limit)?).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
-    let found = pattern.find(subject, most);
+    let found = pattern.find(subject, limit);
     meter.charge_made(found.len())?;
     Ok(Value::list(found.into_iter().map(Value::text).collect()))
 }

@@ -91,37 +91,37 @@ fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = text(&args[0])?;
     let from = text(&args[1])?;
     let to = text(&args[2])?;
-    let most = match args.get(3) {
-        Some(most) => usize::try_from(int(most)?).unwrap_or(usize::MAX),
+    let limit = match args.get(3) {
+        Some(limit) => usize::try_from(int(limit)?).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let found = if from.is_empty() { source.chars().count() + 1 } else { source.matches(from).count() };
-    meter.charge_text(source.len().saturating_add(found.min(most).saturating_mul(to.len())))?;
-    Ok(Value::text(source.replacen(from, to, most)))
+    meter.charge_text(source.len().saturating_add(found.min(limit).saturating_mul(to.len())))?;
+    Ok(Value::text(source.replacen(from, to, limit)))
 }
 
 fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = text(&args[0])?;
     let separator = text(&args[1])?;
-    let most = match args.get(2).map(int).transpose()? {
+    let limit = match args.get(2).map(int).transpose()? {
         Some(0) => return Ok(Value::list(Vec::new())),
-        Some(most) => usize::try_from(most).unwrap_or(usize::MAX),
+        Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let count =
         if separator.is_empty() { source.chars().count() } else { source.matches(separator).count() + 1 };
-    meter.charge_made(count.min(most))?;
+    meter.charge_made(count.min(limit))?;
     let parts = if separator.is_empty() {
-        characters(source, most)
+        characters(source, limit)
     } else {
-        source.splitn(most, separator).collect()
+        source.splitn(limit, separator).collect()
     };
     Ok(Value::list(parts.into_iter().map(Value::text).collect()))
 }
 
 /// Single characters; the last part is what is left.
-fn characters(source: &str, most: usize) -> Vec<&str> {
-    let mut starts: Vec<usize> = source.char_indices().map(|(byte, _)| byte).take(most).collect();
+fn characters(source: &str, limit: usize) -> Vec<&str> {
+    let mut starts: Vec<usize> = source.char_indices().map(|(byte, _)| byte).take(limit).collect();
     starts.push(source.len());
     let mut parts: Vec<&str> = starts.windows(2).map(|pair| &source[pair[0]..pair[1]]).collect();
     if let Some(last) = parts.last_mut() {

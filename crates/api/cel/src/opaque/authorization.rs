@@ -5,7 +5,7 @@ use std::fmt;
 /// Decides the authorization checks of an expression.
 pub trait Authorizer {
     /// Decides a check for the service account in the attributes, or else for the request's user.
-    fn authorize(&self, question: &Attributes) -> Decision;
+    fn authorize(&self, attributes: &Attributes) -> Decision;
 }
 
 /// The attributes of an authorization check.

@@ -53,6 +53,13 @@ fn offset(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 
+/// The letters before the opening quote of a string: `r`, `b`, both or none.
+struct StringPrefix {
+    raw: bool,
+    bytes: bool,
+    length: usize,
+}
+
 struct Lexer<'a> {
     characters: &'a [char],
     at: usize,
@@ -83,8 +90,8 @@ impl Lexer<'_> {
         if first.is_ascii_digit() || (first == '.' && second_is_digit) {
             return self.number();
         }
-        if let Some((raw, bytes, prefix)) = self.string_prefix() {
-            return self.string(raw, bytes, prefix);
+        if let Some(prefix) = self.string_prefix() {
+            return self.string(prefix);
         }
         if first.is_ascii_alphabetic() || first == '_' {
             return Ok(self.word());
@@ -156,11 +163,11 @@ impl Lexer<'_> {
         let unsigned = !fractional && matches!(self.peek(0), Some('u' | 'U'));
         self.at += usize::from(unsigned);
         let kind = if fractional { literal::double(&text) } else { literal::integer(&text, unsigned) };
-        kind.map_err(|message| Issue { offset: offset(start), message })
+        kind.map_err(|error| Issue { offset: offset(start), message: error.to_string() })
     }
 
-    /// Whether a string starts here: raw, bytes, and how many letters say so.
-    fn string_prefix(&self) -> Option<(bool, bool, usize)> {
+    /// The prefix of the string that starts here, if one does.
+    fn string_prefix(&self) -> Option<StringPrefix> {
         let mut raw = false;
         let mut bytes = false;
         let mut length = 0;
@@ -168,16 +175,17 @@ impl Lexer<'_> {
             match self.peek(length)? {
                 'r' | 'R' if !raw => raw = true,
                 'b' | 'B' if !bytes => bytes = true,
-                '"' | '\'' => return Some((raw, bytes, length)),
+                '"' | '\'' => return Some(StringPrefix { raw, bytes, length }),
                 _ => return None,
             }
             length += 1;
         }
     }
 
-    fn string(&mut self, raw: bool, bytes: bool, prefix: usize) -> Result<Kind, Issue> {
+    fn string(&mut self, prefix: StringPrefix) -> Result<Kind, Issue> {
+        let StringPrefix { raw, bytes, length } = prefix;
         let start = self.at;
-        self.at += prefix;
+        self.at += length;
         let quote = self.characters[self.at];
         let triple = self.peek(1) == Some(quote) && self.peek(2) == Some(quote);
         let width = if triple { 3 } else { 1 };

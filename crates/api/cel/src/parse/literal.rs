@@ -3,14 +3,25 @@
 use super::lexer::Kind;
 use crate::ast::Literal;
 
-pub(super) fn double(text: &str) -> Result<Kind, String> {
+/// A number that does not fit its type.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidNumber {
+    #[error("invalid double literal")]
+    Double,
+    #[error("invalid int literal")]
+    Int,
+    #[error("invalid uint literal")]
+    Uint,
+}
+
+pub(super) fn double(text: &str) -> Result<Kind, InvalidNumber> {
     match text.parse::<f64>() {
         Ok(value) if value.is_finite() => Ok(Kind::Literal(Literal::Double(value))),
-        _ => Err("invalid double literal".to_owned()),
+        _ => Err(InvalidNumber::Double),
     }
 }
 
-pub(super) fn integer(text: &str, unsigned: bool) -> Result<Kind, String> {
+pub(super) fn integer(text: &str, unsigned: bool) -> Result<Kind, InvalidNumber> {
     let hexadecimal = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
     let magnitude = match hexadecimal {
         Some(digits) => u64::from_str_radix(digits, 16),
@@ -18,13 +29,13 @@ pub(super) fn integer(text: &str, unsigned: bool) -> Result<Kind, String> {
     };
     match (magnitude, unsigned) {
         (Ok(value), true) => Ok(Kind::Literal(Literal::Uint(value))),
-        (Err(_), true) => Err("invalid uint literal".to_owned()),
+        (Err(_), true) => Err(InvalidNumber::Uint),
         (Ok(value), false) if value == 1 << 63 => Ok(Kind::SmallestInt),
         (Ok(value), false) => match i64::try_from(value) {
             Ok(value) => Ok(Kind::Literal(Literal::Int(value))),
-            Err(_) => Err("invalid int literal".to_owned()),
+            Err(_) => Err(InvalidNumber::Int),
         },
-        (Err(_), false) => Err("invalid int literal".to_owned()),
+        (Err(_), false) => Err(InvalidNumber::Int),
     }
 }
 
@@ -45,14 +56,14 @@ pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
         return Some(Literal::Bytes(lines(body).into_bytes()));
     }
     let mut bytes = Vec::with_capacity(body.len());
-    let mut codes = false;
+    let mut has_unicode_escape = false;
     walk(body, |piece| match piece {
         Piece::Plain(c) => bytes.extend(c.encode_utf8(&mut [0; 4]).bytes()),
         Piece::Byte(byte) => bytes.push(byte),
-        Piece::Code(_) => codes = true,
+        Piece::Code(_) => has_unicode_escape = true,
     })?;
     // Unicode escapes are not allowed in bytes.
-    (!codes).then_some(Literal::Bytes(bytes))
+    (!has_unicode_escape).then_some(Literal::Bytes(bytes))
 }
 
 /// Line ends are normalized to a line feed.

@@ -15,9 +15,13 @@ pub(super) fn expand(target: Option<Expr>, name: &str, mut arguments: Vec<Expr>,
             let body = arguments.remove(1);
             let name_of = variable(&arguments[0], "")?;
             let value = target.ok_or_else(|| wrong(offset, "a target"))?;
-            let below = value.depth.max(body.depth);
+            let child_depth = value.depth.max(body.depth);
             let bind = Bind { name: name_of, value, body };
-            return tree(offset, Node::OptionalMap(Box::new(bind), name == "optFlatMap"), below);
+            return tree(
+                offset,
+                Node::OptionalMap { bind: Box::new(bind), flat: name == "optFlatMap" },
+                child_depth,
+            );
         }
         _ => {}
     }
@@ -51,17 +55,17 @@ fn fold(name: &str, arguments: usize) -> Option<Fold> {
 fn comprehension(fold: Fold, range: Expr, mut arguments: Vec<Expr>, offset: u32) -> Parsed {
     let body = arguments.pop().ok_or_else(|| wrong(offset, "a body"))?;
     // `map` has one variable and perhaps a filter; the others with more than a body have two variables.
-    let two = fold != Fold::Map && arguments.len() >= 2;
-    let filter = if arguments.len() > 1 + usize::from(two) { arguments.pop() } else { None };
+    let has_two_variables = fold != Fold::Map && arguments.len() >= 2;
+    let filter = if arguments.len() > 1 + usize::from(has_two_variables) { arguments.pop() } else { None };
     let first = variable(&arguments[0], "")?;
-    let second = if two { Some(variable(&arguments[1], "")?) } else { None };
+    let second = if has_two_variables { Some(variable(&arguments[1], "")?) } else { None };
     if second.as_ref() == Some(&first) {
         let message = format!("duplicate variable name: {first}");
         return Err(Issue { offset: arguments[1].offset, message });
     }
-    let below = filter.iter().map(|filter| filter.depth).fold(range.depth.max(body.depth), u32::max);
+    let child_depth = filter.iter().map(|filter| filter.depth).fold(range.depth.max(body.depth), u32::max);
     let node = Comprehension { fold, range, first, second, filter, body };
-    tree(offset, Node::Fold(Box::new(node)), below)
+    tree(offset, Node::Fold(Box::new(node)), child_depth)
 }
 
 fn variable(expr: &Expr, prefix: &str) -> Result<String, Issue> {
@@ -77,8 +81,8 @@ fn variable(expr: &Expr, prefix: &str) -> Result<String, Issue> {
 fn has(argument: Expr) -> Parsed {
     let Expr { offset, depth, node, class } = argument;
     match node {
-        Node::Select(mut select) if !select.test => {
-            select.test = true;
+        Node::Select(mut select) if !select.test_only => {
+            select.test_only = true;
             Ok(Expr { offset, depth, node: Node::Select(select), class })
         }
         _ => Err(Issue { offset, message: "invalid argument to has() macro".to_owned() }),
@@ -89,6 +93,6 @@ fn bind(mut arguments: Vec<Expr>, offset: u32) -> Parsed {
     let body = arguments.remove(2);
     let value = arguments.remove(1);
     let name = variable(&arguments[0], "cel.bind() variable ")?;
-    let below = value.depth.max(body.depth);
-    tree(offset, Node::Bind(Box::new(Bind { name, value, body })), below)
+    let child_depth = value.depth.max(body.depth);
+    tree(offset, Node::Bind(Box::new(Bind { name, value, body })), child_depth)
 }

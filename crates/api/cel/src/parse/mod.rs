@@ -8,7 +8,7 @@ mod macros;
 
 use lexer::{Kind, Token};
 
-use crate::ast::{Call, Class, Entry, Expr, Literal, Member, Message, Node, Select};
+use crate::ast::{Call, Class, Entry, Expr, ListItem, Literal, Member, Message, Node, Select};
 use crate::source::{CompileError, Issue, MAX_SOURCE};
 use crate::types::RESERVED;
 
@@ -63,8 +63,8 @@ struct Parser {
 type Parsed = Result<Expr, Issue>;
 
 /// A node over others; too deep a tree is refused.
-fn tree(offset: u32, node: Node, below: u32) -> Parsed {
-    let depth = below + 1;
+fn tree(offset: u32, node: Node, child_depth: u32) -> Parsed {
+    let depth = child_depth + 1;
     if depth > MAX_DEPTH {
         let message = format!("expression recursion limit exceeded: {MAX_DEPTH}");
         return Err(Issue { offset, message });
@@ -73,9 +73,9 @@ fn tree(offset: u32, node: Node, below: u32) -> Parsed {
 }
 
 fn call(offset: u32, function: &str, target: Option<Expr>, arguments: Vec<Expr>) -> Parsed {
-    let below = target.iter().chain(&arguments).map(|expr| expr.depth).max().unwrap_or(0);
+    let child_depth = target.iter().chain(&arguments).map(|expr| expr.depth).max().unwrap_or(0);
     let call = Call { target, function: function.to_owned(), arguments, resolved: Default::default() };
-    tree(offset, Node::Call(Box::new(call)), below)
+    tree(offset, Node::Call(Box::new(call)), child_depth)
 }
 
 impl Parser {
@@ -166,13 +166,15 @@ impl Parser {
     }
 
     /// Operators that bind at least so strongly.
-    fn binary(&mut self, least: u8) -> Parsed {
+    fn binary(&mut self, min_precedence: u8) -> Parsed {
         let mut left = self.unary()?;
         loop {
-            let found = OPERATORS.iter().find(|(symbol, _, strength)| *strength >= least && self.is(symbol));
-            let Some((_, function, strength)) = found else { return Ok(left) };
+            let found = OPERATORS
+                .iter()
+                .find(|(symbol, _, precedence)| *precedence >= min_precedence && self.is(symbol));
+            let Some((_, function, precedence)) = found else { return Ok(left) };
             let offset = self.advance().offset;
-            let right = self.binary(strength + 1)?;
+            let right = self.binary(precedence + 1)?;
             left = call(offset, function, None, vec![left, right])?;
         }
     }
@@ -232,7 +234,7 @@ impl Parser {
                     expr = macros::expand(Some(expr), &field, arguments, at)?;
                 } else {
                     let depth = expr.depth;
-                    let select = Select { operand: expr, field, test: false, optional, variable: None };
+                    let select = Select { operand: expr, field, test_only: false, optional, variable: None };
                     expr = tree(offset, Node::Select(Box::new(select)), depth)?;
                 }
             } else if self.eat("[") {
@@ -263,8 +265,8 @@ impl Parser {
             }
         }
         self.expect("}")?;
-        let below = fields.iter().map(|field| field.value.depth).max().unwrap_or(0);
-        tree(offset, Node::Message(Box::new(Message { name, fields, ty: None })), below)
+        let child_depth = fields.iter().map(|field| field.value.depth).max().unwrap_or(0);
+        tree(offset, Node::Message(Box::new(Message { name, fields, ty: None })), child_depth)
     }
 
     fn name(&mut self) -> Result<String, Issue> {
@@ -346,14 +348,14 @@ impl Parser {
         let mut items = Vec::new();
         while !self.is("]") {
             let optional = self.eat("?");
-            items.push((optional, self.expression()?));
+            items.push(ListItem { optional, value: self.expression()? });
             if !self.eat(",") {
                 break;
             }
         }
         self.expect("]")?;
-        let below = items.iter().map(|(_, item)| item.depth).max().unwrap_or(0);
-        tree(offset, Node::List(items), below)
+        let child_depth = items.iter().map(|item| item.value.depth).max().unwrap_or(0);
+        tree(offset, Node::List(items), child_depth)
     }
 
     fn map(&mut self) -> Parsed {
@@ -369,8 +371,9 @@ impl Parser {
             }
         }
         self.expect("}")?;
-        let below = entries.iter().map(|entry| entry.key.depth.max(entry.value.depth)).max().unwrap_or(0);
-        tree(offset, Node::Map(entries), below)
+        let child_depth =
+            entries.iter().map(|entry| entry.key.depth.max(entry.value.depth)).max().unwrap_or(0);
+        tree(offset, Node::Map(entries), child_depth)
     }
 }
 

@@ -84,8 +84,9 @@ impl<'a> Envelope<'a> {
                 fields.insert(key.to_owned(), text.into());
             }
         }
-        let held = RefCell::default();
-        message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, held: &held }).map_err(bad)?;
+        let memory = RefCell::default();
+        message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, memory: &memory })
+            .map_err(bad)?;
         Ok(Value::Object(fields))
     }
 }
@@ -98,7 +99,7 @@ fn bad(error: Malformed) -> ApiError {
 #[derive(Clone, Copy)]
 struct DecodeState<'a> {
     depth: usize,
-    held: &'a RefCell<MemoryBudget>,
+    memory: &'a RefCell<MemoryBudget>,
 }
 
 impl DecodeState<'_> {
@@ -107,36 +108,30 @@ impl DecodeState<'_> {
     }
 }
 
-impl From<DecodeError> for Malformed {
-    fn from(error: DecodeError) -> Malformed {
-        Malformed(error.to_string())
-    }
-}
-
 fn message(
     schema: View<'_>,
     name: &str,
     bytes: &[u8],
     out: &mut Map<String, Value>,
-    at: DecodeState<'_>,
+    state: DecodeState<'_>,
 ) -> Result<(), Malformed> {
-    if at.depth > MAX_DEPTH {
+    if state.depth > MAX_DEPTH {
         return Err(DecodeError::TooDeep.into());
     }
     // Searching by name compares long strings, and is only needed for inlined messages.
     let own = tags::numbers(schema).filter(|(own, _)| *own == name).map(|(_, numbers)| numbers);
     let numbers = own.or_else(|| MESSAGES.get(name));
-    let numbers = numbers.ok_or_else(|| Malformed(format!("{name} has no protobuf field numbers")))?;
+    let numbers = numbers.ok_or_else(|| Malformed::NoFieldNumbers { message: name.to_owned() })?;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match numbers.get(&number) {
-            Some(Entry::Inline(inner)) => message(schema, inner, wire.bytes()?, out, at.deeper())?,
+            Some(Entry::Inline(inner)) => message(schema, inner, wire.bytes()?, out, state.deeper())?,
             Some(Entry::Field(field)) => {
                 let Some(inner) = schema.field(field) else { continue };
-                add(inner, field, wire, out, at)?;
+                add(inner, field, wire, out, state)?;
             }
             None if wire.is_zero() => {}
-            None => return Err(Malformed(format!("unknown field number {number} in {name}"))),
+            None => return Err(Malformed::UnknownField { number, message: name.to_owned() }),
         }
     }
     Ok(())
@@ -148,23 +143,23 @@ fn add(
     field: &str,
     wire: Wire<'_>,
     out: &mut Map<String, Value>,
-    at: DecodeState<'_>,
+    state: DecodeState<'_>,
 ) -> Result<(), Malformed> {
     if matches!(schema.kind(), Kind::Array(_) | Kind::Map(_)) && !out.contains_key(field) {
-        at.held.borrow_mut().field(field, out.len())?;
+        state.memory.borrow_mut().field(field, out.len())?;
     }
     match schema.kind() {
         Kind::Array(items) => {
-            let item = value(schema.arena.view(*items), wire, at)?.unwrap_or(Value::Null);
+            let item = value(schema.arena.view(*items), wire, state)?.unwrap_or(Value::Null);
             if let Value::Array(list) = out.entry(field).or_insert_with(|| json!([])) {
-                at.held.borrow_mut().item()?;
+                state.memory.borrow_mut().item()?;
                 list.push(item);
             }
         }
         Kind::Map(values) => {
-            let (key, item) = entry(schema.arena.view(*values), wire.bytes()?, at)?;
+            let (key, item) = entry(schema.arena.view(*values), wire.bytes()?, state)?;
             if let Value::Object(map) = out.entry(field).or_insert_with(|| json!({})) {
-                at.held.borrow_mut().field(&key, map.len())?;
+                state.memory.borrow_mut().field(&key, map.len())?;
                 map.insert(key, item);
             }
         }
@@ -173,8 +168,8 @@ fn add(
             if wire.is_zero() && schema.presence() == Presence::OmitEmpty {
                 return Ok(());
             }
-            if let Some(found) = value(schema, wire, at)? {
-                at.held.borrow_mut().field(field, out.len())?;
+            if let Some(found) = value(schema, wire, state)? {
+                state.memory.borrow_mut().field(field, out.len())?;
                 out.insert(field.to_owned(), found);
             }
         }
@@ -183,7 +178,7 @@ fn add(
 }
 
 /// One entry of a map: its key and value are fields 1 and 2.
-fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String, Value), Malformed> {
+fn entry(values: View<'_>, bytes: &[u8], state: DecodeState<'_>) -> Result<(String, Value), Malformed> {
     let mut key = String::new();
     let mut item = None;
     let mut reader = Reader::new(bytes);
@@ -195,11 +190,11 @@ fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String,
                 let mut list = Map::from_iter([("items".to_owned(), json!([]))]);
                 let mut inner = Reader::new(wire.bytes()?);
                 while let Some((_, wire)) = inner.next()? {
-                    add(values, "items", wire, &mut list, at.deeper())?;
+                    add(values, "items", wire, &mut list, state.deeper())?;
                 }
                 item = list.remove("items");
             }
-            (2, _) => item = value(values, wire, at.deeper())?,
+            (2, _) => item = value(values, wire, state.deeper())?,
             _ => {}
         }
     }
@@ -213,7 +208,7 @@ fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String,
 }
 
 /// A single value; `None` is a time that was not set.
-fn value(schema: View<'_>, wire: Wire<'_>, at: DecodeState<'_>) -> Result<Option<Value>, Malformed> {
+fn value(schema: View<'_>, wire: Wire<'_>, state: DecodeState<'_>) -> Result<Option<Value>, Malformed> {
     Ok(Some(match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => STANDARD.encode(wire.bytes()?).into(),
@@ -229,26 +224,22 @@ fn value(schema: View<'_>, wire: Wire<'_>, at: DecodeState<'_>) -> Result<Option
             None => "0".into(),
         },
         Kind::IntOrString => int_or_string(wire.bytes()?)?,
-        Kind::Any if let Some(union) = Union::of(schema) => read_union(union, wire.bytes()?, at.deeper())?,
+        Kind::Any if let Some(union) = Union::of(schema) => read_union(union, wire.bytes()?, state.deeper())?,
         // A struct without fields.
         Kind::Any if schema.decoded_as().is_some() => json!({}),
         // Free-form JSON travels as bytes in a message of its own.
         Kind::Any => match first(wire.bytes()?)? {
-            Some(raw) => {
-                let decoded = decode::json(raw.bytes()?, None);
-                decoded.map_err(|error| Malformed(error.to_string()))?.value
-            }
+            Some(raw) => decode::json(raw.bytes()?, None)?.value,
             None => return Ok(None),
         },
         Kind::Object(_) => {
-            let name =
-                tags::definition(schema).ok_or_else(|| Malformed("unnamed message type".to_owned()))?;
+            let name = tags::definition(schema).ok_or(Malformed::UnnamedMessage)?;
             let mut fields = Map::new();
-            message(schema, name, wire.bytes()?, &mut fields, at.deeper())?;
+            message(schema, name, wire.bytes()?, &mut fields, state.deeper())?;
             Value::Object(fields)
         }
         Kind::Array(_) | Kind::Map(_) | Kind::Ref(_) => {
-            return Err(Malformed("nested lists are not supported".to_owned()));
+            return Err(Malformed::NestedList);
         }
     }))
 }
@@ -274,11 +265,11 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, M
     while let Some((number, wire)) = reader.next()? {
         match number {
             1 => seconds = wire.integer()?,
-            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| Malformed("nanoseconds".to_owned()))?,
+            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| Malformed::NanosecondsOutOfRange)?,
             _ => {}
         }
     }
-    let time = Timestamp::new(seconds, nanos).map_err(|error| Malformed(error.to_string()))?;
+    let time = Timestamp::new(seconds, nanos)?;
     Ok(Some(write(time).into()))
 }
 
@@ -298,7 +289,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
+fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Value, Malformed> {
     let mut schema = None;
     let mut allows = false;
     let mut list = Vec::new();
@@ -306,15 +297,15 @@ fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, 
     while let Some((number, wire)) = reader.next()? {
         match (union, number) {
             (Union::Schemas | Union::Names, 1) | (Union::Allowed, 2) => {
-                schema = Some(read_schema(wire.bytes()?, at)?);
+                schema = Some(read_schema(wire.bytes()?, state)?);
             }
             (Union::Allowed, 1) => allows = wire.integer()? != 0,
             (Union::Schemas, 2) => {
-                at.held.borrow_mut().item()?;
-                list.push(read_schema(wire.bytes()?, at)?);
+                state.memory.borrow_mut().item()?;
+                list.push(read_schema(wire.bytes()?, state)?);
             }
             (Union::Names, 2) => {
-                at.held.borrow_mut().item()?;
+                state.memory.borrow_mut().item()?;
                 list.push(wire::text(wire.bytes()?)?.into());
             }
             _ => {}
@@ -323,12 +314,10 @@ fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, 
     Ok(schema.unwrap_or_else(|| if union == Union::Allowed { json!(allows) } else { list.into() }))
 }
 
-fn read_schema(bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
+fn read_schema(bytes: &[u8], state: DecodeState<'_>) -> Result<Value, Malformed> {
     let arena = api_catalog::catalog().arena();
-    let id = arena
-        .definition(SCHEMA)
-        .ok_or_else(|| Malformed("the definition of JSONSchemaProps is missing".to_owned()))?;
+    let id = arena.definition(SCHEMA).ok_or(Malformed::NoSchemaDefinition)?;
     let mut fields = Map::new();
-    message(arena.view(id), SCHEMA, bytes, &mut fields, at.deeper())?;
+    message(arena.view(id), SCHEMA, bytes, &mut fields, state.deeper())?;
     Ok(Value::Object(fields))
 }

@@ -40,7 +40,9 @@ impl Transcoder {
     pub fn message(&self, json: &[u8]) -> Option<Vec<u8>> {
         self.in_one_pass(json).or_else(|| {
             let object = parse_nested(json).ok()?;
-            (object["apiVersion"] == self.api_version && object["kind"] == self.kind).then_some(())?;
+            if object["apiVersion"] != self.api_version || object["kind"] != self.kind {
+                return None;
+            }
             Some(known_kind(&object).ok()?.0)
         })
     }
@@ -48,9 +50,9 @@ impl Transcoder {
     pub(crate) fn in_one_pass(&self, json: &[u8]) -> Option<Vec<u8>> {
         let out = Writer(Vec::with_capacity(json.len()));
         let mut pass = Pass { json, out, parts: Vec::with_capacity(64), scratch: Vec::new() };
-        let mut found = [None; 2];
-        pass.fields(self.plan?, &mut Cursor::new(json), &mut found)?;
-        (found == [Some(self.api_version.as_bytes()), Some(self.kind.as_bytes())]).then_some(pass.out.0)
+        let mut type_meta = [None; 2];
+        pass.fields(self.plan?, &mut Cursor::new(json), &mut type_meta)?;
+        (type_meta == [Some(self.api_version.as_bytes()), Some(self.kind.as_bytes())]).then_some(pass.out.0)
     }
 
     /// What precedes a message of this length in a response. [`ENVELOPE_END`] follows it.
@@ -100,6 +102,7 @@ impl<'a> Pass<'a> {
         cursor.members(|key, cursor| {
             let name = scan::unquoted(key);
             let is_named = |at: &usize| plan.fields[*at].name.as_bytes() == name;
+            // Stored keys are mostly in the plan's order, so the search starts after the last match.
             let Some(at) = (next..plan.fields.len()).chain(0..next).find(is_named) else {
                 let which = [&b"apiVersion"[..], &b"kind"[..]].iter().position(|known| *known == name)?;
                 type_meta[which] = Some(scan::unquoted(cursor.skip()?));
@@ -124,12 +127,17 @@ impl<'a> Pass<'a> {
         let Pass { out, parts, scratch, .. } = self;
         parts[first_part..].sort_unstable_by_key(|(rank, _)| *rank);
         let mut rest = &parts[first_part..];
-        rest.is_sorted_by(|a, b| a.0 < b.0).then_some(())?;
+        // Equal ranks mean that the JSON has a field twice.
+        if !rest.is_sorted_by(|a, b| a.0 < b.0) {
+            return None;
+        }
         scratch.clear();
         scratch.extend_from_slice(&out.0[start..]);
         out.0.truncate(start);
         let copy = |parts: &[(usize, Range<usize>)], out: &mut Writer| {
-            parts.iter().for_each(|(_, bytes)| out.0.extend_from_slice(&scratch[bytes.clone()]));
+            for (_, bytes) in parts.iter() {
+                out.0.extend_from_slice(&scratch[bytes.clone()]);
+            }
         };
         for (number, ranks) in &plan.inlined {
             let (before, behind) = rest.split_at(rest.partition_point(|(rank, _)| *rank < ranks.start));
@@ -159,10 +167,10 @@ impl<'a> Pass<'a> {
             Type::Map(values) => {
                 let mut previous = None;
                 cursor.members(|key, cursor| {
-                    previous
-                        .replace(key)
-                        .is_none_or(|previous| reprint::is_ascending(previous, key))
-                        .then_some(())?;
+                    if previous.is_some_and(|previous| !reprint::is_ascending(previous, key)) {
+                        return None;
+                    }
+                    previous = Some(key);
                     self.nested(number, |pass| {
                         pass.out.bytes(1, &text(key)?);
                         match **values {

@@ -1,12 +1,43 @@
 //! The protobuf wire format: numbered fields that hold an integer or bytes.
 
-/// Invalid protobuf.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Malformed(pub String);
+use api_machinery::decode::DecodeError;
 
-fn truncated() -> Malformed {
-    Malformed("unexpected end".to_owned())
+/// Invalid protobuf.
+#[derive(Debug, thiserror::Error)]
+pub enum Malformed {
+    #[error("unexpected end")]
+    Truncated,
+    #[error("varint too long")]
+    VarintTooLong,
+    #[error("a field number is too large")]
+    FieldNumberTooLarge,
+    #[error("unknown wire type {0}")]
+    UnknownWireType(u64),
+    #[error("expected bytes, found a number")]
+    ExpectedBytes,
+    #[error("expected a number, found bytes")]
+    ExpectedNumber,
+    #[error("expected a floating-point number")]
+    ExpectedDouble,
+    #[error("unknown field number {number} in {message}")]
+    UnknownField { number: u32, message: String },
+    #[error("{message} has no protobuf field numbers")]
+    NoFieldNumbers { message: String },
+    #[error("unnamed message type")]
+    UnnamedMessage,
+    #[error("nested lists are not supported")]
+    NestedList,
+    #[error("the definition of JSONSchemaProps is missing")]
+    NoSchemaDefinition,
+    #[error("nanoseconds")]
+    NanosecondsOutOfRange,
+    #[error(transparent)]
+    Time(#[from] jiff::Error),
+    #[error(transparent)]
+    Utf8(#[from] std::str::Utf8Error),
+    /// An exceeded limit, or invalid embedded JSON.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
 }
 
 /// The value of a field.
@@ -24,7 +55,7 @@ impl<'a> Wire<'a> {
     pub fn bytes(self) -> Result<&'a [u8], Malformed> {
         match self {
             Wire::Bytes(bytes) => Ok(bytes),
-            _ => Err(Malformed("expected bytes, found a number".to_owned())),
+            _ => Err(Malformed::ExpectedBytes),
         }
     }
 
@@ -33,14 +64,14 @@ impl<'a> Wire<'a> {
         match self {
             Wire::Varint(number) | Wire::Fixed64(number) => Ok(number.cast_signed()),
             Wire::Fixed32(number) => Ok(number.into()),
-            Wire::Bytes(_) => Err(Malformed("expected a number, found bytes".to_owned())),
+            Wire::Bytes(_) => Err(Malformed::ExpectedNumber),
         }
     }
 
     pub fn double(self) -> Result<f64, Malformed> {
         match self {
             Wire::Fixed64(bits) => Ok(f64::from_bits(bits)),
-            _ => Err(Malformed("expected a floating-point number".to_owned())),
+            _ => Err(Malformed::ExpectedDouble),
         }
     }
 
@@ -55,7 +86,7 @@ impl<'a> Wire<'a> {
 }
 
 pub fn text(bytes: &[u8]) -> Result<&str, Malformed> {
-    std::str::from_utf8(bytes).map_err(|error| Malformed(error.to_string()))
+    std::str::from_utf8(bytes).map_err(Malformed::Utf8)
 }
 
 /// Iterates over the fields of a message.
@@ -72,29 +103,28 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let key = self.varint()?;
-        let number =
-            u32::try_from(key >> 3).map_err(|_| Malformed("a field number is too large".to_owned()))?;
+        let number = u32::try_from(key >> 3).map_err(|_| Malformed::FieldNumberTooLarge)?;
         let wire = match key & 7 {
             0 => Wire::Varint(self.varint()?),
             1 => Wire::Fixed64(u64::from_le_bytes(self.array()?)),
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| truncated())?;
+                let length = usize::try_from(self.varint()?).map_err(|_| Malformed::Truncated)?;
                 Wire::Bytes(self.take(length)?)
             }
             5 => Wire::Fixed32(u32::from_le_bytes(self.array()?)),
-            other => return Err(Malformed(format!("unknown wire type {other}"))),
+            other => return Err(Malformed::UnknownWireType(other)),
         };
         Ok(Some((number, wire)))
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or_else(truncated)?;
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(Malformed::Truncated)?;
         self.0 = rest;
         Ok(taken)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        self.take(N)?.try_into().map_err(|_| truncated())
+        self.take(N)?.try_into().map_err(|_| Malformed::Truncated)
     }
 
     fn varint(&mut self) -> Result<u64, Malformed> {
@@ -106,7 +136,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(Malformed("varint too long".to_owned()))
+        Err(Malformed::VarintTooLong)
     }
 }
 

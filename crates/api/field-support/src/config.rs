@@ -6,8 +6,19 @@ use crate::flags::gates;
 use crate::table::{CONFIG, Support, is_zero};
 use crate::walk::{FieldPath, Finding, walk};
 
+/// Why a configuration file is refused.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// The table has no such kind.
+    #[error("{0} is not in the field table")]
+    UnknownKind(String),
+    /// One message for each refused field.
+    #[error("{}", .0.join("; "))]
+    RefusedFields(Vec<String>),
+}
+
 /// Returns the warnings to log, or an error that names every refused field. Values are never quoted: they may be secret.
-pub fn check(kind: &str, document: &Value) -> Result<Vec<String>, String> {
+pub fn check(kind: &str, document: &Value) -> Result<Vec<String>, ConfigError> {
     check_with_lines(kind, document, &|_| None)
 }
 
@@ -16,9 +27,9 @@ pub fn check_with_lines(
     kind: &str,
     document: &Value,
     line_of: &dyn Fn(&str) -> Option<usize>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ConfigError> {
     if !CONFIG.types.contains_key(kind) {
-        return Err(format!("{kind} is not in the field table"));
+        return Err(ConfigError::UnknownKind(kind.to_owned()));
     }
     let mut warnings = Vec::new();
     let mut errors = Vec::new();
@@ -36,7 +47,7 @@ pub fn check_with_lines(
                     Some(Err(problem)) if *enabled == false => {
                         warnings.push(format!("{path} is ignored: {problem}"))
                     }
-                    Some(Err(problem)) => refuse(path, &problem),
+                    Some(Err(problem)) => refuse(path, &problem.to_string()),
                     None => refuse(path, "must be true or false"),
                 }
             }
@@ -57,5 +68,5 @@ pub fn check_with_lines(
             warnings.push(format!("{path} is ignored: {problem}"));
         }
     });
-    if errors.is_empty() { Ok(warnings) } else { Err(errors.join("; ")) }
+    if errors.is_empty() { Ok(warnings) } else { Err(ConfigError::RefusedFields(errors)) }
 }

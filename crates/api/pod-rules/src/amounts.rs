@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::CollectBTree;
 
@@ -65,34 +66,30 @@ impl Side {
     }
 }
 
-fn items<'a>(holder: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    holder.get(field).and_then(Value::as_array).into_iter().flatten()
-}
-
 /// A pod's effective requests or limits: containers run together, init containers in sequence and sidecars beside both;
 /// pod-level amounts replace the sums; overhead is added. During a resize the larger of the desired and the actual
 /// amount counts, unless the resize is infeasible.
 pub fn of_pod(pod: &Value, side: Side) -> Amounts {
     let Some(spec) = pod.get("spec") else { return Amounts::new() };
     let mut running = Amounts::new();
-    for container in items(spec, "containers") {
+    for container in spec.array_field("containers") {
         add(&mut running, &of_container(pod, container, "containerStatuses", side));
     }
     let mut sidecars = Amounts::new();
-    let mut starting = Amounts::new();
-    for container in items(spec, "initContainers") {
+    let mut init_peak = Amounts::new();
+    for container in spec.array_field("initContainers") {
         let own = of_container(pod, container, "initContainerStatuses", side);
         if container.get("restartPolicy").is_some_and(|policy| policy == "Always") {
             add(&mut running, &own);
             add(&mut sidecars, &own);
-            raise(&mut starting, &sidecars);
+            raise(&mut init_peak, &sidecars);
         } else {
-            let mut together = sidecars.clone();
-            add(&mut together, &own);
-            raise(&mut starting, &together);
+            let mut with_sidecars = sidecars.clone();
+            add(&mut with_sidecars, &own);
+            raise(&mut init_peak, &with_sidecars);
         }
     }
-    raise(&mut running, &starting);
+    raise(&mut running, &init_peak);
     running.extend(side.of(spec).into_iter().filter(|(name, _)| is_pod_level(name)));
     let mut overhead = read(spec.get("overhead"));
     if side == Side::Limits {
@@ -106,7 +103,7 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
 fn of_container(pod: &Value, container: &Value, statuses: &str, side: Side) -> Amounts {
     let mut own = side.of(container);
     let status = pod.get("status").and_then(|status| {
-        items(status, statuses).find(|status| status.get("name") == container.get("name"))
+        status.array_field(statuses).iter().find(|status| status.get("name") == container.get("name"))
     });
     let Some(status) = status else { return own };
     if is_infeasible(pod) && status.get("resources").is_some() {
@@ -120,7 +117,7 @@ fn of_container(pod: &Value, container: &Value, statuses: &str, side: Side) -> A
 }
 
 fn is_infeasible(pod: &Value) -> bool {
-    let mut conditions = pod.get("status").into_iter().flat_map(|status| items(status, "conditions"));
+    let mut conditions = pod.get("status").into_iter().flat_map(|status| status.array_field("conditions"));
     conditions.any(|found| found["type"] == "PodResizePending" && found["reason"] == "Infeasible")
 }
 

@@ -41,19 +41,22 @@ pub struct AttachmentChanges {
 /// multi-attach, the next node gets it only after the last attachment is deleted.
 pub fn wanted(
     nodes: &BTreeSet<String>,
-    there: &[Arc<VolumeAttachment>],
+    existing: &[Arc<VolumeAttachment>],
     mounted: &BTreeSet<String>,
-    by_many: bool,
+    multi_attach: bool,
 ) -> AttachmentChanges {
     let needed = |node: &String| nodes.contains(node) || mounted.contains(node);
-    let delete = there
+    let delete = existing
         .iter()
-        .filter(|one| !needed(&one.spec.node_name) && one.metadata.deletion_timestamp.is_none())
-        .filter_map(|one| one.metadata.name.clone())
+        .filter(|attachment| {
+            !needed(&attachment.spec.node_name) && attachment.metadata.deletion_timestamp.is_none()
+        })
+        .filter_map(|attachment| attachment.metadata.name.clone())
         .collect();
-    let missing = nodes.iter().filter(|node| !there.iter().any(|one| one.spec.node_name == **node));
-    let most = if by_many { nodes.len() } else { usize::from(there.is_empty()) };
-    AttachmentChanges { create: missing.take(most).cloned().collect(), delete }
+    let missing =
+        nodes.iter().filter(|node| !existing.iter().any(|attachment| attachment.spec.node_name == **node));
+    let max_new = if multi_attach { nodes.len() } else { usize::from(existing.is_empty()) };
+    AttachmentChanges { create: missing.take(max_new).cloned().collect(), delete }
 }
 
 #[cfg(test)]

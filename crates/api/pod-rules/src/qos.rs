@@ -37,34 +37,36 @@ pub fn class(pod: &Pod) -> QosClass {
     let mut all_limited = true;
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let per_container = containers.map(|container| container.resources.as_ref());
-    let whole = spec.resources.as_ref().filter(|resources| !is_empty(resources));
-    let holders: Vec<Option<&ResourceRequirements>> = match whole {
-        Some(whole) => vec![Some(whole)],
+    let pod_level = spec.resources.as_ref().filter(|resources| !is_empty(resources));
+    let holders: Vec<Option<&ResourceRequirements>> = match pod_level {
+        Some(pod_level) => vec![Some(pod_level)],
         None => per_container.collect(),
     };
     for holder in holders {
         for name in ["cpu", "memory"] {
-            let of = |list: Option<&crate::resources::List>| {
-                let text = list.and_then(|list| list.get(name))?;
-                Quantity::parse(&text.0).ok().filter(|quantity| *quantity > Quantity::ZERO)
-            };
-            let limit = of(holder.and_then(|holder| holder.limits.as_ref()));
+            let request = positive_quantity(holder.and_then(|holder| holder.requests.as_ref()), name);
+            let limit = positive_quantity(holder.and_then(|holder| holder.limits.as_ref()), name);
             all_limited &= limit.is_some();
-            for (sums, quantity) in [
-                (&mut requests, of(holder.and_then(|holder| holder.requests.as_ref()))),
-                (&mut limits, limit),
-            ] {
-                if let Some(quantity) = quantity {
-                    let sum = sums.entry(name).or_insert(Quantity::ZERO);
-                    *sum = sum.plus(quantity);
-                }
-            }
+            add_to_sum(&mut requests, name, request);
+            add_to_sum(&mut limits, name, limit);
         }
     }
     if requests.is_empty() && limits.is_empty() {
         return QosClass::BestEffort;
     }
     if all_limited && requests == limits { QosClass::Guaranteed } else { QosClass::Burstable }
+}
+
+/// A request or limit of zero counts as none.
+fn positive_quantity(list: Option<&crate::resources::List>, name: &str) -> Option<Quantity> {
+    Quantity::parse(&list?.get(name)?.0).ok().filter(|quantity| *quantity > Quantity::ZERO)
+}
+
+fn add_to_sum(sums: &mut Sums, name: &'static str, quantity: Option<Quantity>) {
+    if let Some(quantity) = quantity {
+        let sum = sums.entry(name).or_insert(Quantity::ZERO);
+        *sum = sum.plus(quantity);
+    }
 }
 
 fn is_empty(resources: &ResourceRequirements) -> bool {

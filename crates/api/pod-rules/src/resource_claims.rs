@@ -52,7 +52,7 @@ impl<'a> ClaimReference<'a> {
     ///
     /// # Errors
     /// It should have been generated for this pod, and was not.
-    pub fn check_owner(self, pod: &impl PodView, claim: &ResourceClaim) -> Result<(), String> {
+    pub fn check_owner(self, pod: &impl PodView, claim: &ResourceClaim) -> Result<(), NotOwner> {
         let Self::Generated(name) = self else { return Ok(()) };
         let mut owners = claim.metadata.owner_references.iter().flatten();
         if owners
@@ -60,12 +60,21 @@ impl<'a> ClaimReference<'a> {
         {
             return Ok(());
         }
-        let namespace = pod.metadata().namespace.as_deref().unwrap_or_default();
-        let pod = pod.metadata().name.as_deref().unwrap_or_default();
-        Err(format!(
-            "ResourceClaim {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
-        ))
+        Err(NotOwner {
+            namespace: pod.metadata().namespace.clone().unwrap_or_default(),
+            claim: name.to_owned(),
+            pod: pod.metadata().name.clone().unwrap_or_default(),
+        })
     }
+}
+
+/// A generated ResourceClaim is not controlled by the pod that refers to it.
+#[derive(Debug, thiserror::Error)]
+#[error("ResourceClaim {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)")]
+pub struct NotOwner {
+    namespace: String,
+    claim: String,
+    pod: String,
 }
 
 /// The pod's `spec.resourceClaims`.

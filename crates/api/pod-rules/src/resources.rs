@@ -154,7 +154,7 @@ fn total<'a>(
 ) -> Resources {
     let mut running = Resources::default();
     let mut sidecars = Resources::default();
-    let mut starting = Resources::default();
+    let mut init_peak = Resources::default();
     for container in containers {
         let own = requests_of(container);
         match container.role {
@@ -162,16 +162,16 @@ fn total<'a>(
             ContainerRole::Sidecar => {
                 running.add(&own);
                 sidecars.add(&own);
-                starting.raise_to(&sidecars);
+                init_peak.raise_to(&sidecars);
             }
             ContainerRole::Init => {
-                let mut together = sidecars.clone();
-                together.add(&own);
-                starting.raise_to(&together);
+                let mut with_sidecars = sidecars.clone();
+                with_sidecars.add(&own);
+                init_peak.raise_to(&with_sidecars);
             }
         }
     }
-    running.raise_to(&starting);
+    running.raise_to(&init_peak);
     for (name, text) in view::requests(pod_level).into_iter().flatten().filter(|(name, _)| is_pod_level(name))
     {
         *running.slot(name) = amount(name, text);

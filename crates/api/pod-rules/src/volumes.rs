@@ -108,10 +108,10 @@ pub fn waits_for_consumer(class: &StorageClass) -> bool {
 
 /// Whether the PV's `claimRef` names this PVC.
 pub fn is_promised(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let Some(to) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
-    let uid = to.uid.as_deref().unwrap_or_default();
-    to.name == claim.metadata.name
-        && to.namespace == claim.metadata.namespace
+    let Some(claim_ref) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
+    let uid = claim_ref.uid.as_deref().unwrap_or_default();
+    claim_ref.name == claim.metadata.name
+        && claim_ref.namespace == claim.metadata.namespace
         && (uid.is_empty() || claim.metadata.uid.as_deref() == Some(uid))
 }
 
@@ -138,9 +138,10 @@ pub fn promise(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Pers
 /// The index value of a PV: the PVC that it is pre-bound to, else its StorageClass.
 pub fn offer_of(volume: &PersistentVolume) -> String {
     match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
-        Some(to) => {
-            offered_to(to.namespace.as_deref().unwrap_or_default(), to.name.as_deref().unwrap_or_default())
-        }
+        Some(claim_ref) => offered_to(
+            claim_ref.namespace.as_deref().unwrap_or_default(),
+            claim_ref.name.as_deref().unwrap_or_default(),
+        ),
         None => offered_in(class_of_volume(volume)),
     }
 }
@@ -236,12 +237,12 @@ pub fn has_access_modes(claim: &PersistentVolumeClaim, volume: &PersistentVolume
 }
 
 /// The best PV for a PVC: the one pre-bound to it, else the smallest that fits. With a node, only PVs that it can
-/// reach; without one, a PVC that `waits` for its first consumer gets only a pre-bound PV.
+/// reach; without one, a PVC that `waits_for_consumer` for its first consumer gets only a pre-bound PV.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a Arc<PersistentVolume>>,
     node: Option<&Node>,
-    waits: bool,
+    waits_for_consumer: bool,
 ) -> Option<&'a Arc<PersistentVolume>> {
     let wanted = requested(claim);
     let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -252,16 +253,16 @@ pub fn best_match<'a>(
             && mode_of_volume(volume) == mode_of_claim(claim)
             && attributes_of_volume(volume) == attributes_of_claim(claim)
             && volume.metadata.deletion_timestamp.is_none();
-        let reached = node.is_none_or(|node| reaches(node, volume));
+        let is_reachable = node.is_none_or(|node| reaches(node, volume));
         if fits && is_promised(volume, claim) {
-            return reached.then_some(volume);
+            return is_reachable.then_some(volume);
         }
-        let free = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none())
+        let is_available = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none())
             && volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Available");
         let matches = fits
-            && reached
-            && free
-            && (node.is_some() || !waits)
+            && is_reachable
+            && is_available
+            && (node.is_some() || !waits_for_consumer)
             && class_of_volume(volume) == class_of_claim(claim)
             && has_access_modes(claim, volume)
             && selector.is_none_or(|one| labels::selects(Some(one), volume.metadata.labels.as_ref()));
@@ -341,14 +342,15 @@ mod tests {
             (json!({"resources": {"requests": {"storage": "4Gi"}}}), false, "large", "large"),
             (json!({"resources": {"requests": {"storage": "10Gi"}}}), false, "", ""),
         ];
-        let found = |claim: &PersistentVolumeClaim, node, waits, more: &[Arc<PersistentVolume>]| {
-            let best = best_match(claim, volumes.iter().chain(more), node, waits);
-            best.and_then(|volume| volume.metadata.name.clone()).unwrap_or_default()
-        };
-        for (over, waits, without, with) in table {
+        let found =
+            |claim: &PersistentVolumeClaim, node, waits_for_consumer, more: &[Arc<PersistentVolume>]| {
+                let best = best_match(claim, volumes.iter().chain(more), node, waits_for_consumer);
+                best.and_then(|volume| volume.metadata.name.clone()).unwrap_or_default()
+            };
+        for (over, waits_for_consumer, without, with) in table {
             let claim = claim(&over);
-            assert_eq!(found(&claim, None, waits, &[]), without, "{over} {waits}");
-            assert_eq!(found(&claim, Some(&near), waits, &[]), with, "{over} on the node");
+            assert_eq!(found(&claim, None, waits_for_consumer, &[]), without, "{over} {waits_for_consumer}");
+            assert_eq!(found(&claim, Some(&near), waits_for_consumer, &[]), with, "{over} on the node");
         }
         let claim = claim(&json!({}));
         assert_eq!(found(&claim, None, true, &[volume("mine", "5Gi", &promised("c", ""))]), "mine");

@@ -1,7 +1,7 @@
 //! Feature gates. Skiff's behaviour is fixed, so a gate can only confirm it; `gates.txt` records that behaviour.
 
-use super::syntax::boolean;
-use super::table::records;
+use super::syntax::{ValueError, boolean};
+use super::table::{Record, records};
 
 /// One of upstream's feature gates.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub struct FeatureGate {
 
 /// All known gates. Panics on a malformed table: it is compiled in, and tests parse it.
 pub fn all() -> impl Iterator<Item = FeatureGate> {
-    records(include_str!("gates.txt")).flat_map(|(class, names, reason)| {
+    records(include_str!("gates.txt")).flat_map(|Record { class, words: names, reason }| {
         let enabled = match class {
             "on" => Some(true),
             "off" => Some(false),
@@ -27,26 +27,40 @@ pub fn all() -> impl Iterator<Item = FeatureGate> {
     })
 }
 
+/// A feature gate setting that is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum GateError {
+    /// No gate has this name.
+    #[error("unrecognized feature gate {0:?}: it is misspelled, removed, or newer than Skiff's list")]
+    Unknown(String),
+    /// The value contradicts Skiff's behaviour.
+    #[error("{}={enabled} is not supported: {}", .gate.name, .gate.reason)]
+    Unsupported {
+        /// The gate.
+        gate: FeatureGate,
+        /// The value that was set.
+        enabled: bool,
+    },
+}
+
 /// Returns a warning to log if the gate has no effect, and an error if it is unknown or set against Skiff's behaviour.
-pub fn check(name: &str, enabled: bool) -> Result<Option<String>, String> {
+pub fn check(name: &str, enabled: bool) -> Result<Option<String>, GateError> {
     let gate = all().find(|gate| gate.name == name);
-    let gate = gate.ok_or_else(|| {
-        format!("unrecognized feature gate {name:?}: it is misspelled, removed, or newer than Skiff's list")
-    })?;
+    let gate = gate.ok_or_else(|| GateError::Unknown(name.to_owned()))?;
     match gate.enabled {
         None => Ok(Some(format!("{name} has no effect: {}", gate.reason))),
         Some(fixed) if fixed == enabled => Ok(None),
-        Some(_) => Err(format!("{name}={enabled} is not supported: {}", gate.reason)),
+        Some(_) => Err(GateError::Unsupported { gate, enabled }),
     }
 }
 
 /// Parses the value of `--feature-gates`, in which a name may have the component prefix `kube:`.
-pub(super) fn parse(list: &str) -> Result<Vec<(String, bool)>, String> {
+pub(super) fn parse(list: &str) -> Result<Vec<(String, bool)>, ValueError> {
     let gate = |item: &str| {
         let (name, value) = item.split_once('=')?;
         let name = name.trim();
         Some((name.strip_prefix("kube:").unwrap_or(name).to_owned(), boolean(value.trim()).ok()?))
     };
     let items = list.split(',').filter(|item| !item.trim().is_empty());
-    items.map(|item| gate(item).ok_or_else(|| format!("{item:?} is not NAME=true or NAME=false"))).collect()
+    items.map(|item| gate(item).ok_or_else(|| ValueError::FeatureGate(item.to_owned()))).collect()
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Args, Command};
-pub use syntax::boolean;
+pub use syntax::{ValueError, boolean};
 use table::{FlagClass, FlagEntry};
 
 /// The flags that every program honours without a field in its struct.
@@ -121,8 +121,8 @@ impl Program {
         )
     }
 
-    fn verbosity(&self, level: &str) -> Result<String, String> {
-        let level = match level.parse::<u32>().map_err(|_| "must be a number, 0 or greater")? {
+    fn verbosity(&self, level: &str) -> Result<String, ValueError> {
+        let level = match level.parse::<u32>().map_err(|_| ValueError::Verbosity)? {
             0..4 => return Ok(String::new()),
             4..6 => "debug",
             _ => "trace",
@@ -147,6 +147,7 @@ impl Program {
             let is_overridden = settings[index + 1..].iter().any(|later| later.name == *name);
             let outcome = match (name.as_str(), entry, flag) {
                 ("feature-gates", ..) => gates::parse(&text).map(|given| gates.extend(given)),
+                // As in pflag, the last occurrence wins unless the flag is a list.
                 (_, _, flag) if is_overridden && !flag.is_some_and(syntax::is_list) => Ok(()),
                 ("v", ..) => self.verbosity(&text).map(|directives| line.log_directives = directives),
                 ("logging-format", ..) if text.is_empty() => Ok(()),
@@ -154,7 +155,7 @@ impl Program {
                     line.json_log = Some(text == "json");
                     Ok(())
                 }
-                ("logging-format", ..) => Err("must be text or json".to_owned()),
+                ("logging-format", ..) => Err(ValueError::LoggingFormat),
                 ("version", ..) => {
                     syntax::boolean(&text.replace("raw", "true")).map(|requested| line.version = requested)
                 }
@@ -173,7 +174,9 @@ impl Program {
                     Ok(())
                 }
             };
-            errors.extend(outcome.err().map(|problem| format!("--{name}: {problem}")));
+            if let Err(error) = outcome {
+                errors.push(format!("--{name}: {error}"));
+            }
         }
         for (gate, enabled) in gates {
             match gates::check(&gate, enabled) {

@@ -19,12 +19,29 @@ pub(super) fn split(word: &OsStr) -> Option<(String, Option<OsString>)> {
     Some((name, parts.next().map(owned)))
 }
 
+/// An invalid value of a flag. The caller names the flag.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    /// Of a boolean flag.
+    #[error("must be true or false")]
+    Boolean,
+    /// Of `--v`.
+    #[error("must be a number, 0 or greater")]
+    Verbosity,
+    /// Of `--logging-format`.
+    #[error("must be text or json")]
+    LoggingFormat,
+    /// An item of `--feature-gates`.
+    #[error("{0:?} is not NAME=true or NAME=false")]
+    FeatureGate(String),
+}
+
 /// Parses a boolean in any of Go's spellings.
-pub fn boolean(text: &str) -> Result<bool, String> {
+pub fn boolean(text: &str) -> Result<bool, ValueError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("must be true or false".to_owned()),
+        _ => Err(ValueError::Boolean),
     }
 }
 

@@ -60,7 +60,7 @@ impl FlagEntry {
 /// The entries of `tables`, then the common ones. Panics on a malformed table: all are compiled in, and tests parse them.
 pub(super) fn parse(tables: &[&'static str]) -> Vec<FlagEntry> {
     let mut entries = Vec::new();
-    for (class, words, reason) in tables.iter().copied().chain([COMMON]).flat_map(records) {
+    for Record { class, words, reason } in tables.iter().copied().chain([COMMON]).flat_map(records) {
         let class = match class {
             "warned" => FlagClass::Warned,
             "refused" => FlagClass::Refused,
@@ -83,10 +83,15 @@ pub(super) fn parse(tables: &[&'static str]) -> Vec<FlagEntry> {
     entries
 }
 
-/// Splits a table into records: the class, the further words, and the reason, which ends the record and may be empty.
-pub(super) fn records(
-    table: &'static str,
-) -> impl Iterator<Item = (&'static str, Vec<&'static str>, &'static str)> {
+/// A line of a table with its continuation lines: `class word word | reason`.
+pub(super) struct Record {
+    pub class: &'static str,
+    pub words: Vec<&'static str>,
+    /// It ends the record, and may be empty.
+    pub reason: &'static str,
+}
+
+pub(super) fn records(table: &'static str) -> impl Iterator<Item = Record> {
     let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
     std::iter::from_fn(move || {
         let mut words = Vec::new();
@@ -96,7 +101,7 @@ pub(super) fn records(
             words.extend(names.split_whitespace());
             match lines.next_if(|next| reason.is_empty() && next.starts_with(' ')) {
                 Some(next) => line = next,
-                None => return Some((words.remove(0), words, reason)),
+                None => return Some(Record { class: words.remove(0), words, reason }),
             }
         }
     })

@@ -71,7 +71,7 @@ fn unsupported_security_settings_are_refused_together() {
         "readOnlyPort": 10255, "authorization": {"mode": "AlwaysAllow"}, "imagePullCredentialsVerificationPolicy": "AlwaysVerify",
         "staticPodURLHeader": {"Authorization": ["hunter2"]},
     });
-    let error = config::check("KubeletConfiguration", &document).expect_err("refused");
+    let error = config::check("KubeletConfiguration", &document).expect_err("refused").to_string();
     for path in [
         "webhook.enabled",
         "anonymous",

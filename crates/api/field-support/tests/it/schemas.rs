@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_catalog::catalog;
 use api_machinery::schema::View;
-use field_support::api::ROOTS;
+use field_support::api::{ROOTS, Root};
 use field_support::table::{API, CONFIG, FieldTable, PLUGIN_ARGS, Support};
 
 /// The field names of a type, each with the fields of its value.
@@ -63,7 +63,7 @@ fn mismatches<'a>(table: &FieldTable, mut pending: Vec<(&'a str, &'a Schema)>) -
 #[test]
 fn every_api_field_is_classed() {
     let mut roots = Vec::new();
-    for (group, kind, path, type_name) in ROOTS {
+    for Root { group, kind, path, type_name } in ROOTS {
         let view = catalog().get_kind(group, "v1", kind).expect(kind).schema.view();
         roots.push((
             *type_name,
@@ -93,5 +93,8 @@ fn every_kind_with_a_pod_template_gets_warnings() {
     }
     let with_pods = catalog().iter().filter(|resource| has_pod_spec(resource.schema.view()));
     let kinds: BTreeSet<&str> = with_pods.map(|resource| &*resource.kind).collect();
-    assert_eq!(kinds, ROOTS.iter().filter(|root| root.3 == "PodSpec").map(|root| root.1).collect());
+    assert_eq!(
+        kinds,
+        ROOTS.iter().filter(|root| root.type_name == "PodSpec").map(|root| root.kind).collect()
+    );
 }

@@ -1,5 +1,6 @@
 //! Quota scopes: which pods and PVCs a ResourceQuota covers.
 
+use api_machinery::value_ext::ValueExt;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -22,26 +23,24 @@ impl std::fmt::Display for Scope {
     }
 }
 
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
 impl Scope {
     pub(super) fn of(quota: &Value) -> Vec<Scope> {
-        let plain = items(quota, "/spec/scopes").map(|scope| Scope {
+        let plain = quota.array_at("/spec/scopes").iter().map(|scope| Scope {
             name: scope.as_str().unwrap_or_default().to_owned(),
             operator: "Exists".to_owned(),
             values: Vec::new(),
         });
-        let selected = items(quota, "/spec/scopeSelector/matchExpressions").map(|requirement| Scope {
-            name: text(requirement, "/scopeName").to_owned(),
-            operator: text(requirement, "/operator").to_owned(),
-            values: items(requirement, "/values").filter_map(Value::as_str).map(str::to_owned).collect(),
-        });
+        let selected =
+            quota.array_at("/spec/scopeSelector/matchExpressions").iter().map(|requirement| Scope {
+                name: requirement.str_field("scopeName").to_owned(),
+                operator: requirement.str_field("operator").to_owned(),
+                values: requirement
+                    .array_field("values")
+                    .iter()
+                    .filter_map(Value::as_str)
+                    .map(str::to_owned)
+                    .collect(),
+            });
         plain.chain(selected).collect()
     }
 
@@ -64,7 +63,7 @@ impl Scope {
                 .and_then(Value::as_i64)
                 .is_some_and(|seconds| seconds >= 0)
         };
-        let best_effort = || text(pod, "/status/qosClass") == "BestEffort";
+        let best_effort = || pod.str_at("/status/qosClass") == "BestEffort";
         match self.name.as_str() {
             "Terminating" => terminates(),
             "NotTerminating" => !terminates(),
@@ -72,7 +71,7 @@ impl Scope {
             "NotBestEffort" => !best_effort(),
             "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
             "PriorityClass" => {
-                let class = text(pod, "/spec/priorityClassName");
+                let class = pod.str_at("/spec/priorityClassName");
                 self.fits(if class.is_empty() { &[] } else { std::slice::from_ref(&class) })
             }
             _ => false,
@@ -86,7 +85,7 @@ impl Scope {
             "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
         ];
         let classes =
-            CLASSES.map(|pointer| text(claim, pointer)).into_iter().filter(|class| !class.is_empty());
+            CLASSES.map(|pointer| claim.str_at(pointer)).into_iter().filter(|class| !class.is_empty());
         self.name == "VolumeAttributesClass" && self.fits(&classes.collect::<Vec<_>>())
     }
 }
@@ -94,13 +93,17 @@ impl Scope {
 /// Whether the pod has cross-namespace affinity or anti-affinity.
 fn has_cross_namespace_affinity(pod: &Value) -> bool {
     let elsewhere = |term: &Value| {
-        items(term, "/namespaces").next().is_some()
+        !term.array_field("namespaces").is_empty()
             || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
     };
     ["podAffinity", "podAntiAffinity"].iter().any(|kind| {
         let at = |list: &str| format!("/spec/affinity/{kind}/{list}DuringSchedulingIgnoredDuringExecution");
-        items(pod, &at("required")).any(elsewhere)
-            || items(pod, &at("preferred")).filter_map(|term| term.get("podAffinityTerm")).any(elsewhere)
+        pod.array_at(&at("required")).iter().any(elsewhere)
+            || pod
+                .array_at(&at("preferred"))
+                .iter()
+                .filter_map(|term| term.get("podAffinityTerm"))
+                .any(elsewhere)
     })
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::meta;
 use api_machinery::quantity::{Notation, Quantity};
+use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use small_code::CollectBTree;
@@ -22,14 +23,6 @@ pub(super) const SERVICES: [&str; 4] =
 
 pub(super) fn number(count: i64) -> Quantity {
     Quantity::from_units(count, Notation::DecimalSi)
-}
-
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 pub(super) fn is_of_pods(name: &str) -> bool {
@@ -58,15 +51,15 @@ pub(super) fn is_of_resource_claims(name: &str) -> bool {
 /// A ResourceClaim is charged the most devices of each class that it could be allocated.
 pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
     let mut all = Amounts::from([(RESOURCE_CLAIMS.to_owned(), number(1))]);
-    for request in items(claim, "/spec/devices/requests") {
+    for request in claim.array_at("/spec/devices/requests") {
         let mut most = Amounts::new();
         let exactly = request.get("exactly").filter(|exactly| exactly.is_object());
-        for alternative in exactly.into_iter().chain(items(request, "/firstAvailable")) {
-            let count = number(match text(alternative, "/allocationMode") {
+        for alternative in exactly.into_iter().chain(request.array_field("firstAvailable")) {
+            let count = number(match alternative.str_field("allocationMode") {
                 "All" => MAX_DEVICES as i64,
                 _ => alternative["count"].as_i64().unwrap_or(1),
             });
-            let name = format!("{}{OF_DEVICE_CLASS}", text(alternative, "/deviceClassName"));
+            let name = format!("{}{OF_DEVICE_CLASS}", alternative.str_field("deviceClassName"));
             most.entry(name).and_modify(|known| *known = count.max(*known)).or_insert(count);
         }
         amounts::add(&mut all, &most);
@@ -109,7 +102,7 @@ pub fn given_up_at(pod: &Value) -> Option<Timestamp> {
 }
 
 fn has_ended(pod: &Value, now: Timestamp) -> bool {
-    matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
+    matches!(pod.str_at("/status/phase"), "Succeeded" | "Failed")
         || given_up_at(pod).is_some_and(|at| now > at)
 }
 
@@ -126,11 +119,11 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
     let basic = |name: &&str| matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
     let required: BTreeSet<&str> = required.filter(basic).collect_btree();
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let containers = items(pod, "/spec/containers").chain(items(pod, "/spec/initContainers"));
+    let containers = pod.array_at("/spec/containers").iter().chain(pod.array_at("/spec/initContainers"));
     for container in containers {
         let computed_amounts = computed(&Side::Requests.of(container), &Side::Limits.of(container));
         for name in required.iter().filter(|name| !computed_amounts.contains_key(**name)) {
-            missing.entry(*name).or_default().insert(text(container, "/name"));
+            missing.entry(*name).or_default().insert(container.str_field("name"));
         }
     }
     if missing.is_empty() {
@@ -144,14 +137,14 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
 
 pub(super) fn of_service(service: &Value) -> Amounts {
     let ports = |explicit: bool| {
-        let ports = items(service, "/spec/ports");
+        let ports = service.array_at("/spec/ports").iter();
         let counted =
             ports.filter(|port| !explicit || port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0);
         i64::try_from(counted.count()).unwrap_or(i64::MAX)
     };
     let allocates = service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
     // Node ports may not be allocated yet, so count those that the spec implies.
-    let (node_ports, balancers) = match text(service, "/spec/type") {
+    let (node_ports, balancers) = match service.str_at("/spec/type") {
         "NodePort" => (ports(false), 0),
         "LoadBalancer" => (ports(!allocates), 1),
         _ => (0, 0),
@@ -162,7 +155,7 @@ pub(super) fn of_service(service: &Value) -> Amounts {
 
 pub(super) fn of_claim(claim: &Value) -> Amounts {
     let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
-    let class = old.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
+    let class = old.unwrap_or_else(|| claim.str_at("/spec/storageClassName"));
     // Storage is charged in whole bytes: `1.1Gi` is not one.
     let storage = |pointer: &str| {
         let size = claim.pointer(pointer).and_then(Quantity::from_json)?;

@@ -118,14 +118,14 @@ impl Summary {
             }
             let state = &container["state"];
             let terminated = get(state, "terminated");
-            if terminated.is_some_and(|t| number(&t["exitCode"]) == 0) {
+            if terminated.is_some_and(|terminated| number(&terminated["exitCode"]) == 0) {
                 continue;
             }
             if sidecar && container["started"] == true {
                 self.ready += usize::from(container["ready"] == true);
                 continue;
             }
-            let waiting = get(state, "waiting").map(|warnings| text(warnings, "reason")).unwrap_or("");
+            let waiting = get(state, "waiting").map(|waiting| text(waiting, "reason")).unwrap_or("");
             self.reason = match terminated {
                 Some(terminated) => format!("Init:{}", ended_reason(terminated)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
@@ -145,7 +145,7 @@ impl Summary {
         for container in pod["status"].array_field("containerStatuses").iter().rev() {
             total.add(container);
             let state = &container["state"];
-            let waiting = get(state, "waiting").map(|warnings| text(warnings, "reason")).unwrap_or("");
+            let waiting = get(state, "waiting").map(|waiting| text(waiting, "reason")).unwrap_or("");
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
             } else if let Some(terminated) = get(state, "terminated") {

@@ -8,11 +8,11 @@ mod job_status;
 
 use std::sync::Arc;
 
-use api_machinery::resource::{Propagation, Resource, Rules};
+use api_machinery::resource::{Propagation, Resource, Rules, Selectable};
 use api_machinery::schema::Arena;
 use serde_json::json;
 
-use crate::entry::{GroupVersion, selectable, texts, with_status};
+use crate::entry::{GroupVersion, texts, with_status};
 use crate::fill::set;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -37,7 +37,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             subresources: with_status(),
             has_generation: true,
             columns: job::table(),
-            selectable: selectable(&["status.successful"]),
+            // Upstream's selector has another name than its field.
+            selectable: vec![Selectable {
+                field: "status.successful".into(),
+                absent: "0".into(),
+                ..Selectable::plain("status.succeeded")
+            }],
             rules: Rules {
                 default: job::default,
                 section: Some(&crate::core::pod::section::TEMPLATE),

@@ -129,9 +129,7 @@ fn pointers_of_selectors_scale_and_columns_exist() {
         };
         let root = stored.schema.view();
         for pointer in resource.selectable.iter().flat_map(|s| &s.pointers) {
-            // The API has this one although jobs have no such field.
-            let known = leads_somewhere(root, pointer) || pointer == "/status/successful";
-            assert!(known, "{}: {pointer}", resource.plural);
+            assert!(leads_somewhere(root, pointer), "{}: {pointer}", resource.plural);
         }
         if let Some(scale) = &resource.subresources.scale {
             for pointer in [Some(&scale.spec_replicas), Some(&scale.status_replicas), scale.selector.as_ref()]

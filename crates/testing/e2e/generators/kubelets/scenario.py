@@ -119,6 +119,8 @@ class Scenario:
             situations.append("volume is stuck")
         if stock.record.pod["spec"]["terminationGracePeriodSeconds"] == 0:
             situations.append("no grace period")
+        if any(fault.operation == "postStart" and not fault.holds for fault in list(stock.record.faults_hit)):
+            situations.append("postStart failed")
         if step.description == "the sandbox dies":
             situations.append("dead sandbox")
         if "initContainers" in stock.record.pod["spec"] and Instance("", 1) in list(stock.record.instances.values()):

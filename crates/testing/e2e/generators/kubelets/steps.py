@@ -147,6 +147,10 @@ class StepGenerator:
     def _change_image(self, container: Json) -> Step:
         name = container["name"]
         image = NUMERIC_USER_IMAGE if container["image"] == ROOT_IMAGE else ROOT_IMAGE
+        if container.get("imagePullPolicy") == "Always":
+            # The scripted registry has only the container's own repository.
+            repository, _, tag = container["image"].partition(":")
+            image = f"{repository}:{tag}next"
         patch = {"spec": {_list_of(name): [{"name": name, "image": image}]}}
         return Step(f"{name} gets the image {image}", lambda side: side.patch(patch), self._has_ended(name), "new image")
 

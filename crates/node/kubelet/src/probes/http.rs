@@ -40,7 +40,7 @@ pub(crate) struct GetError {
 
 #[derive(Debug, thiserror::Error)]
 enum HttpError {
-    #[error("dial tcp {address}: connect: {}", words(cause))]
+    #[error("dial tcp {address}: connect: {}", describe_io_error(cause))]
     Connect { address: String, cause: std::io::Error },
     #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
     Timeout,

@@ -190,10 +190,12 @@ impl PodProbers {
                 self.manager.events.container_event(pod, &name, EventType::Warning, reason, note);
             }
             match (kind, update.verdict) {
-                (_, None) | (Probe::Liveness, Some(Verdict::Success)) => {}
-                (Probe::Startup, Some(Verdict::Success)) => results.started = true,
-                (Probe::Readiness, Some(verdict)) => results.ready = verdict == Verdict::Success,
-                (Probe::Liveness | Probe::Startup, Some(Verdict::Failure)) => results.failed = Some(kind),
+                (_, None) | (ProbeKind::Liveness, Some(Verdict::Success)) => {}
+                (ProbeKind::Startup, Some(Verdict::Success)) => results.started = true,
+                (ProbeKind::Readiness, Some(verdict)) => results.ready = verdict == Verdict::Success,
+                (ProbeKind::Liveness | ProbeKind::Startup, Some(Verdict::Failure)) => {
+                    results.failed = Some(kind)
+                }
             }
         }
     }
@@ -201,9 +203,9 @@ impl PodProbers {
 
 fn probe_type(kind: ProbeKind) -> &'static str {
     match kind {
-        Probe::Liveness => "Liveness",
-        Probe::Readiness => "Readiness",
-        Probe::Startup => "Startup",
+        ProbeKind::Liveness => "Liveness",
+        ProbeKind::Readiness => "Readiness",
+        ProbeKind::Startup => "Startup",
     }
 }
 
@@ -245,16 +247,16 @@ fn probes_to_run(
         && !terminating
         && let Some(probe) = &container.startup_probe
     {
-        probes.push((Probe::Startup, probe));
+        probes.push((ProbeKind::Startup, probe));
     }
     if started
         && !terminating
         && let Some(probe) = &container.liveness_probe
     {
-        probes.push((Probe::Liveness, probe));
+        probes.push((ProbeKind::Liveness, probe));
     }
     if started && let Some(probe) = &container.readiness_probe {
-        probes.push((Probe::Readiness, probe));
+        probes.push((ProbeKind::Readiness, probe));
     }
     probes
 }

@@ -104,7 +104,7 @@ impl Prober {
         // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
-        let is_early = self.kind == Probe::Readiness
+        let is_early = self.kind == ProbeKind::Readiness
             && self.spec.initial_delay_seconds.unwrap_or(0) == 0
             && self.age < period;
         let mut retries = if is_early { &EARLY_RETRIES[..] } else { &[] }.iter();
@@ -136,7 +136,7 @@ impl Prober {
             }
             let done = match (self.kind, verdict) {
                 // A started container stays started; one that is to be killed needs no more probing.
-                (Probe::Startup, Some(_)) | (Probe::Liveness, Some(Verdict::Failure)) => true,
+                (ProbeKind::Startup, Some(_)) | (ProbeKind::Liveness, Some(Verdict::Failure)) => true,
                 _ => false,
             };
             if done {

@@ -137,7 +137,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("preflight", &["api-machinery", "host"]),
-    ("settings", &["api-machinery", "api-client", "controllers", "host"]),
+    ("settings", &["api-machinery", "api-client", "host"]),
     ("audit", &["api-machinery", "http-client"]),
     ("skiff", &["*"]),
     ("e2e", &[]),

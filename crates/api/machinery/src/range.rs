@@ -15,6 +15,24 @@ pub struct Range(IpNet);
 #[error("invalid CIDR address: {0}")]
 pub struct ParseRangeError(String);
 
+/// The pods' CIDR shares addresses with the Services'.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cluster CIDR {cluster} overlaps with service CIDR {services}; pods and Services need ranges of their own"
+)]
+pub struct CidrOverlap {
+    cluster: Range,
+    services: Range,
+}
+
+/// Checks that no address is in both the cluster CIDR and the Service CIDR.
+pub fn check_no_overlap(cluster: &Range, services: &Range) -> Result<(), CidrOverlap> {
+    if cluster.overlaps(services) {
+        return Err(CidrOverlap { cluster: *cluster, services: *services });
+    }
+    Ok(())
+}
+
 impl Range {
     /// Whether addresses are of version 4.
     #[must_use]

@@ -6,9 +6,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use api_machinery::range::Range;
+use api_machinery::range::{Range, check_no_overlap};
 use clap::Args;
-use controllers::node_ipam::validate_disjoint;
 use host::ip_family::IpFamily;
 use host::network::NodeRanges;
 
@@ -168,7 +167,7 @@ impl AddressingFlags {
         for pods in &pods {
             services
                 .iter()
-                .try_for_each(|services| validate_disjoint(pods, services))
+                .try_for_each(|services| check_no_overlap(pods, services))
                 .context("--cluster-cidr")?;
         }
         for (flag, ranges) in [("--cluster-cidr", pods), ("--service-cidr", services)] {

@@ -4,9 +4,8 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
-use api_machinery::range::Range;
+use api_machinery::range::{Range, check_no_overlap};
 use clap::Args;
-use controllers::node_ipam::validate_disjoint;
 use host::network::NodeRanges;
 
 /// Upstream has no `--service-cluster-ip-range` and `--cluster-dns` here: there, packets to unknown Services leave the
@@ -31,7 +30,7 @@ impl NodeNetwork {
             let pods: Range = pods.parse().context("--cluster-cidr")?;
             for services in self.service_cluster_ip_range.split(',') {
                 let services: Range = services.parse().context("--service-cluster-ip-range")?;
-                validate_disjoint(&pods, &services).context("--cluster-cidr")?;
+                check_no_overlap(&pods, &services).context("--cluster-cidr")?;
             }
         }
         let held = NodeRanges {

@@ -24,7 +24,7 @@ use serde_json::json;
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache, Workers};
-pub use plan::{Allocations, MaskSizes, RangesError, validate_disjoint};
+pub use plan::{Allocations, MaskSizes, RangesError};
 use plan::{Decision, pod_cidrs};
 
 /// A single worker, so that no CIDR is assigned twice.

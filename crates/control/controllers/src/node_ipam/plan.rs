@@ -45,9 +45,6 @@ pub enum RangesError {
     /// More than one range of a family.
     #[error("cluster CIDRs: at most one of each IP family, got {0} and {1}")]
     SameFamily(Range, Range),
-    /// The cluster CIDR overlaps the service CIDR.
-    #[error("cluster CIDR {0} overlaps with service CIDR {1}; pods and Services need ranges of their own")]
-    Services(Range, Range),
     /// The node mask is shorter than the cluster's.
     #[error("cluster CIDR {whole} is smaller than a node's share of /{prefix}")]
     TooSmall {
@@ -64,11 +61,6 @@ pub enum RangesError {
         /// The node mask size.
         prefix: u8,
     },
-}
-
-/// Checks that pods and Services have nothing in common.
-pub fn validate_disjoint(cluster: &Range, services: &Range) -> Result<(), RangesError> {
-    if cluster.overlaps(services) { Err(RangesError::Services(*cluster, *services)) } else { Ok(()) }
 }
 
 /// As upstream: at most this many bits between a cluster's range and a node's.

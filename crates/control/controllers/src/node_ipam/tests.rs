@@ -1,10 +1,10 @@
 //! Tests of the pod CIDR allocator.
 
-use api_machinery::range::Range;
+use api_machinery::range::{Range, check_no_overlap};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{Allocations, Decision, MaskSizes, RangesError, validate_disjoint};
+use super::plan::{Allocations, Decision, MaskSizes, RangesError};
 
 fn range(text: &str) -> Range {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
@@ -143,8 +143,8 @@ fn invalid_configurations_are_rejected() {
     assert!(matches!(refused(&["10.0.0.0/25"]), RangesError::TooSmall { .. }));
     assert!(matches!(refused(&["10.0.0.0/7"]), RangesError::TooLarge { .. }));
     for (cluster, services) in [("10.42.0.0/16", "10.42.7.0/24"), ("10.43.7.0/24", "10.43.0.0/16")] {
-        let words = validate_disjoint(&range(cluster), &range(services)).expect_err("refused").to_string();
+        let words = check_no_overlap(&range(cluster), &range(services)).expect_err("refused").to_string();
         assert!(words.starts_with(&format!("cluster CIDR {cluster} overlaps with service CIDR {services};")));
     }
-    assert_eq!(validate_disjoint(&range("10.42.0.0/16"), &range("10.43.0.0/16")), Ok(()));
+    assert_eq!(check_no_overlap(&range("10.42.0.0/16"), &range("10.43.0.0/16")), Ok(()));
 }

@@ -12,14 +12,14 @@ use api_client::options::{LeaderElection, SecureServing, read_text};
 use api_client::reload::Reloading;
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
-use api_machinery::range::Range;
+use api_machinery::range::{Range, check_no_overlap};
 use clap::{ArgAction, Args};
 use field_support::flags::Program;
 
 pub use self::settings::ControllerSettings;
 use crate::certificates::signer::Authorities;
 use crate::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
-use crate::node_ipam::{Allocations, validate_disjoint};
+use crate::node_ipam::Allocations;
 use crate::service_account_token::Signer;
 
 /// The name of the component and of its Lease.
@@ -196,7 +196,7 @@ impl KubeControllerManagerFlags {
     fn node_ranges(&self) -> Result<Option<Allocations>> {
         for cluster in &self.cluster_cidr {
             let apart =
-                self.service_cluster_ip_range.iter().try_for_each(|range| validate_disjoint(cluster, range));
+                self.service_cluster_ip_range.iter().try_for_each(|range| check_no_overlap(cluster, range));
             apart.context("--cluster-cidr")?;
         }
         if !self.allocate_node_cidrs {

@@ -161,7 +161,7 @@ pub enum Command {
     /// Explain why an object is not healthy and how to fix it
     Why(why::command::WhyFlags),
     /// Show who changed which field of an object and when, or put an earlier version back
-    History(history::command::HistoryCommand),
+    History(why::history::command::HistoryCommand),
     /// Check that this machine can run a server or an agent with the given flags, and show how to fix it
     CheckConfig(preflight::CheckConfigFlags),
     /// Run a benchmark

@@ -108,7 +108,9 @@ fn run(command: Command) -> Result<()> {
             Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
             Command::Bench(flags) => bench::run(flags, shutdown).await,
             Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
-            Command::History(flags) => history::command::run(flags, settings::config_file::data_dir).await,
+            Command::History(flags) => {
+                ::why::history::command::run(flags, settings::config_file::data_dir).await
+            }
             Command::CheckConfig(flags) => checks::run(flags).await,
             Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
             Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,

@@ -2,7 +2,9 @@
 //!
 //! Rules are pure functions of a [`ClusterSnapshot`]. [`explain_object`] reads it with the user's own permissions, so an
 //! explanation reveals nothing that the user may not read. A rule refers to an object outside the snapshot with a
-//! placeholder, which `follow` replaces. Only the standard API is needed, and nothing is ever changed.
+//! placeholder, which `follow` replaces. Only the standard API is needed, and an explanation changes nothing.
+//!
+//! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
 
 mod admission;
 mod cluster;
@@ -12,6 +14,7 @@ mod deletion;
 mod explanation;
 mod follow;
 mod generic;
+pub mod history;
 mod kubeconfig;
 mod network_policies;
 mod nodes;
@@ -29,8 +32,7 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
-pub use kubeconfig::{KubeconfigFlags, Session};
 pub use query::{ObjectQuery, explain_object, troubled};
-pub use reader::{Error, ResourcePath, discover, discover_namespaced, read};
+pub use reader::Error;
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::timeline::{self, Entry};
+use super::timeline::{self, Entry};
 
 /// Users of the control plane's components and of nodes.
 const COMPONENT_USERS: [&str; 3] = ["system:apiserver", "system:cloud-controller-manager", "skiff:servicelb"];

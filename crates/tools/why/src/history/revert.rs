@@ -5,12 +5,12 @@ use api_machinery::terminal::escape;
 use http::Method;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
-use why::command::print;
 
-use crate::intent::{self, NoIntent};
-use crate::target::{Target, status_code};
-use crate::timeline::{self, Entry};
-use crate::{bindings, diff, text, undo};
+use super::intent::{self, NoIntent};
+use super::target::{Target, status_code};
+use super::timeline::{self, Entry};
+use super::{bindings, diff, text, undo};
+use crate::command::print;
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];

@@ -5,12 +5,12 @@ use api_machinery::terminal::escape;
 use http::Method;
 use serde_json::Value;
 use small_code::StableSort;
-use why::ResourcePath;
-use why::command::print;
 
-use crate::revert::{self, Options};
-use crate::target::{self, Target};
-use crate::timeline::{self, Entry};
+use super::revert::{self, Options};
+use super::target::{self, Target};
+use super::timeline::{self, Entry};
+use crate::command::print;
+use crate::reader::ResourcePath;
 
 /// Limits on the objects that are held in memory. Those that controllers own are only counted.
 const MAX_OBJECTS: usize = 10_000;
@@ -194,7 +194,7 @@ impl Contents {
     /// The objects, in the order in which they are recreated.
     async fn read(namespace: &Target, deletion: &Deletion) -> Result<Contents> {
         let mut contents = Contents::default();
-        let resources = why::discover_namespaced(&namespace.client).await?;
+        let resources = crate::reader::discover_namespaced(&namespace.client).await?;
         for resource in
             resources.iter().filter(|resource| !UNRECORDED_KINDS.contains(&resource.kind.as_str()))
         {

@@ -3,8 +3,8 @@
 use api_machinery::terminal::escape;
 use serde_json::Value;
 
-use crate::diff::{FieldChange, HIDDEN};
-use crate::timeline::Row;
+use super::diff::{FieldChange, HIDDEN};
+use super::timeline::Row;
 
 /// Longer values are cut around their first difference.
 const MAX_VALUE_CHARS: usize = 120;
@@ -60,7 +60,7 @@ fn excerpt(text: &str, around: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::timeline::{Entry, rows};
+    use crate::history::timeline::{Entry, rows};
     use serde_json::json;
 
     #[test]

@@ -6,11 +6,13 @@ use anyhow::{Result, bail, ensure};
 use api_machinery::{names, terminal};
 use clap::{Args, ValueEnum};
 use serde_json::json;
-use why::{Error, KubeconfigFlags, ObjectQuery, Session};
 
-use crate::target::Target;
-use crate::timeline::{self, Row};
-use crate::{contents, diff, revert, text};
+use super::target::Target;
+use super::timeline::{self, Row};
+use super::{contents, diff, revert, text};
+use crate::kubeconfig::{KubeconfigFlags, Session};
+use crate::query::ObjectQuery;
+use crate::reader::Error;
 
 /// Flags of `skiff history`.
 #[derive(Args, Clone, Debug)]
@@ -64,7 +66,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
     }
     let Session { client, namespace, address } =
         flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
-    let resource = match why::discover(&client, &kind).await {
+    let resource = match crate::reader::discover(&client, &kind).await {
         Err(error @ Error::Api(kube::Error::Service(_))) => bail!("cannot reach {address}: {error}"),
         resource => resource?,
     };
@@ -80,9 +82,9 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
         (None, Some(revision)) => {
             let (version, is_confidential) = target.version(revision).await?;
             let shown = if is_confidential && !flags.show_secrets { diff::hidden(&version) } else { version };
-            why::command::print(&(terminal::json(&shown) + "\n"))
+            crate::command::print(&(terminal::json(&shown) + "\n"))
         }
-        (None, None) => why::command::print(&list(&target, &flags).await?),
+        (None, None) => crate::command::print(&list(&target, &flags).await?),
     }
 }
 

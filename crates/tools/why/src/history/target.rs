@@ -6,9 +6,9 @@ use http::header::CONTENT_TYPE;
 use kube::Client;
 use serde_json::Value;
 use small_code::StableSort;
-use why::{Error, ResourcePath};
 
-use crate::timeline::Entry;
+use super::timeline::Entry;
+use crate::reader::{Error, ResourcePath};
 
 const FIELD_MANAGER: &str = "skiff-history";
 
@@ -70,7 +70,7 @@ pub fn warn_of_damage() {
 
 /// Reads an object; `None` if there is none.
 pub async fn read_optional(client: &Client, path: &str) -> Result<Option<Value>, Error> {
-    match why::read(client, path).await {
+    match crate::reader::read(client, path).await {
         Err(error) if error.is_not_found() => Ok(None),
         read => read.map(Some),
     }

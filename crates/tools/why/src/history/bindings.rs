@@ -5,7 +5,7 @@ use api_machinery::names;
 use kube::Client;
 use serde_json::Value;
 
-use crate::target::read_optional;
+use super::target::read_optional;
 
 /// The labels that the server derives from a Job's UID, and rejects on another Job.
 const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
@@ -92,7 +92,7 @@ async fn read_named(
     plural: &str,
     namespace: Option<&Value>,
     name: &Value,
-) -> Result<Option<Value>, why::Error> {
+) -> Result<Option<Value>, crate::reader::Error> {
     if !namespace.into_iter().chain([name]).all(|part| names::is_dns1123_subdomain(text(part)).is_empty()) {
         return Ok(None);
     }
@@ -105,7 +105,7 @@ fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
     let was_bound_by_controller = pvc["metadata"]["annotations"].get(BOUND_BY_CONTROLLER).is_some();
     remove_keys(pvc, ANNOTATIONS, &PVC_BINDING_ANNOTATIONS);
     let name = pvc["spec"]["volumeName"].as_str()?.to_owned();
-    if let Some(volume) = volume.filter(|volume| !crate::timeline::is_deleting(volume)) {
+    if let Some(volume) = volume.filter(|volume| !super::timeline::is_deleting(volume)) {
         let reference = &volume["spec"]["claimRef"];
         let is_ours = ["namespace", "name"].iter().all(|field| reference[field] == pvc["metadata"][field]);
         if reference.is_null() || (is_ours && text(&reference["uid"]).is_empty()) {

@@ -1,0 +1,16 @@
+//! `skiff history`: who changed which field of an object and when, and putting a version back.
+//!
+//! The `command` reads the server's records through the API, computes the `diff`s of the `timeline`, and prints them as
+//! `text`. A `revert` is an ordinary write to the `target`: it finds the last change of `intent` and computes its `undo`,
+//! or recreates the object without its old `bindings`. `contents` does that for all objects of a deleted namespace.
+
+mod bindings;
+pub mod command;
+mod contents;
+mod diff;
+mod intent;
+mod revert;
+mod target;
+mod text;
+mod timeline;
+mod undo;

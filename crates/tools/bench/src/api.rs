@@ -15,8 +15,10 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-/// The port of every Service, and that of every endpoint.
-pub const PORTS: (u16, u16) = (80, 8080);
+/// The port of every Service.
+pub const SERVICE_PORT: u16 = 80;
+/// The port of every endpoint.
+pub const TARGET_PORT: u16 = 8080;
 
 pub struct Api {
     services: Vec<String>,
@@ -45,7 +47,7 @@ fn service(number: u32, address: Ipv4Addr) -> Value {
             "type": "ClusterIP", "clusterIP": address, "clusterIPs": [address], "sessionAffinity": "None",
             "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "internalTrafficPolicy": "Cluster",
             "selector": {"app.kubernetes.io/name": "web", "app.kubernetes.io/instance": format!("web-{number}")},
-            "ports": [{"name": "http", "port": PORTS.0, "protocol": "TCP", "targetPort": PORTS.1}],
+            "ports": [{"name": "http", "port": SERVICE_PORT, "protocol": "TCP", "targetPort": TARGET_PORT}],
         },
         "status": {"loadBalancer": {}},
     })
@@ -61,17 +63,17 @@ fn slice(number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Value {
     };
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata("slice", number, revision),
-        "addressType": "IPv4", "ports": [{"name": "http", "port": PORTS.1, "protocol": "TCP"}],
+        "addressType": "IPv4", "ports": [{"name": "http", "port": TARGET_PORT, "protocol": "TCP"}],
         "endpoints": endpoints.iter().map(endpoint).collect::<Vec<_>>(),
     })
 }
 
 impl Api {
-    /// `place` returns the cluster IP and the endpoints of each Service.
-    pub fn new(services: u32, place: impl Fn(u32) -> (Ipv4Addr, [Ipv4Addr; 2])) -> Arc<Self> {
+    /// `addresses_of` returns the cluster IP and the endpoints of each Service.
+    pub fn new(services: u32, addresses_of: impl Fn(u32) -> (Ipv4Addr, [Ipv4Addr; 2])) -> Arc<Self> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let objects = |number| {
-            let (address, endpoints) = place(number);
+            let (address, endpoints) = addresses_of(number);
             (service(number, address).to_string(), slice(number, &endpoints, 1).to_string())
         };
         let (services, slices) = (0..services).map(objects).unzip();
@@ -136,14 +138,14 @@ mod tests {
 
     use super::*;
 
-    fn place(number: u32) -> (Ipv4Addr, [Ipv4Addr; 2]) {
+    fn addresses_of(number: u32) -> (Ipv4Addr, [Ipv4Addr; 2]) {
         let at = |last| Ipv4Addr::from(0x0a00_0000 + last);
         (at(number), [at(number * 2), at(number * 2 + 1)])
     }
 
     #[tokio::test]
     async fn endpoints_are_paginated_and_watched() {
-        let api = Api::new(1200, place);
+        let api = Api::new(1200, addresses_of);
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
         let all = api_client::Api::all(api.clone().client());

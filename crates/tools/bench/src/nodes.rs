@@ -103,17 +103,18 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     let base = BaseContext::new(&shutdown.child_token());
     let tasks = &base.tasks;
     let stop = &base.shutdown;
-    let own = base.connect(&flags.kubeconfig)?;
+    let context = base.connect(&flags.kubeconfig)?;
     let measuring = async {
         let began = Instant::now();
         let _nodes = start_nodes(&base, &flags).await?;
-        let all = Informer::start(tasks, stop.clone(), Api::all(own.client.clone()), Selection::default());
+        let all =
+            Informer::start(tasks, stop.clone(), Api::all(context.client.clone()), Selection::default());
         let ready = MatchCounter::of(&all, takes_pods);
         ready.reaches(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
         figure("nodes-ready", seconds(began.elapsed()), "s");
         report_lost_nodes(&all);
         if let Some(pods) = flags.pods {
-            place(&own, &flags, pods).await?;
+            place(&context, &flags, pods).await?;
             if !flags.stay {
                 return Ok(());
             }
@@ -142,7 +143,9 @@ async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<Hollo
         context.client.apiserver_version().await.context("cannot reach the API server")?;
         let scripts = scripts.iter().cloned();
         if flags.only_place {
-            scripts.for_each(|script| NodeHeartbeat::start(context.clone(), script));
+            for script in scripts {
+                NodeHeartbeat::start(context.clone(), script);
+            }
         } else {
             nodes.extend(scripts.map(|script| HollowNode::start(context.clone(), script)));
         }
@@ -163,7 +166,7 @@ fn report_lost_nodes(nodes: &Informer<Node>) {
 
 /// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.
 async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
-    let those = |fields: &str| {
+    let count_pods = |fields: &str| {
         let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
         let all = Api::all(context.client.clone());
         MatchCounter::of(
@@ -171,8 +174,8 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
             |_| true,
         )
     };
-    let bound = those("spec.nodeName!=");
-    let running = (!flags.only_place).then(|| those("status.phase=Running"));
+    let bound = count_pods("spec.nodeName!=");
+    let running = (!flags.only_place).then(|| count_pods("status.phase=Running"));
     let api: Api<Pod> = Api::namespaced(context.client.clone(), NAMESPACE);
     let api = &api;
     let began = Instant::now();
@@ -186,7 +189,7 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
         anyhow::Ok(())
     };
     let all = usize::try_from(pods)?;
-    let placing = async {
+    let scheduling = async {
         bound.reaches(all).await.context("not all pods were scheduled")?;
         figure("pods-placed", rate(began), "pods/s");
         if let Some(running) = running {
@@ -195,7 +198,7 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(creating, placing).map(drop)
+    tokio::try_join!(creating, scheduling).map(drop)
 }
 
 /// Whether a node is Ready and its not-ready taint is gone.

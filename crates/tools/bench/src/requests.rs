@@ -198,7 +198,7 @@ impl Load {
         send_request: impl AsyncFn(&Client, u32) -> Result<Bytes>,
     ) -> Result<()> {
         let numbers = AtomicU32::new(0);
-        let busy = processor_time()?;
+        let cpu_before = processor_time()?;
         let began = Instant::now();
         let send_request = &send_request;
         let numbers = &numbers;
@@ -215,12 +215,12 @@ impl Load {
         });
         let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
         let mut times = times.concat();
-        let took = began.elapsed();
+        let elapsed = began.elapsed();
         let count = times.len().max(1);
-        figure(name, format!("{:.0}", times.len() as f64 / took.as_secs_f64()), "requests/s");
+        figure(name, format!("{:.0}", times.len() as f64 / elapsed.as_secs_f64()), "requests/s");
         figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
-        let own = (processor_time()? - busy).as_secs_f64() * 1000.0 / count as f64;
-        figure(&format!("{name}-client-cpu"), format!("{own:.3}"), "ms/request");
+        let client_cpu_ms = (processor_time()? - cpu_before).as_secs_f64() * 1000.0 / count as f64;
+        figure(&format!("{name}-client-cpu"), format!("{client_cpu_ms:.3}"), "ms/request");
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Api, PORTS};
+use crate::api::{Api, SERVICE_PORT, TARGET_PORT};
 use crate::measure::{figure, milliseconds, percentile, processor_time, seconds};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,17 +59,17 @@ struct FakeNode {
 
 impl FakeNode {
     async fn make(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
-        let held = NodeRanges {
+        let node_ranges = NodeRanges {
             pods: ranges.pods.clone(),
             services: ranges.services.clone(),
             local: vec![dns.into()],
         };
-        host::network::hold(&held)
+        host::network::hold(&node_ranges)
             .await
             .context("cannot install the routes for the pod and Service CIDRs")?;
         links::apply([Change::ReplaceLocalRoute(ranges.pods.parse()?)]).await?;
         Ok(Self {
-            pods: TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORTS.1))
+            pods: TcpListener::bind((Ipv4Addr::UNSPECIFIED, TARGET_PORT))
                 .await
                 .context("cannot listen on the endpoint port")?,
             monitor: Monitor::open().context("cannot monitor nftables")?,
@@ -78,7 +78,7 @@ impl FakeNode {
 
     /// Which pod a connection to a Service reaches; none, if it is refused.
     async fn reached(&self, number: u32) -> Result<Option<Ipv4Addr>> {
-        let to = SocketAddr::from((service(number), PORTS.0));
+        let to = SocketAddr::from((service(number), SERVICE_PORT));
         let Ok(stream) =
             timeout(TIMEOUT, TcpStream::connect(to)).await.context("timed out connecting to a Service")?
         else {
@@ -122,7 +122,7 @@ impl FakeNode {
 pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()> {
     let ranges = Ranges::new("10.64.0.0/10", "10.43.0.0/16");
     let dns = Ipv4Addr::new(10, 43, 0, 10);
-    let mut machine = FakeNode::make(&ranges, dns).await?;
+    let mut node = FakeNode::make(&ranges, dns).await?;
     let api = Api::new(flags.services, |number| (service(number), endpoints(number)));
     let context = BaseContext::new(&shutdown.child_token()).context(api.clone().client());
     let tasks = context.tasks.clone();
@@ -138,12 +138,12 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();
-    let busy = processor_time()?;
+    let cpu_before = processor_time()?;
     let began = Instant::now();
     proxy.spawn(kube_proxy::run(context, config, nft));
     let measuring = async {
-        programmed(&mut machine, &flags, busy, began).await?;
-        changed(&mut machine, &flags, &api).await
+        programmed(&mut node, &flags, cpu_before, began).await?;
+        changed(&mut node, &flags, &api).await
     };
     let outcome = tokio::select! {
         outcome = measuring => outcome,
@@ -162,45 +162,45 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
 /// Measures the time from kube-proxy's start until Services work. They are programmed in one transaction, so one is
 /// timed and then all are checked.
 async fn programmed(
-    machine: &mut FakeNode,
+    node: &mut FakeNode,
     flags: &ServicesFlags,
-    busy: Duration,
+    cpu_before: Duration,
     began: Instant,
 ) -> Result<()> {
     let last = flags.services - 1;
-    machine.until_reached(last, endpoints(last)[0]).await?;
-    let took = began.elapsed();
-    let worked = processor_time()?.saturating_sub(busy);
+    node.until_reached(last, endpoints(last)[0]).await?;
+    let elapsed = began.elapsed();
+    let cpu_time = processor_time()?.saturating_sub(cpu_before);
     for number in 0..flags.services {
-        let reached = machine.reached(number).await?;
+        let reached = node.reached(number).await?;
         ensure!(
             reached.is_some_and(|pod| endpoints(number).contains(&pod)),
             "Service {number} does not route to its endpoints"
         );
     }
-    figure("programmed", seconds(took), "s");
-    figure("programmed-cpu", seconds(worked), "s");
+    figure("programmed", seconds(elapsed), "s");
+    figure("programmed-cpu", seconds(cpu_time), "s");
     Ok(())
 }
 
 /// Measures the time from an endpoint change until a connection reaches the new endpoint.
-async fn changed(machine: &mut FakeNode, flags: &ServicesFlags, api: &Api) -> Result<()> {
+async fn changed(node: &mut FakeNode, flags: &ServicesFlags, api: &Api) -> Result<()> {
     let mut times = Vec::new();
-    let busy = processor_time()?;
+    let cpu_before = processor_time()?;
     for change in 0..flags.changes {
         // Far from the one before; 7919 is a prime.
         let number = u32::try_from(u64::from(change) * 7919 % u64::from(flags.services))?;
         let [stays, _] = endpoints(number);
         let new = pod(2 * flags.services + change);
-        machine.forget()?;
+        node.forget()?;
         let began = Instant::now();
         api.change(number, &[stays, new], change + 2)?;
-        machine.until_reached(number, new).await?;
+        node.until_reached(number, new).await?;
         times.push(began.elapsed());
     }
-    let worked = processor_time()?.saturating_sub(busy) / flags.changes;
+    let cpu_time = processor_time()?.saturating_sub(cpu_before) / flags.changes;
     figure("change-median", milliseconds(percentile(&mut times, 50)), "ms");
     figure("change-p99", milliseconds(percentile(&mut times, 99)), "ms");
-    figure("change-cpu", milliseconds(worked), "ms");
+    figure("change-cpu", milliseconds(cpu_time), "ms");
     Ok(())
 }

@@ -35,24 +35,29 @@ enum Health {
 
 struct Server {
     address: SocketAddr,
-    /// Its health, and the token that closes its connections.
-    state: Mutex<(Health, CancellationToken)>,
+    state: Mutex<ServerState>,
+}
+
+struct ServerState {
+    health: Health,
+    /// Closes the current connections to the server.
+    disconnect: CancellationToken,
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, (Health, CancellationToken)> {
+    fn state(&self) -> MutexGuard<'_, ServerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set_health(&self, new: Health) {
         let mut known = self.state();
-        if known.0 == new {
+        if known.health == new {
             return;
         }
-        tracing::info!(server = %self.address, from = ?known.0, to = ?new, "API server health changed");
-        known.0 = new;
+        tracing::info!(server = %self.address, from = ?known.health, to = ?new, "API server health changed");
+        known.health = new;
         if new == Health::Unreachable {
-            std::mem::take(&mut known.1).cancel();
+            std::mem::take(&mut known.disconnect).cancel();
         }
     }
 }
@@ -66,22 +71,23 @@ impl Balancer {
     /// Servers count as ready until their first health check.
     pub fn new(addresses: impl IntoIterator<Item = IpAddr>, port: u16) -> Balancer {
         let server = |address| {
-            let state = Mutex::new((Health::Ready, CancellationToken::new()));
+            let state =
+                Mutex::new(ServerState { health: Health::Ready, disconnect: CancellationToken::new() });
             Arc::new(Server { address: SocketAddr::new(address, port), state })
         };
         Balancer { servers: addresses.into_iter().map(server).collect(), turn: AtomicUsize::new(0) }
     }
 
     pub async fn run(self, listeners: Vec<TcpListener>) -> Result<()> {
-        let mut parts = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for server in &self.servers {
-            parts.spawn_boxed(check_health(server.clone()));
+            tasks.spawn_boxed(check_health(server.clone()));
         }
         let this = Arc::new(self);
         for listener in listeners {
-            parts.spawn_boxed(this.clone().take(listener));
+            tasks.spawn_boxed(this.clone().take(listener));
         }
-        match parts.join_next().await {
+        match tasks.join_next().await {
             Some(ended) => ended.context("a load balancer task panicked")?,
             None => Ok(()),
         }
@@ -92,8 +98,8 @@ impl Balancer {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                (near, _, slot) = limit.accept(&listener) => {
-                    connections.spawn_boxed(slot.run(self.clone().pass(near)));
+                (client, _, slot) = limit.accept(&listener) => {
+                    connections.spawn_boxed(slot.run(self.clone().pass(client)));
                 }
                 Some(ended) = connections.join_next() => match ended {
                     Ok(Some(Err(error))) => tracing::debug!(%error, "connection closed with an error"),
@@ -104,20 +110,20 @@ impl Balancer {
         }
     }
 
-    async fn pass(self: Arc<Self>, mut near: TcpStream) -> std::io::Result<()> {
-        let mut why = std::io::Error::other("no API servers are configured");
+    async fn pass(self: Arc<Self>, mut client: TcpStream) -> std::io::Result<()> {
+        let mut last_error = std::io::Error::other("no API servers are configured");
         for server in self.order() {
-            let cut = server.state().1.clone();
+            let disconnect = server.state().disconnect.clone();
             match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server.address)).await {
-                Ok(Ok(mut far)) => {
-                    let passing = tokio::io::copy_bidirectional(&mut near, &mut far);
-                    return cut.run_until_cancelled(passing).await.unwrap_or(Ok((0, 0))).map(drop);
+                Ok(Ok(mut backend)) => {
+                    let copying = tokio::io::copy_bidirectional(&mut client, &mut backend);
+                    return disconnect.run_until_cancelled(copying).await.unwrap_or(Ok((0, 0))).map(drop);
                 }
-                Ok(Err(error)) => why = error,
-                Err(late) => why = late.into(),
+                Ok(Err(error)) => last_error = error,
+                Err(elapsed) => last_error = elapsed.into(),
             }
         }
-        Err(why)
+        Err(last_error)
     }
 
     /// The servers by health, rotating among equally healthy ones.
@@ -125,7 +131,7 @@ impl Balancer {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.servers.len().max(1);
         let (later, first) = self.servers.split_at(turn);
         let mut order: Vec<Arc<Server>> = first.iter().chain(later).cloned().collect();
-        order.stable_sort_by_key(|server| std::cmp::Reverse(server.state().0));
+        order.stable_sort_by_key(|server| std::cmp::Reverse(server.state().health));
         order
     }
 }
@@ -143,7 +149,8 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
             Ok(Err(_)) | Err(_) => Health::Unreachable,
         };
         // One late response of a busy server does not cost its clients their requests.
-        let is_first_miss = !std::mem::replace(&mut missed, state == Health::Unreachable) && missed;
+        let is_first_miss = state == Health::Unreachable && !missed;
+        missed = state == Health::Unreachable;
         server.set_health(if is_first_miss { Health::Unready } else { state });
         tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }

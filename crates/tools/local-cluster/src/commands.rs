@@ -115,32 +115,32 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
             Err(unprivileged) => error.context(unprivileged),
         });
     }
-    let known = layout.nodes()?;
+    let all_nodes = layout.nodes()?;
     match flags.command {
-        ClusterCommand::LoadImage { file } => load::load(&layout, &known, &file).await,
+        ClusterCommand::LoadImage { file } => load::load(&layout, &all_nodes, &file).await,
         ClusterCommand::Kubeconfig => {
             print!("{}", kubeconfig::text(&layout)?);
             Ok(())
         }
-        ClusterCommand::Exec { node, command } => exec(&layout, &known, &node, command),
+        ClusterCommand::Exec { node, command } => exec(&layout, &all_nodes, &node, command),
         ClusterCommand::Kubectl { arguments } => kubectl(&layout, arguments),
         ClusterCommand::Stop(chosen) => {
-            for node in chosen.of(&known)? {
+            for node in chosen.of(&all_nodes)? {
                 nodes::stop(&layout, &node).await?;
             }
             Ok(())
         }
         ClusterCommand::Kill(chosen) => {
-            for node in chosen.of(&known)? {
+            for node in chosen.of(&all_nodes)? {
                 nodes::kill(&layout, &node).await?;
             }
             Ok(())
         }
-        ClusterCommand::Start(chosen) => start(&layout, &known, &chosen.of(&known)?, &shutdown).await,
-        ClusterCommand::Partition { node } => nodes::plug(&layout, &known, &node, false).await,
+        ClusterCommand::Start(chosen) => start(&layout, &all_nodes, &chosen.of(&all_nodes)?, &shutdown).await,
+        ClusterCommand::Partition { node } => nodes::partition(&layout, &all_nodes, &node).await,
         ClusterCommand::Heal(chosen) => {
-            for node in chosen.of(&known)? {
-                nodes::plug(&layout, &known, &node, true).await?;
+            for node in chosen.of(&all_nodes)? {
+                nodes::heal(&layout, &all_nodes, &node).await?;
             }
             Ok(())
         }
@@ -150,7 +150,7 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
 
 async fn start(
     layout: &Layout,
-    known: &[String],
+    all_nodes: &[String],
     chosen: &[String],
     shutdown: &CancellationToken,
 ) -> Result<()> {
@@ -158,22 +158,22 @@ async fn start(
     let switch = switch::ensure(layout).await?;
     // No server starts before its etcd has a quorum.
     for node in chosen {
-        nodes::start_store(layout, switch, known, node).await?;
+        nodes::start_store(layout, switch, all_nodes, node).await?;
     }
     for node in chosen {
-        nodes::start(layout, switch, known, node).await?;
+        nodes::start(layout, switch, all_nodes, node).await?;
     }
     Ok(())
 }
 
 impl Nodes {
     /// The named nodes, or all if none is named.
-    fn of(self, known: &[String]) -> Result<Vec<String>> {
+    fn of(self, all_nodes: &[String]) -> Result<Vec<String>> {
         if self.nodes.is_empty() {
-            return Ok(known.to_vec());
+            return Ok(all_nodes.to_vec());
         }
         for node in &self.nodes {
-            layout::number(known, node)?;
+            layout::number(all_nodes, node)?;
         }
         Ok(self.nodes)
     }
@@ -194,10 +194,10 @@ fn list(root: &std::path::Path) -> Result<()> {
     Ok(())
 }
 
-fn exec(layout: &Layout, known: &[String], node: &str, command: Vec<String>) -> Result<()> {
-    layout::number(known, node)?;
-    let first = nodes::running(layout, node)?;
-    let error = host::machines::become_command(&host::machines::inside(first, command));
+fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: Vec<String>) -> Result<()> {
+    layout::number(all_nodes, node)?;
+    let init = nodes::running(layout, node)?;
+    let error = host::machines::become_command(&host::machines::inside(init, command));
     Err(error).context("cannot run nsenter")
 }
 

@@ -58,7 +58,7 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
     let exists = || format!("cluster {:?} already exists (skiff cluster delete --name {0})", layout.name);
     match std::fs::create_dir(&layout.directory) {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists()),
-        made => made.with_context(|| format!("cannot create {}", layout.directory.display()))?,
+        created => created.with_context(|| format!("cannot create {}", layout.directory.display()))?,
     }
     let outcome = match shutdown.run_until_cancelled(make(layout, flags)).await {
         Some(outcome) => outcome,
@@ -110,9 +110,7 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
         nodes::start(layout, switch, &names, node).await?;
     }
     let limit = Duration::from_secs(flags.timeout);
-    if let Err(waiting) = ready(layout, &names, limit).await? {
-        bail!("not ready within {limit:?}: {waiting}");
-    }
+    ready(layout, &names, limit).await?;
     println!("cluster {:?} is ready: {}", layout.name, names.join(", "));
     println!(
         "run `skiff cluster kubectl --name {} get nodes`, or set KUBECONFIG={}",
@@ -134,32 +132,35 @@ fn copy_private(from: &Path, to: &Path) -> Result<()> {
     host::files::write_atomic(to, &bytes, 0o600).with_context(|| format!("cannot write {}", to.display()))
 }
 
-/// Waits until all nodes are ready. On timeout, returns those that are not.
-async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<Result<(), String>> {
+/// Waits until all nodes are ready. On timeout, the error names those that are not.
+async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()> {
     let tasks = TaskTracker::new();
     let shutdown = CancellationToken::new();
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
-    let known: Informer<Node> =
+    let informer: Informer<Node> =
         Informer::start(&tasks, shutdown.clone(), Api::all(client), Selection::default());
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
-    known.on_change(move |_| notify.notify_one());
+    informer.on_change(move |_| notify.notify_one());
     let all = async {
-        while !waiting(&known, names).is_empty() {
+        while !waiting(&informer, names).is_empty() {
             changed.notified().await;
         }
     };
     let done = tokio::time::timeout(limit, all).await;
-    let left = waiting(&known, names).join("; ");
+    let unready = waiting(&informer, names).join("; ");
     shutdown.cancel();
     tasks.close();
     tasks.wait().await;
-    Ok(done.map_err(|_| left))
+    if done.is_err() {
+        bail!("not ready within {limit:?}: {unready}");
+    }
+    Ok(())
 }
 
 /// The nodes that are not ready, and why.
-fn waiting(known: &Informer<Node>, names: &[String]) -> Vec<String> {
-    let all = known.list();
+fn waiting(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
+    let all = informer.list();
     let mut found = Vec::new();
     for name in names {
         let node = all.iter().find(|node| node.metadata.name.as_ref() == Some(name));

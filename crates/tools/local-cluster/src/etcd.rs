@@ -23,19 +23,19 @@ const MEMBER: &str = "member.pem";
 const CLIENT: &str = "client.pem";
 
 /// Starts a node's member, unless it runs.
-pub async fn start(layout: &Layout, first: Identity, known: &[String], node: &str) -> Result<()> {
+pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: &str) -> Result<()> {
     let servers = layout.description()?.servers;
     let is_member =
         |words: &[String]| words.first().is_some_and(|program| Path::new(program).ends_with(PROGRAM));
-    let others = host::machines::others_of(first).context("cannot read /proc")?;
+    let others = host::machines::others_of(init).context("cannot read /proc")?;
     if others.iter().any(|other| is_member(&other.arguments())) {
         return Ok(());
     }
-    let number = layout::number(known, node)?;
+    let number = layout::number(all_nodes, node)?;
     certificates(layout, number, node)?;
     let log = format!("{DATA_DIR}/etcd.log");
-    let words = arguments(&layout.name, &known[..servers], number);
-    crate::process::run_daemon(first, &log, words)
+    let words = arguments(&layout.name, &all_nodes[..servers], number);
+    crate::process::run_daemon(init, &log, words)
         .await
         .with_context(|| format!("cannot start etcd on {node}"))
 }
@@ -65,9 +65,9 @@ fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     let address = IpAddr::V4(layout::address(number));
     let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;
     let client = pki.client().context("cannot issue etcd's client certificate")?;
-    let own = layout.data_dir(node).join(ETCD_DIR);
+    let node_dir = layout.data_dir(node).join(ETCD_DIR);
     for (file, text) in [(CA, pki.ca_certificate()), (MEMBER, &member), (CLIENT, &client)] {
-        write_if_changed(&own.join(file), text).context("cannot write etcd's certificates")?;
+        write_if_changed(&node_dir.join(file), text).context("cannot write etcd's certificates")?;
     }
     Ok(())
 }
@@ -104,8 +104,8 @@ fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
         ("--peer-trusted-ca-file", inside(CA)),
     ];
     let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-    let alone = ["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned);
-    std::iter::once(PROGRAM.to_owned()).chain(flags).chain(alone).collect()
+    let switches = ["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned);
+    std::iter::once(PROGRAM.to_owned()).chain(flags).chain(switches).collect()
 }
 
 /// A server's etcd flags, with its local member first.

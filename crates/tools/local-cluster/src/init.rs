@@ -22,21 +22,21 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
     // The mounts may hide the directory's path.
     let handle = File::open(&own).with_context(|| format!("cannot open {}", own.display()))?;
     let prepared = prepare(&layout, node);
-    let words = match &prepared {
+    let report = match &prepared {
         Ok(()) => PREPARED.to_owned(),
         Err(error) => format!("{error:#}"),
     };
     let state = path_of(&handle).join(STATE);
-    host::files::write_atomic(&state, words.as_bytes(), 0o600)
+    host::files::write_atomic(&state, report.as_bytes(), 0o600)
         .context("cannot write the node's state file")?;
     prepared?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start the async runtime")?.block_on(async {
         use tokio::signal::unix::{SignalKind, signal};
-        let mut ended = signal(SignalKind::child()).context("cannot listen for SIGCHLD")?;
+        let mut child_exits = signal(SignalKind::child()).context("cannot listen for SIGCHLD")?;
         loop {
             host::machines::reap().context("cannot reap child processes")?;
-            ended.recv().await;
+            child_exits.recv().await;
         }
     })
 }
@@ -48,16 +48,16 @@ fn path_of(handle: &File) -> PathBuf {
 
 /// Points resolv.conf at the switch, since this machine's name servers may be unreachable from a node.
 fn use_switch_dns(mounts: &LinuxMounts) -> std::io::Result<()> {
-    let ours = Path::new("/run/skiff/resolv.conf");
-    std::fs::write(ours, format!("nameserver {SWITCH}\n"))?;
-    let usual = Path::new(RESOLVER);
-    if !usual.exists() {
+    let generated = Path::new("/run/skiff/resolv.conf");
+    std::fs::write(generated, format!("nameserver {SWITCH}\n"))?;
+    let mount_point = Path::new(RESOLVER);
+    if !mount_point.exists() {
         // It is a symlink into a directory that the node has its own copy of.
-        let leads = Path::new("/etc").join(std::fs::read_link(usual)?);
-        leads.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        File::create(leads)?;
+        let link_target = Path::new("/etc").join(std::fs::read_link(mount_point)?);
+        link_target.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        File::create(link_target)?;
     }
-    mounts.bind(ours, usual)
+    mounts.bind(generated, mount_point)
 }
 
 /// Mounts the node's own directories: /var/lib and /var/log persist, /run and /tmp do not.
@@ -71,8 +71,10 @@ fn prepare(layout: &Layout, node: &str) -> Result<()> {
     };
     let persistent =
         [(open(layout.var_lib(node))?, "/var/lib"), (open(layout.node(node).join("var-log"))?, "/var/log")];
-    for (own, usual) in persistent {
-        mounts.bind(&path_of(&own), Path::new(usual)).with_context(|| format!("cannot mount {usual}"))?;
+    for (own, mount_point) in persistent {
+        mounts
+            .bind(&path_of(&own), Path::new(mount_point))
+            .with_context(|| format!("cannot mount {mount_point}"))?;
     }
     // The modes of an ordinary machine, which pods with a hostPath volume rely on.
     for (empty, mode) in [("/run", 0o755), ("/tmp", 0o1777)] {

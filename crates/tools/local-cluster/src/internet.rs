@@ -28,17 +28,17 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 /// The number of /30 networks for uplinks.
 const MAX_UPLINKS: u32 = 8192;
 
-/// The veth pair between this machine (`here`) and the switch (`there`).
+/// The veth pair between this machine (`host_address`) and the switch (`switch_address`).
 struct Uplink {
     /// The name of the link and of its table on this machine.
     name: String,
-    here: Ipv4Addr,
-    there: Ipv4Addr,
+    host_address: Ipv4Addr,
+    switch_address: Ipv4Addr,
 }
 
 pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let name = name(layout);
-    let _turn = lock_egress().await?;
+    let _lock = lock_egress().await?;
     let links = links::all().await.context("cannot list network interfaces")?;
     // The link is brought up last.
     let own = links.iter().find(|link| link.name == name);
@@ -50,10 +50,10 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let veth = Uplink::new(name, layout.mark(), &links)?;
     veth.lay(switch).await.context("cannot create the switch's uplink")?;
     let tables = tables().await?;
-    let here: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect_btree();
+    let link_names: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect_btree();
     let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
-    let off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
-    let guard = if off { veth.guard(&here) } else { String::new() };
+    let was_forwarding_off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
+    let guard = if was_forwarding_off { veth.guard(&link_names) } else { String::new() };
     // Passed as an argument, so that `close` finds the command if this process is killed.
     run("nft", &[&format!("{}{guard}", veth.rules())])
         .await
@@ -66,14 +66,14 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
 /// Removes whatever exists of the egress setup. Idempotent.
 pub async fn close(layout: &Layout) -> Result<()> {
     let name = name(layout);
-    let _turn = lock_egress().await?;
-    let of_ours = |words: &[String]| {
+    let _lock = lock_egress().await?;
+    let is_our_command = |words: &[String]| {
         let program = words.first().is_some_and(|program| program == "nft");
         program && words.iter().any(|word| word.contains(&name))
     };
     // Commands left by an `open` that was killed.
-    for late in host::machines::find(of_ours).context("cannot read /proc")? {
-        crate::process::gone(late, "an egress setup command").await?;
+    for leftover in host::machines::find(is_our_command).context("cannot read /proc")? {
+        crate::process::gone(leftover, "an egress setup command").await?;
     }
     links::apply([Change::DeleteLink(name.clone())]).await.context("cannot delete the uplink")?;
     let tables = tables().await?;
@@ -120,32 +120,39 @@ impl Uplink {
         let first = u32::from(Ipv4Addr::new(169, 254, 0, 0)) / 4;
         let wanted = u32::try_from(mark % u64::from(MAX_UPLINKS)).unwrap_or_default();
         let free = (0..MAX_UPLINKS)
-            .map(|more| first + (wanted + more) % MAX_UPLINKS)
-            .find(|four| !taken.contains(four));
-        let four = free.context("no free link-local address for the uplink")? * 4;
-        Ok(Uplink { name, here: Ipv4Addr::from(four + 1), there: Ipv4Addr::from(four + 2) })
+            .map(|offset| first + (wanted + offset) % MAX_UPLINKS)
+            .find(|subnet| !taken.contains(subnet));
+        let subnet = free.context("no free link-local address for the uplink")? * 4;
+        Ok(Uplink {
+            name,
+            host_address: Ipv4Addr::from(subnet + 1),
+            switch_address: Ipv4Addr::from(subnet + 2),
+        })
     }
 
     /// Creates and configures the veth pair, but leaves this machine's end down.
     async fn lay(&self, switch: Identity) -> Result<()> {
-        let Uplink { name, here, there } = self;
+        let Uplink { name, host_address, switch_address } = self;
         links::apply([
             Change::AddVeth { name: name.clone(), peer: UPLINK.into(), peer_pid: switch.pid.try_into()? },
-            Change::ReplaceAddress(name.clone(), IpNet::new((*here).into(), 30)?),
+            Change::ReplaceAddress(name.clone(), IpNet::new((*host_address).into(), 30)?),
         ])
         .await?;
-        let address = Change::ReplaceAddress(UPLINK.into(), IpNet::new((*there).into(), 30)?);
-        Ok(links::apply_in(switch, [Change::SetUp(UPLINK.into()), address, default_route(UPLINK, *here)])
-            .await?)
+        let address = Change::ReplaceAddress(UPLINK.into(), IpNet::new((*switch_address).into(), 30)?);
+        Ok(links::apply_in(
+            switch,
+            [Change::SetUp(UPLINK.into()), address, default_route(UPLINK, *host_address)],
+        )
+        .await?)
     }
 
     /// An nftables script that replaces the cluster's table.
     fn rules(&self) -> String {
-        let Uplink { name, there, .. } = self;
+        let Uplink { name, switch_address, .. } = self;
         format!(
             "table ip {name}; delete table ip {name}
              table ip {name} {{
-               chain translate {{ type nat hook postrouting priority srcnat; ip saddr {there} oifname != {name} masquerade fully-random; }}
+               chain translate {{ type nat hook postrouting priority srcnat; ip saddr {switch_address} oifname != {name} masquerade fully-random; }}
                chain pass {{ type filter hook forward priority filter
                  ct state established,related accept
                  oifname {name} drop
@@ -223,7 +230,7 @@ mod tests {
     fn an_uplink_gets_unused_addresses() {
         let at = |mark, links: &[links::Link]| {
             let veth = Uplink::new("cluster-1".to_owned(), mark, links).expect("there is room");
-            (veth.here.octets(), veth.there.octets())
+            (veth.host_address.octets(), veth.switch_address.octets())
         };
         assert_eq!(at(0, &[]), ([169, 254, 0, 1], [169, 254, 0, 2]));
         assert_eq!(at(0, &[link("a", [169, 254, 0, 2])]), ([169, 254, 0, 5], [169, 254, 0, 6]));
@@ -231,8 +238,8 @@ mod tests {
         assert_eq!(at(last, &[]), ([169, 254, 127, 253], [169, 254, 127, 254]));
         assert_eq!(at(last, &[link("a", [169, 254, 127, 253])]), ([169, 254, 0, 1], [169, 254, 0, 2]));
         let all: Vec<_> = (0..MAX_UPLINKS)
-            .map(|four| {
-                link("a", Ipv4Addr::from((u32::from(Ipv4Addr::new(169, 254, 0, 0))) + four * 4).octets())
+            .map(|subnet| {
+                link("a", Ipv4Addr::from((u32::from(Ipv4Addr::new(169, 254, 0, 0))) + subnet * 4).octets())
             })
             .collect();
         assert!(Uplink::new("cluster-1".to_owned(), 5, &all).is_err());

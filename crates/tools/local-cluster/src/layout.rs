@@ -83,8 +83,8 @@ pub fn clusters(root: &Path) -> Result<Vec<String>> {
 
 /// A node's index, from 0.
 pub fn number(known: &[String], node: &str) -> Result<usize> {
-    let place = known.iter().position(|known| known == node);
-    place.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
+    let index = known.iter().position(|known| known == node);
+    index.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
 }
 
 pub fn address(number: usize) -> Ipv4Addr {
@@ -95,8 +95,8 @@ pub fn address(number: usize) -> Ipv4Addr {
 impl Layout {
     /// The files of a cluster, whether it exists or not.
     pub fn new(root: &Path, name: &str) -> Result<Layout> {
-        let fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if name.is_empty() || name.len() > 40 || !name.bytes().all(fine) || name.starts_with('-') {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if name.is_empty() || name.len() > 40 || !name.bytes().all(is_allowed) || name.starts_with('-') {
             bail!("invalid cluster name {name:?}: use at most 40 lowercase letters, digits and hyphens");
         }
         Ok(Layout { name: name.to_owned(), directory: root.join(name) })

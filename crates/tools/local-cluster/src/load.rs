@@ -13,22 +13,24 @@ use crate::nodes;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Imports an archive into every node that runs; a node that does not will when it starts.
-pub async fn load(layout: &Layout, known: &[String], file: &Path) -> Result<()> {
+pub async fn load(layout: &Layout, all_nodes: &[String], file: &Path) -> Result<()> {
     let name = archive_name(file)?;
-    for node in known {
-        let place = put(layout, node, file, &format!("{name}.new"))?;
-        if let Some(first) = nodes::init_process(layout, node)? {
+    for node in all_nodes {
+        let copy_path = put(layout, node, file, &format!("{name}.new"))?;
+        if let Some(init) = nodes::init_process(layout, node)? {
             let inside = format!("{DATA_DIR}/agent/images/{name}.new");
             let socket = format!("{DATA_DIR}/agent/containerd/containerd.sock");
             let words = ["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside];
-            let command = host::machines::inside(first, words).limit(IMPORT_TIMEOUT);
+            let command = host::machines::inside(init, words).limit(IMPORT_TIMEOUT);
             if let Err(error) = LinuxRunner.run(&command).await {
-                std::fs::remove_file(&place).with_context(|| format!("cannot remove {}", place.display()))?;
+                std::fs::remove_file(&copy_path)
+                    .with_context(|| format!("cannot remove {}", copy_path.display()))?;
                 return Err(error).with_context(|| format!("{node} cannot import {}", file.display()));
             }
         }
-        let settled = place.with_file_name(&name);
-        std::fs::rename(&place, &settled).with_context(|| format!("cannot write {}", settled.display()))?;
+        let final_path = copy_path.with_file_name(&name);
+        std::fs::rename(&copy_path, &final_path)
+            .with_context(|| format!("cannot write {}", final_path.display()))?;
     }
     Ok(())
 }
@@ -49,8 +51,8 @@ fn archive_name(file: &Path) -> Result<String> {
 fn put(layout: &Layout, node: &str, file: &Path, name: &str) -> Result<PathBuf> {
     let directory = layout.data_dir(node).join("agent/images");
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    let place = directory.join(name);
-    std::fs::copy(file, &place)
-        .with_context(|| format!("cannot copy {} to {}", file.display(), place.display()))?;
-    Ok(place)
+    let copy_path = directory.join(name);
+    std::fs::copy(file, &copy_path)
+        .with_context(|| format!("cannot copy {} to {}", file.display(), copy_path.display()))?;
+    Ok(copy_path)
 }

@@ -35,39 +35,44 @@ pub fn running(layout: &Layout, node: &str) -> Result<Identity> {
 }
 
 /// Starts a node and Skiff on it, unless they are running.
-pub async fn start(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<()> {
-    let number = layout::number(known, node)?;
+pub async fn start(layout: &Layout, switch: Identity, all_nodes: &[String], node: &str) -> Result<()> {
+    let number = layout::number(all_nodes, node)?;
     let description = layout.description()?;
-    let first = power_on(layout, switch, known, node).await?;
+    let init = power_on(layout, switch, all_nodes, node).await?;
     let role = if number < description.servers { "server" } else { "agent" };
-    let skiff = |identity: &Identity| {
+    let is_skiff = |identity: &Identity| {
         let words = identity.arguments();
         words.first().is_some_and(|program| program == PROGRAM)
             && words.get(1).is_some_and(|word| word == role)
     };
-    let others = host::machines::others_of(first).context("cannot read /proc")?;
-    if others.iter().any(skiff) {
+    let others = host::machines::others_of(init).context("cannot read /proc")?;
+    if others.iter().any(is_skiff) {
         return Ok(());
     }
-    run_skiff(layout, &description, first, number, node).await
+    run_skiff(layout, &description, init, number, node).await
 }
 
 /// Starts a node's init process and connects it to the switch, unless it is running.
-pub async fn power_on(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<Identity> {
-    let number = layout::number(known, node)?;
-    let first = match init_process(layout, node)? {
-        Some(first) if has_link(switch, &switch::link(number))? && has_link(first, switch::NODE_LINK)? => {
-            return Ok(first);
+pub async fn power_on(
+    layout: &Layout,
+    switch: Identity,
+    all_nodes: &[String],
+    node: &str,
+) -> Result<Identity> {
+    let number = layout::number(all_nodes, node)?;
+    let init = match init_process(layout, node)? {
+        Some(init) if has_link(switch, &switch::link(number))? && has_link(init, switch::NODE_LINK)? => {
+            return Ok(init);
         }
         // The switch was restarted, or a start was interrupted.
-        Some(first) => first,
+        Some(init) => init,
         None => {
             wait_for_power_off(layout, node).await?;
             start_machine(layout, node).await?
         }
     };
-    switch::connect(switch, number, first, layout.description()?.internet).await?;
-    Ok(first)
+    switch::connect(switch, number, init, layout.description()?.internet).await?;
+    Ok(init)
 }
 
 /// A killed init process loses its arguments at once, while the node's other processes may still hold their file locks.
@@ -81,32 +86,32 @@ async fn wait_for_power_off(layout: &Layout, node: &str) -> Result<()> {
 }
 
 /// Starts a node's member of the etcd, if it has one that does not run.
-pub async fn start_store(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<()> {
+pub async fn start_store(layout: &Layout, switch: Identity, all_nodes: &[String], node: &str) -> Result<()> {
     let servers = layout.description()?.servers;
-    if servers == 1 || layout::number(known, node)? >= servers {
+    if servers == 1 || layout::number(all_nodes, node)? >= servers {
         return Ok(());
     }
-    let first = power_on(layout, switch, known, node).await?;
-    etcd::start(layout, first, known, node).await
+    let init = power_on(layout, switch, all_nodes, node).await?;
+    etcd::start(layout, init, all_nodes, node).await
 }
 
 /// Starts a node's init process, without a network.
 async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
-    let own = layout.node(node);
+    let node_dir = layout.node(node);
     layout::create_private_dir(&layout.data_dir(node))?;
     // Pods in user namespaces must be able to search it. Its parent stays private.
     host::files::set_mode(&layout.var_lib(node), 0o755)
         .context("cannot set the mode of the node's /var/lib")?;
-    let state = own.join(STATE);
+    let state = node_dir.join(STATE);
     match std::fs::remove_file(&state) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
         _ => {}
     }
-    let mut watch = Watch::new(&own).context("cannot watch the node's directory")?;
+    let mut watch = Watch::new(&node_dir).context("cannot watch the node's directory")?;
     let program = std::env::current_exe().context("cannot find the running executable")?;
     let words: [OsString; 4] =
         ["cluster".into(), "run-node".into(), layout.directory.clone().into(), node.into()];
-    let log = own.join("machine.log");
+    let log = node_dir.join("machine.log");
     let machine =
         host::machines::start(&program, words, &log).context("cannot start the node's init process")?;
     let contents = loop {
@@ -131,7 +136,7 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
 async fn run_skiff(
     layout: &Layout,
     description: &Description,
-    first: Identity,
+    init: Identity,
     number: usize,
     node: &str,
 ) -> Result<()> {
@@ -139,7 +144,7 @@ async fn run_skiff(
     let network = network.map(|value| value.get_name().to_owned()).unwrap_or_default();
     let address = layout::address(number).to_string();
     let cgroup = format!("{}/{node}", layout.cgroup());
-    let usual = [
+    let common_flags = [
         // The host's config.yaml is not meant for these nodes.
         "--config",
         "/dev/null",
@@ -155,9 +160,9 @@ async fn run_skiff(
         &network,
     ];
     let words = [PROGRAM.to_owned()].into_iter().chain(role(description, number));
-    let words = words.chain(usual.map(str::to_owned)).collect();
+    let words = words.chain(common_flags.map(str::to_owned)).collect();
     let log = format!("{DATA_DIR}/{LOG}");
-    run_daemon(first, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
+    run_daemon(init, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
 }
 
 /// A node's command, `server` or `agent`, with the flags of that role.
@@ -177,15 +182,15 @@ fn role(description: &Description, number: usize) -> Vec<String> {
 
 /// Kills all processes of a node at once.
 pub async fn kill(layout: &Layout, node: &str) -> Result<()> {
-    let Some(first) = init_process(layout, node)? else { return Ok(()) };
-    first.kill().with_context(|| format!("cannot kill {node}"))?;
-    gone(first, node).await
+    let Some(init) = init_process(layout, node)? else { return Ok(()) };
+    init.kill().with_context(|| format!("cannot kill {node}"))?;
+    gone(init, node).await
 }
 
 /// Sends SIGTERM to a node's processes, and kills the node after they exit or time out.
 pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
-    let Some(first) = init_process(layout, node)? else { return Ok(()) };
-    let others = host::machines::others_of(first).context("cannot read /proc")?;
+    let Some(init) = init_process(layout, node)? else { return Ok(()) };
+    let others = host::machines::others_of(init).context("cannot read /proc")?;
     for other in &others {
         other.terminate().with_context(|| format!("cannot terminate a process of {node}"))?;
     }
@@ -202,11 +207,20 @@ pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     kill(layout, node).await
 }
 
-/// Attaches a node to the bridge, or detaches it.
-pub async fn plug(layout: &Layout, known: &[String], node: &str, into: bool) -> Result<()> {
-    let number = layout::number(known, node)?;
+/// Detaches a node from the bridge.
+pub async fn partition(layout: &Layout, all_nodes: &[String], node: &str) -> Result<()> {
+    set_bridge(layout, all_nodes, node, None).await
+}
+
+/// Attaches a node to the bridge again.
+pub async fn heal(layout: &Layout, all_nodes: &[String], node: &str) -> Result<()> {
+    set_bridge(layout, all_nodes, node, Some(switch::BRIDGE)).await
+}
+
+async fn set_bridge(layout: &Layout, all_nodes: &[String], node: &str, bridge: Option<&str>) -> Result<()> {
+    let number = layout::number(all_nodes, node)?;
     let switch = switch::process(layout)?.context("the cluster is not running (skiff cluster start)")?;
     running(layout, node)?;
-    let change = Change::SetMaster(switch::link(number), into.then(|| switch::BRIDGE.into()));
+    let change = Change::SetMaster(switch::link(number), bridge.map(Into::into));
     links::apply_in(switch, [change]).await.context("cannot change the node's bridge port")
 }

@@ -8,14 +8,14 @@ use host::process::{Identity, LinuxRunner, Runner};
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a daemon on a node, with its output in the file `log` there.
-pub async fn run_daemon(first: Identity, log: &str, words: Vec<String>) -> Result<()> {
+pub async fn run_daemon(init: Identity, log: &str, arguments: Vec<String>) -> Result<()> {
     let line = format!("exec setsid --fork \"$0\" \"$@\" >>{log} 2>&1 </dev/null");
     let shell = ["sh", "-c", &line].map(str::to_owned);
     // A node has its own /run and /tmp, so the directories of the user's session do not exist there.
     let unset =
         host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
     let environment = std::iter::once("env".to_owned()).chain(unset);
-    let command = host::machines::inside(first, environment.chain(shell).chain(words));
+    let command = host::machines::inside(init, environment.chain(shell).chain(arguments));
     LinuxRunner.run(&command.limit(Duration::from_secs(60))).await?;
     Ok(())
 }

@@ -11,8 +11,9 @@ use host::process::Identity;
 use crate::internet;
 use crate::layout::Layout;
 
-/// A cgroup stays busy for a moment after its last process exits: the retry interval and the timeout.
-const CGROUP_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(20));
+/// A cgroup stays busy for a moment after its last process exits.
+const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const CGROUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Stops and removes a cluster. Succeeds if it does not exist.
 pub async fn remove(layout: &Layout) -> Result<()> {
@@ -53,25 +54,27 @@ async fn end(processes: &[Identity]) -> Result<()> {
 }
 
 /// The switch, the nodes' init processes and their parents. All other processes terminate with these.
-fn processes(layout: &Layout, also: impl Fn(&[String]) -> bool) -> Result<Vec<Identity>> {
+fn processes(layout: &Layout, filter: impl Fn(&[String]) -> bool) -> Result<Vec<Identity>> {
     let directory = layout.directory.to_string_lossy();
-    let is = |words: &[String]| {
-        let part = |three: &[String]| {
-            let kind = matches!(three[1].as_str(), "run-node" | "run-switch");
-            three[0] == "cluster" && kind && three[2] == directory
+    let is_of_cluster = |words: &[String]| {
+        let part = |command: &[String]| {
+            let kind = matches!(command[1].as_str(), "run-node" | "run-switch");
+            command[0] == "cluster" && kind && command[2] == directory
         };
-        words.windows(3).any(part) && also(words)
+        words.windows(3).any(part) && filter(words)
     };
-    host::machines::find(is).context("cannot read /proc")
+    host::machines::find(is_of_cluster).context("cannot read /proc")
 }
 
 async fn remove_cgroups(layout: &Layout) -> Result<()> {
     let Ok(hierarchy) = Hierarchy::detect() else { return Ok(()) };
     let group = layout.cgroup();
-    let end = tokio::time::Instant::now() + CGROUP_RETRY.1;
+    let deadline = tokio::time::Instant::now() + CGROUP_TIMEOUT;
     loop {
         match hierarchy.remove(&group) {
-            Err(_) if tokio::time::Instant::now() < end => tokio::time::sleep(CGROUP_RETRY.0).await,
+            Err(_) if tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(CGROUP_RETRY_INTERVAL).await
+            }
             outcome => return outcome.with_context(|| format!("cannot remove the cgroup {group}")),
         }
     }

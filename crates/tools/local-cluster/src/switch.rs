@@ -38,28 +38,29 @@ pub fn run(directory: &Path) -> Result<()> {
     listener.set_nonblocking(true).context("cannot listen on loopback")?;
     let port = listener.local_addr().context("cannot listen on loopback")?.port();
     // This runtime's thread stays in this machine's network namespace.
-    let stays = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let stays = description.internet.then(stays).transpose().context("cannot start the async runtime")?;
+    let host_runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let host_runtime =
+        description.internet.then(host_runtime).transpose().context("cannot start the async runtime")?;
     host::network::isolate().context("cannot create a network namespace")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the async runtime")?;
     runtime.block_on(make_bridge())?;
-    if let Some(stays) = &stays {
+    if let Some(host_runtime) = &host_runtime {
         runtime.block_on(internet::prepare_switch(BRIDGE))?;
         // Listens in the switch's namespace, and queries from this machine's.
-        stays.block_on(forward_dns())?;
+        host_runtime.block_on(forward_dns())?;
     }
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener).context("cannot listen on loopback")?;
-        let inside = tokio::net::TcpListener::bind((SWITCH, SERVER_PORT)).await;
-        let inside = inside.context("cannot listen on the bridge")?;
+        let bridge_listener = tokio::net::TcpListener::bind((SWITCH, SERVER_PORT)).await;
+        let bridge_listener = bridge_listener.context("cannot listen on the bridge")?;
         let port_written =
             host::files::write_atomic(&directory.join(PORT), port.to_string().as_bytes(), 0o600);
         port_written.context("cannot write the switch's port file")?;
         let servers = (0..description.servers).map(|number| IpAddr::V4(layout::address(number)));
         let balancer = Balancer::new(servers, SERVER_PORT);
         tokio::select! {
-            outcome = balancer.run(vec![listener, inside]) => outcome,
+            outcome = balancer.run(vec![listener, bridge_listener]) => outcome,
             never = crate::renewal::run(&layout, &description.nodes[..description.servers]) => match never {},
         }
     })
@@ -92,10 +93,10 @@ pub fn port(layout: &Layout) -> Option<u16> {
 
 pub fn process(layout: &Layout) -> Result<Option<Identity>> {
     let directory = layout.directory.to_string_lossy();
-    let is = |words: &[String]| {
+    let is_switch = |words: &[String]| {
         words.get(1..) == Some(&["cluster", "run-switch", &directory].map(str::to_owned)[..])
     };
-    Ok(host::machines::find(is).context("cannot read /proc")?.into_iter().next())
+    Ok(host::machines::find(is_switch).context("cannot read /proc")?.into_iter().next())
 }
 
 /// Starts the switch unless it is running, and sets up egress if the cluster has it.

@@ -2,60 +2,66 @@
 
 use crate::explanation::{Cause, Reference};
 
-/// Known errors: a phrase of the message, its meaning, and a fix.
-const KNOWN_ERRORS: [(&str, &str, &str); 8] = [
-    (
-        "exceeded quota",
-        "a ResourceQuota of the namespace is exhausted",
-        "Request less, delete other objects, or raise the ResourceQuota.",
-    ),
-    (
-        "failed quota",
-        "a ResourceQuota requires requests or limits that its containers do not set",
-        "Set them on every container, or default them with a LimitRange.",
-    ),
-    (
-        "violates PodSecurity",
-        "the pod violates the namespace's PodSecurity level",
-        "Set the named fields of securityContext, or label the namespace with a less strict pod-security.kubernetes.io/enforce.",
-    ),
-    (
-        "failed calling webhook",
-        "an admission webhook does not respond",
-        "Check that the webhook's Service has ready pods. If it was uninstalled, delete its webhook configuration.",
-    ),
-    (
-        "denied the request",
-        "an admission webhook or policy denies it",
-        "Change the pod template as the message says.",
-    ),
-    (
-        "error looking up service account",
-        "its ServiceAccount does not exist",
-        "Create the ServiceAccount, or use another one.",
-    ),
-    (
-        "no PriorityClass with name",
-        "its PriorityClass does not exist",
-        "Create the PriorityClass, or use another one.",
-    ),
-    (
-        "minimum cpu usage per",
-        "its requests are below the minimum of a LimitRange",
-        "Raise the requests, or change the LimitRange.",
-    ),
+struct KnownError {
+    /// The part of the API server's message that identifies it.
+    phrase: &'static str,
+    meaning: &'static str,
+    fix: &'static str,
+}
+
+const KNOWN_ERRORS: [KnownError; 8] = [
+    KnownError {
+        phrase: "exceeded quota",
+        meaning: "a ResourceQuota of the namespace is exhausted",
+        fix: "Request less, delete other objects, or raise the ResourceQuota.",
+    },
+    KnownError {
+        phrase: "failed quota",
+        meaning: "a ResourceQuota requires requests or limits that its containers do not set",
+        fix: "Set them on every container, or default them with a LimitRange.",
+    },
+    KnownError {
+        phrase: "violates PodSecurity",
+        meaning: "the pod violates the namespace's PodSecurity level",
+        fix: "Set the named fields of securityContext, or label the namespace with a less strict pod-security.kubernetes.io/enforce.",
+    },
+    KnownError {
+        phrase: "failed calling webhook",
+        meaning: "an admission webhook does not respond",
+        fix: "Check that the webhook's Service has ready pods. If it was uninstalled, delete its webhook configuration.",
+    },
+    KnownError {
+        phrase: "denied the request",
+        meaning: "an admission webhook or policy denies it",
+        fix: "Change the pod template as the message says.",
+    },
+    KnownError {
+        phrase: "error looking up service account",
+        meaning: "its ServiceAccount does not exist",
+        fix: "Create the ServiceAccount, or use another one.",
+    },
+    KnownError {
+        phrase: "no PriorityClass with name",
+        meaning: "its PriorityClass does not exist",
+        fix: "Create the PriorityClass, or use another one.",
+    },
+    KnownError {
+        phrase: "minimum cpu usage per",
+        meaning: "its requests are below the minimum of a LimitRange",
+        fix: "Raise the requests, or change the LimitRange.",
+    },
 ];
 
 /// Why the API server rejected an object that a controller tried to create.
 pub fn explained(message: &str) -> Cause {
-    let known = KNOWN_ERRORS.iter().find(|(phrase, ..)| message.contains(phrase));
+    let known = KNOWN_ERRORS.iter().find(|known| message.contains(known.phrase));
     let api_error = Cause::new(format!("API error: {}", message.trim()));
     let webhook =
         message.split_once("failed calling webhook \"").and_then(|(_, rest)| rest.split('"').next());
     let webhook = webhook.map(|name| Cause::from(Reference::Webhook(name.to_owned())));
     match known {
-        Some((_, what, fix)) => {
-            Cause::new(*what).fix(*fix).because([api_error].into_iter().chain(webhook).collect())
+        Some(KnownError { meaning, fix, .. }) => {
+            Cause::new(*meaning).fix(*fix).because([api_error].into_iter().chain(webhook).collect())
         }
         None => api_error,
     }

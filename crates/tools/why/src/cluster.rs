@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use api_client::problem::{self, Problem};
 use api_machinery::clock::Clock;
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use serde_json::Value;
@@ -64,7 +65,7 @@ pub async fn problems(client: &Client, unseen: &mut Vec<String>) -> Vec<Explanat
                 continue;
             }
         };
-        let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
+        let items = list["items"].array_or_empty();
         let causes = if path == NODE_EVENTS { lasting_problems(items, now) } else { wrong_clocks(items) };
         for (node, cause) in causes {
             by_node.entry(node.to_owned()).or_default().push(cause);
@@ -140,7 +141,7 @@ fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
         let is_resolved =
             newest.get(&(node, problem.resolved_reason)).is_some_and(|(ended, _)| ended >= time);
         if is_repeated && !is_resolved {
-            let message = event["message"].as_str().unwrap_or_default();
+            let message = event["message"].str_or_empty();
             found.push((node, Cause::new(format!("{what}: {message}")).fix(*fix)));
         }
     }

@@ -22,7 +22,7 @@ pub fn cause(
     pod: &Pod,
     container: &Container,
     status: &ContainerStatus,
-    starts: bool,
+    is_init_container: bool,
 ) -> Option<Cause> {
     let state = status.state.as_ref()?;
     if let Some(waiting) = &state.waiting {
@@ -30,7 +30,7 @@ pub fn cause(
         let message = waiting.message.as_deref().unwrap_or_default();
         return Some(match reason {
             reason if IMAGE_PULL_REASONS.contains(&reason) => {
-                image(snapshot, pod, container, (reason, message))
+                image(snapshot, pod, container, reason, message)
             }
             "CrashLoopBackOff" => crash(snapshot, pod, container, status),
             "CreateContainerConfigError" => {
@@ -41,10 +41,10 @@ pub fn cause(
             _ => Cause::new(format!("it cannot be started: {reason}: {message}")),
         });
     }
-    if let Some(ended) = &state.terminated {
-        return (ended.exit_code != 0).then(|| ending(pod, container, ended));
+    if let Some(terminated) = &state.terminated {
+        return (terminated.exit_code != 0).then(|| ending(pod, container, terminated));
     }
-    if starts || status.ready {
+    if is_init_container || status.ready {
         return None;
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -57,12 +57,7 @@ pub fn cause(
     })
 }
 
-fn image(
-    snapshot: &ClusterSnapshot,
-    pod: &Pod,
-    container: &Container,
-    (reason, message): (&str, &str),
-) -> Cause {
+fn image(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container, reason: &str, message: &str) -> Cause {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     // During the backoff, some kubelets leave the registry's error to an event.
     let failure = snapshot.latest(uid, |event| {
@@ -139,10 +134,10 @@ const VOLUME_FIXES: [(&str, &str); 5] = [
 fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Option<Cause> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     // The image pull is the last step.
-    let place = format!("{{{}}}", container.name);
+    let path_suffix = format!("{{{}}}", container.name);
     let last = snapshot.latest(uid, |event| {
         let about = event.involved_object.field_path.as_deref().unwrap_or_default();
-        about.ends_with(&place)
+        about.ends_with(&path_suffix)
     });
     if let Some(pull) = last.filter(|event| event.reason.as_deref() == Some("Pulling")) {
         let message = pull.message.as_deref().unwrap_or_default();
@@ -166,20 +161,21 @@ fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Op
 fn crash(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container, status: &ContainerStatus) -> Cause {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
-    let mut because: Vec<Cause> = last.map(|ended| ending(pod, container, ended)).into_iter().collect();
+    let mut because: Vec<Cause> =
+        last.map(|terminated| ending(pod, container, terminated)).into_iter().collect();
     let killed = snapshot.warning(uid, |reason| reason == "Unhealthy").map(event_text);
     because.extend(killed.filter(|message| message.contains("Liveness")).map(Cause::new));
-    let times = status.restart_count;
-    Cause::new(format!("it is in CrashLoopBackOff (restarts: {times})")).because(because)
+    let restarts = status.restart_count;
+    Cause::new(format!("it is in CrashLoopBackOff (restarts: {restarts})")).because(because)
 }
 
-fn ending(pod: &Pod, container: &Container, ended: &ContainerStateTerminated) -> Cause {
+fn ending(pod: &Pod, container: &Container, terminated: &ContainerStateTerminated) -> Cause {
     let limit = container.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let logs = format!("Check its last output: kubectl logs {name} -c {} --previous", container.name);
     let message =
-        ended.message.as_deref().map(|message| format!(" ({})", message.trim())).unwrap_or_default();
-    match (ended.reason.as_deref(), ended.exit_code) {
+        terminated.message.as_deref().map(|message| format!(" ({})", message.trim())).unwrap_or_default();
+    match (terminated.reason.as_deref(), terminated.exit_code) {
         (Some("OOMKilled"), _) => {
             let limit = limit.map_or("the node has".to_owned(), |limit| format!("its limit of {}", limit.0));
             Cause::new(format!("it was OOMKilled: it used more memory than {limit}"))

@@ -1,5 +1,6 @@
 //! Explains what a deleted object is waiting for.
 
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{status, volumes};
 use serde_json::Value;
@@ -33,21 +34,20 @@ pub fn is_blocked(snapshot: &ClusterSnapshot, object: &Value) -> bool {
 
 /// What a deleted object waits for; `None` if it is not being deleted. `dependents` gives the problems of what it owns.
 pub fn of(snapshot: &ClusterSnapshot, object: &Value, dependents: &dyn Fn() -> Vec<Cause>) -> Option<Cause> {
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let since = text("/metadata/deletionTimestamp");
+    let since = object.str_at("/metadata/deletionTimestamp");
     if since.is_empty() {
         return None;
     }
-    let finalizers = object.pointer("/metadata/finalizers").and_then(Value::as_array).into_iter().flatten();
+    let finalizers = object.array_at("/metadata/finalizers").iter();
     let mut because: Vec<Cause> = finalizers
         .filter_map(Value::as_str)
         .map(|finalizer| waits_for(snapshot, object, finalizer, dependents))
         .collect();
-    if text("/kind") == "Namespace" {
+    if object.str_at("/kind") == "Namespace" {
         because.extend(contents(object));
     }
     if because.is_empty()
-        && let Some(pod) = typed::<Pod>(object).filter(|_| text("/kind") == "Pod")
+        && let Some(pod) = typed::<Pod>(object).filter(|_| object.str_at("/kind") == "Pod")
     {
         because.push(pod_ends(snapshot, &pod));
     }
@@ -60,49 +60,49 @@ fn waits_for(
     finalizer: &str,
     dependents: &dyn Fn() -> Vec<Cause>,
 ) -> Cause {
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let cause = Cause::new(format!("it waits for its finalizer {finalizer}"));
     if finalizer == "kubernetes.io/pvc-protection" {
-        let uses = |pod: &Pod| volumes::uses(pod).iter().any(|used| used.claim == text("/metadata/name"));
+        let uses =
+            |pod: &Pod| volumes::uses(pod).iter().any(|used| used.claim == object.str_at("/metadata/name"));
         let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses(pod));
         let because = users.map(|pod| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             let terminating = status::is_deleting(pod)
-                .then(|| Reference::object("pods", text("/metadata/namespace"), name));
+                .then(|| Reference::object("pods", object.str_at("/metadata/namespace"), name));
             Cause::new("uses it").about(format!("Pod {name}")).because(terminating.into_iter().collect())
         });
         let because = because.collect();
         return cause.because(crate::explanation::merged(because)).fix("Delete the pods that use it.");
     }
-    if let Some((_, who)) = STANDARD_FINALIZERS.iter().find(|(known, _)| *known == finalizer) {
+    if let Some((_, reason)) = STANDARD_FINALIZERS.iter().find(|(known, _)| *known == finalizer) {
         let because = match finalizer {
             "foregroundDeletion" => dependents(),
-            "kubernetes.io/pv-protection" if !text("/spec/claimRef/name").is_empty() => {
-                let namespace = text("/spec/claimRef/namespace");
-                let name = text("/spec/claimRef/name");
+            "kubernetes.io/pv-protection" if !object.str_at("/spec/claimRef/name").is_empty() => {
+                let namespace = object.str_at("/spec/claimRef/namespace");
+                let name = object.str_at("/spec/claimRef/name");
                 let claim =
                     Cause::new("is bound to it").about(format!("PersistentVolumeClaim {namespace}/{name}"));
                 vec![claim.because(vec![Reference::object("persistentvolumeclaims", namespace, name)])]
             }
             _ => Vec::new(),
         };
-        return cause.because(vec![Cause::new(*who).because(because)]);
+        return cause.because(vec![Cause::new(*reason).because(because)]);
     }
-    let kind = match (text("/kind").to_lowercase(), text("/metadata/namespace")) {
+    let kind = match (object.str_at("/kind").to_lowercase(), object.str_at("/metadata/namespace")) {
         (kind, "" | "default") => kind,
         (kind, namespace) => format!("-n {namespace} {kind}"),
     };
     cause.because(vec![Cause::new("the controller that added it has not removed it yet; check that it is running")]).fix(format!(
         "If that controller is permanently gone, remove the finalizer: kubectl edit {kind} {}. Its cleanup is then skipped.",
-        text("/metadata/name")
+        object.str_at("/metadata/name")
     ))
 }
 
 /// The remaining contents of a namespace, from its conditions.
 fn contents(namespace: &Value) -> Vec<Cause> {
-    let conditions = namespace.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
+    let conditions = namespace.array_at("/status/conditions").iter();
     let trouble = conditions.filter(|condition| condition["status"] == "True");
-    let name = namespace["metadata"]["name"].as_str().unwrap_or_default();
+    let name = namespace["metadata"]["name"].str_or_empty();
     let cause = |condition: &Value| {
         let message = condition["message"].as_str()?;
         let because = match condition["type"].as_str()? {

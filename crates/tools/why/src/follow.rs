@@ -1,13 +1,15 @@
 //! Follows chains of causes beyond one snapshot: into other namespaces, and to kinds that it does not hold.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
 
 use crate::explanation::{Cause, Explanation, Reference, label, merged, substitute};
-use crate::reader::{self, Error, ResourcePath};
+use crate::reader::{self, BuiltInResource, Error, ResourcePath};
 use crate::snapshot::ClusterSnapshot;
 use crate::{generic, rules};
 
@@ -17,10 +19,25 @@ const MAX_DEPTH: usize = 6;
 const MAX_LOOKUPS: usize = 100;
 /// The most objects that are explained of a resource that keeps a namespace from being deleted.
 const MAX_LISTED: usize = 10;
-const WEBHOOK_CONFIGURATIONS: [(&str, &str); 2] = [
-    ("apis/admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations"),
-    ("apis/admissionregistration.k8s.io/v1", "validatingwebhookconfigurations"),
+const WEBHOOK_CONFIGURATIONS: [BuiltInResource; 2] = [
+    BuiltInResource {
+        prefix: "apis/admissionregistration.k8s.io/v1",
+        plural: "mutatingwebhookconfigurations",
+    },
+    BuiltInResource {
+        prefix: "apis/admissionregistration.k8s.io/v1",
+        plural: "validatingwebhookconfigurations",
+    },
 ];
+
+/// What an explanation lacks because a reference was not followed. The text completes "Could not list ...".
+#[derive(Clone, Debug, thiserror::Error)]
+enum FollowError {
+    #[error("more than {MAX_LOOKUPS} related objects")]
+    TooManyLookups,
+    #[error("a related object ({0})")]
+    Unreadable(Arc<Error>),
+}
 
 /// Replaces placeholders. Reads everything at most once.
 pub struct Follower<'a> {
@@ -28,7 +45,7 @@ pub struct Follower<'a> {
     resources: BTreeMap<String, ResourcePath>,
     snapshots: BTreeMap<String, ClusterSnapshot>,
     /// The causes behind each reference, or why they are unknown.
-    followed: BTreeMap<Reference, Result<Vec<Cause>, String>>,
+    followed: BTreeMap<Reference, Result<Vec<Cause>, FollowError>>,
 }
 
 impl<'a> Follower<'a> {
@@ -77,26 +94,31 @@ impl<'a> Follower<'a> {
                     Ok(causes) => {
                         found.insert(reference, causes);
                     }
-                    Err(unseen) if explanation.unseen.contains(&unseen) => {}
-                    Err(unseen) => explanation.unseen.push(unseen),
+                    Err(error) => {
+                        let unseen = error.to_string();
+                        if !explanation.unseen.contains(&unseen) {
+                            explanation.unseen.push(unseen);
+                        }
+                    }
                 }
             }
             substitute(&mut causes, &mut |reference| found.get(&reference).cloned().unwrap_or_default());
             earlier.extend(level);
         }
+        // The placeholders beyond the maximum depth are dropped.
         substitute(&mut causes, &mut |_| Vec::new());
         causes.dedup();
         explanation.add_causes(causes);
         explanation
     }
 
-    async fn follow(&mut self, reference: &Reference) -> Result<Vec<Cause>, String> {
+    async fn follow(&mut self, reference: &Reference) -> Result<Vec<Cause>, FollowError> {
         if !self.followed.contains_key(reference) {
             if self.followed.len() >= MAX_LOOKUPS {
-                return Err(format!("more than {MAX_LOOKUPS} related objects"));
+                return Err(FollowError::TooManyLookups);
             }
             let outcome =
-                self.look_up(reference).await.map_err(|error| format!("a related object ({error})"));
+                self.look_up(reference).await.map_err(|error| FollowError::Unreadable(Arc::new(error)));
             self.followed.insert(reference.clone(), outcome);
         }
         self.followed[reference].clone()
@@ -109,8 +131,8 @@ impl<'a> Follower<'a> {
                 if name.is_empty() {
                     return Ok(Vec::new());
                 }
-                let place = self.locate(resource, namespace).await?;
-                let path = place.object(namespace, name);
+                let resource_path = self.locate(resource, namespace).await?;
+                let path = resource_path.object(namespace, name);
                 let read = match reference {
                     Reference::Existing { .. } => {
                         reader::read_metadata(self.client, &path).await.map(|_| None)
@@ -119,8 +141,10 @@ impl<'a> Follower<'a> {
                 };
                 match read {
                     Err(error) if error.is_not_found() => {
-                        let missing =
-                            Cause::new(format!("{} does not exist", label(&place.kind, namespace, name)));
+                        let missing = Cause::new(format!(
+                            "{} does not exist",
+                            label(&resource_path.kind, namespace, name)
+                        ));
                         Ok(vec![missing.fix("Create it, or correct the reference to it.")])
                     }
                     read => Ok(self.problems(read?.as_slice()).await),
@@ -140,13 +164,15 @@ impl<'a> Follower<'a> {
         let mut causes = Vec::new();
         for resource in WEBHOOK_CONFIGURATIONS {
             for configuration in reader::read_collection(self.client, resource, None).await? {
-                let mut webhooks = configuration["webhooks"].as_array().into_iter().flatten();
+                let mut webhooks = configuration["webhooks"].array_or_empty().iter();
                 let Some(webhook) = webhooks.find(|webhook| webhook["name"] == name) else { continue };
-                let text =
-                    |pointer| configuration.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
                 let cause = Cause::new(format!("has the webhook {name}"))
                     .because(generic::service(&webhook["clientConfig"]["service"]).into_iter().collect());
-                causes.push(cause.about(label(text("/kind"), "", text("/metadata/name"))));
+                causes.push(cause.about(label(
+                    configuration.str_at("/kind"),
+                    "",
+                    configuration.str_at("/metadata/name"),
+                )));
             }
         }
         Ok(causes)
@@ -168,10 +194,10 @@ impl<'a> Follower<'a> {
         if !self.resources.contains_key(resource) {
             self.resources.insert(resource.to_owned(), reader::discover(self.client, resource).await?);
         }
-        let place = self.resources[resource].clone();
+        let resource_path = self.resources[resource].clone();
         match names::is_dns1123_label(namespace).into_iter().next() {
-            Some(problem) if place.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),
-            _ => Ok(place),
+            Some(problem) if resource_path.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),
+            _ => Ok(resource_path),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Explains kinds without rules of their own: by their conditions, what they own and what they refer to.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
@@ -21,23 +22,15 @@ const HEALTHY_CONDITIONS: [&str; 12] = [
 ];
 const FAILURE_CONDITIONS: [&str; 4] = ["Failed", "Degraded", "Stalled", "Denied"];
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 /// Failing conditions, or else the latest warning event, and then `dependents`, the problems of what it owns.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Cause>) -> Diagnosis {
     // A Gateway API route has conditions for each of its parents.
-    let statuses = [&object["status"]].into_iter().chain(items(&object["status"]["parents"]));
+    let statuses = [&object["status"]].into_iter().chain(object["status"]["parents"].array_or_empty());
     let mut causes: Vec<Cause> =
-        statuses.flat_map(|status| items(&status["conditions"])).filter_map(failing).collect();
+        statuses.flat_map(|status| status["conditions"].array_or_empty()).filter_map(failing).collect();
     // An autoscaler's conditions are current; its warnings from before the first metrics are not.
     if causes.is_empty() && object["kind"] != "HorizontalPodAutoscaler" {
-        let warning = snapshot.warning(text(&object["metadata"]["uid"]), |_| true);
+        let warning = snapshot.warning(object["metadata"]["uid"].str_or_empty(), |_| true);
         causes.extend(warning.map(|event| Cause::new(event_text(event))));
     }
     causes.extend(dependents);
@@ -47,11 +40,11 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Caus
 }
 
 fn failing(condition: &Value) -> Option<Cause> {
-    let kind = text(&condition["type"]);
-    let status = text(&condition["status"]);
+    let kind = condition["type"].str_or_empty();
+    let status = condition["status"].str_or_empty();
     let fails = (HEALTHY_CONDITIONS.contains(&kind) && status == "False")
         || (FAILURE_CONDITIONS.contains(&kind) && status == "True");
-    let message = [text(&condition["reason"]), text(&condition["message"])];
+    let message = [condition["reason"].str_or_empty(), condition["message"].str_or_empty()];
     let message: Vec<&str> = message.into_iter().filter(|message| !message.is_empty()).collect();
     fails.then(|| Cause::new(format!("its condition {kind} is {status}: {}", message.join(": "))))
 }
@@ -64,33 +57,38 @@ pub fn service(reference: &Value) -> Option<Cause> {
 /// What an object depends on. Kinds whose status is reliable are only followed if they fail.
 fn references(object: &Value, fails: bool) -> Vec<Cause> {
     let spec = &object["spec"];
-    let namespace = text(&object["metadata"]["namespace"]);
-    let group =
-        |value: &Value| text(&value["apiVersion"]).rsplit_once('/').map_or("", |(group, _)| group).to_owned();
-    match (group(object).as_str(), text(&object["kind"])) {
+    let namespace = object["metadata"]["namespace"].str_or_empty();
+    let group = |value: &Value| {
+        value["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group).to_owned()
+    };
+    match (group(object).as_str(), object["kind"].str_or_empty()) {
         ("autoscaling", "HorizontalPodAutoscaler") if fails => {
             let target = &spec["scaleTargetRef"];
-            let resource = format!("{}.{}", text(&target["kind"]), group(target));
-            vec![Reference::object(&resource, namespace, text(&target["name"]))]
+            let resource = format!("{}.{}", target["kind"].str_or_empty(), group(target));
+            vec![Reference::object(&resource, namespace, target["name"].str_or_empty())]
         }
         ("apiregistration.k8s.io", "APIService") if fails => service(&spec["service"]).into_iter().collect(),
-        ("admissionregistration.k8s.io", _) => items(&object["webhooks"])
+        ("admissionregistration.k8s.io", _) => object["webhooks"]
+            .array_or_empty()
+            .iter()
             .filter_map(|webhook| service(&webhook["clientConfig"]["service"]))
             .collect(),
         ("gateway.networking.k8s.io", _) => {
-            let backends = items(&spec["rules"]).flat_map(|rule| items(&rule["backendRefs"]));
-            let services = backends.filter(|backend| ["", "Service"].contains(&text(&backend["kind"])));
+            let backends =
+                spec["rules"].array_or_empty().iter().flat_map(|rule| rule["backendRefs"].array_or_empty());
+            let services =
+                backends.filter(|backend| ["", "Service"].contains(&backend["kind"].str_or_empty()));
             let of = |backend: &Value| {
                 Reference::object(
                     "services",
                     backend["namespace"].as_str().unwrap_or(namespace),
-                    text(&backend["name"]),
+                    backend["name"].str_or_empty(),
                 )
             };
             services.map(of).collect()
         }
         ("", "Endpoints") => {
-            vec![Reference::object("services", namespace, text(&object["metadata"]["name"]))]
+            vec![Reference::object("services", namespace, object["metadata"]["name"].str_or_empty())]
         }
         _ => Vec::new(),
     }

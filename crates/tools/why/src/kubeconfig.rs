@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::kubeconfig::Kubeconfig;
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{decode, names};
 use clap::Args;
 use serde_json::{Value, json};
@@ -78,7 +79,7 @@ impl KubeconfigFlags {
         if let Some(context) = &self.context {
             config["current-context"] = context.as_str().into();
         }
-        let mut contexts = config["contexts"].as_array().into_iter().flatten();
+        let mut contexts = config["contexts"].array_or_empty().iter();
         let current = contexts.find(|context| context["name"] == config["current-context"]);
         let namespace = current.and_then(|context| context["context"]["namespace"].as_str());
         let namespace = namespace.filter(|namespace| !namespace.is_empty()).map(str::to_owned);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE, DNS_PORT, PolicyPod};
@@ -41,9 +42,8 @@ fn full_name(metadata: &ObjectMeta) -> String {
 
 /// For a pod, the Services that it is blocked from; for a Service, the pods that are blocked from it.
 pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let own = (text("/metadata/namespace"), text("/metadata/name"));
-    let is_pod = match text("/kind") {
+    let own = (object.str_at("/metadata/namespace"), object.str_at("/metadata/name"));
+    let is_pod = match object.str_at("/kind") {
         "Pod" => true,
         "Service" => false,
         _ => return Vec::new(),

@@ -6,8 +6,8 @@ use crate::explanation::{Cause, Diagnosis};
 
 pub fn diagnose(node: &Node) -> Diagnosis {
     let causes = problems(node);
-    let closed = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
-    let state = match (causes.is_empty(), closed) {
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+    let state = match (causes.is_empty(), is_cordoned) {
         (true, false) => "is ready",
         (true, true) => "is ready, but cordoned",
         (false, _) => "has a problem",

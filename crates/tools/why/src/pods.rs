@@ -52,21 +52,21 @@ fn failed(pod: &Pod) -> Vec<Cause> {
 }
 
 fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
-    let at = status::node_name(pod);
+    let node_name = status::node_name(pod);
     if status::is_ready(pod) {
         return Vec::new();
     }
     // A node under pressure still runs its pods, so only a node that is not ready is a cause.
-    let known = snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(at));
-    if let Some(node) = known.filter(|node| nodes::readiness(node) != "True") {
-        return vec![Cause::new(format!("its node {at} is not ready")).because(nodes::problems(node))];
+    let node = snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(node_name));
+    if let Some(node) = node.filter(|node| nodes::readiness(node) != "True") {
+        return vec![Cause::new(format!("its node {node_name} is not ready")).because(nodes::problems(node))];
     }
-    if known.is_none()
+    if node.is_none()
         && snapshot.has_listed("nodes")
         && status::condition(pod, "Ready").is_none()
         && !has_containers(pod)
     {
-        let missing = Cause::new(format!("its node {at} does not exist"));
+        let missing = Cause::new(format!("its node {node_name} does not exist"));
         return vec![missing.fix("Correct spec.nodeName, or leave it to the scheduler (kubectl get nodes).")];
     }
     let mut causes =
@@ -102,10 +102,11 @@ fn has_containers(pod: &Pod) -> bool {
 /// The init container that a pending pod waits for: the last one that has been started.
 fn running_init_container(pod: &Pod) -> Option<Cause> {
     let statuses = pod.status.as_ref()?.init_container_statuses.as_ref()?;
-    let mut running =
-        statuses.iter().filter(|known| known.state.as_ref().is_some_and(|state| state.running.is_some()));
+    let mut running = statuses
+        .iter()
+        .filter(|reported| reported.state.as_ref().is_some_and(|state| state.running.is_some()));
     let container =
-        &running.next_back().filter(|known| !known.ready && status::phase(pod) == "Pending")?.name;
+        &running.next_back().filter(|reported| !reported.ready && status::phase(pod) == "Pending")?.name;
     let logs = format!("kubectl logs {} -c {container}", pod.metadata.name.as_deref().unwrap_or_default());
     let cause = Cause::new("it is still running, and the other containers wait for it");
     Some(
@@ -119,17 +120,21 @@ fn running_init_container(pod: &Pod) -> Option<Cause> {
 fn of_containers(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return Vec::new() };
     let first = spec.init_containers.iter().flatten().find_map(|container| {
-        let known =
-            status.init_container_statuses.iter().flatten().find(|known| known.name == container.name)?;
-        let cause = containers::cause(snapshot, pod, container, known, true)?;
+        let reported = status
+            .init_container_statuses
+            .iter()
+            .flatten()
+            .find(|reported| reported.name == container.name)?;
+        let cause = containers::cause(snapshot, pod, container, reported, true)?;
         Some(cause.about(format!("Init container {}", container.name)))
     });
     if let Some(first) = first {
         return vec![first];
     }
     let others = spec.containers.iter().filter_map(|container| {
-        let known = status.container_statuses.iter().flatten().find(|known| known.name == container.name)?;
-        let cause = containers::cause(snapshot, pod, container, known, false)?;
+        let reported =
+            status.container_statuses.iter().flatten().find(|reported| reported.name == container.name)?;
+        let cause = containers::cause(snapshot, pod, container, reported, false)?;
         Some(cause.about(format!("Container {}", container.name)))
     });
     others.collect()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
 use small_code::CollectBTree;
@@ -10,31 +11,31 @@ use small_code::CollectBTree;
 use crate::cluster;
 use crate::explanation::Explanation;
 use crate::follow::Follower;
-use crate::reader::{self, Error, WORKLOADS, read_collection, read_collections};
+use crate::reader::{self, BuiltInResource, Error, WORKLOADS, read_collection, read_collections};
 use crate::rules::diagnose;
 use crate::snapshot::ClusterSnapshot;
 
 /// With the workloads, the resources without which a list of problems fails.
-const REQUIRED: [(&str, &str); 6] = [
-    ("apis/apps/v1", "replicasets"),
-    ("apis/batch/v1", "cronjobs"),
-    ("apis/batch/v1", "jobs"),
-    ("api/v1", "pods"),
-    ("api/v1", "persistentvolumeclaims"),
-    ("api/v1", "services"),
+const REQUIRED: [BuiltInResource; 6] = [
+    BuiltInResource { prefix: "apis/apps/v1", plural: "replicasets" },
+    BuiltInResource { prefix: "apis/batch/v1", plural: "cronjobs" },
+    BuiltInResource { prefix: "apis/batch/v1", plural: "jobs" },
+    BuiltInResource { prefix: "api/v1", plural: "pods" },
+    BuiltInResource { prefix: "api/v1", plural: "persistentvolumeclaims" },
+    BuiltInResource { prefix: "api/v1", plural: "services" },
 ];
-const OPTIONAL: [(&str, &str); 4] = [
-    ("api/v1", "replicationcontrollers"),
-    ("apis/networking.k8s.io/v1", "ingresses"),
-    ("apis/autoscaling/v2", "horizontalpodautoscalers"),
-    ("apis/policy/v1", "poddisruptionbudgets"),
+const OPTIONAL: [BuiltInResource; 4] = [
+    BuiltInResource { prefix: "api/v1", plural: "replicationcontrollers" },
+    BuiltInResource { prefix: "apis/networking.k8s.io/v1", plural: "ingresses" },
+    BuiltInResource { prefix: "apis/autoscaling/v2", plural: "horizontalpodautoscalers" },
+    BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
 /// Listed with all namespaces.
-const CLUSTER_SCOPED: [(&str, &str); 4] = [
-    ("api/v1", "nodes"),
-    ("api/v1", "namespaces"),
-    ("api/v1", "persistentvolumes"),
-    ("apis/apiregistration.k8s.io/v1", "apiservices"),
+const CLUSTER_SCOPED: [BuiltInResource; 4] = [
+    BuiltInResource { prefix: "api/v1", plural: "nodes" },
+    BuiltInResource { prefix: "api/v1", plural: "namespaces" },
+    BuiltInResource { prefix: "api/v1", plural: "persistentvolumes" },
+    BuiltInResource { prefix: "apis/apiregistration.k8s.io/v1", plural: "apiservices" },
 ];
 
 /// The object to explain, as the user named it.
@@ -70,11 +71,11 @@ pub async fn explain_object(
     namespace: &str,
     query: &ObjectQuery,
 ) -> Result<Explanation, Error> {
-    if let Some(wrong) = names::is_path_segment(&query.name).into_iter().next() {
-        return Err(Error::Name(query.name.clone(), wrong));
+    if let Some(problem) = names::is_path_segment(&query.name).into_iter().next() {
+        return Err(Error::Name(query.name.clone(), problem));
     }
-    let place = reader::discover(client, &query.kind).await?;
-    let object = reader::read(client, &place.object(namespace, &query.name)).await?;
+    let resource_path = reader::discover(client, &query.kind).await?;
+    let object = reader::read(client, &resource_path.object(namespace, &query.name)).await?;
     let mut follower = Follower::new(client);
     let mut snapshot = follower.snapshot_for(&object).await.clone();
     if object["apiVersion"] == "v1" && matches!(object["kind"].as_str(), Some("Pod" | "Service")) {
@@ -136,12 +137,13 @@ pub async fn survey(
     if all.is_empty() {
         return Ok((Vec::new(), unseen));
     }
-    let mut whole = ClusterSnapshot { workloads, ..reader::read_snapshot(client, namespace).await };
-    let mut snapshots = whole.split_by_namespace();
+    let mut cluster_snapshot =
+        ClusterSnapshot { workloads, ..reader::read_snapshot(client, namespace).await };
+    let mut snapshots = cluster_snapshot.split_by_namespace();
     let mut found = Vec::new();
     let mut follower = Follower::new(client);
-    for (namespace, objects) in uncovered(&all, &whole) {
-        let snapshot = snapshots.remove(namespace).unwrap_or_else(|| whole.cluster_scoped());
+    for (namespace, objects) in uncovered(&all, &cluster_snapshot) {
+        let snapshot = snapshots.remove(namespace).unwrap_or_else(|| cluster_snapshot.cluster_scoped());
         for object in objects {
             let explanation = follower.complete(diagnose(&snapshot, object)).await;
             if explanation.causes.is_empty() {
@@ -157,23 +159,20 @@ pub async fn survey(
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.
-fn uncovered<'a>(all: &'a [Value], whole: &ClusterSnapshot) -> BTreeMap<&'a str, Vec<&'a Value>> {
+fn uncovered<'a>(all: &'a [Value], cluster_snapshot: &ClusterSnapshot) -> BTreeMap<&'a str, Vec<&'a Value>> {
     let namespaced = all.iter().filter(|object| object["metadata"]["namespace"].is_string());
     let listed: BTreeSet<&str> =
         namespaced.filter_map(|object| object["metadata"]["uid"].as_str()).collect_btree();
     let mut objects = BTreeMap::<&str, Vec<&Value>>::new();
     for object in all {
-        let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+        let mut owners = object["metadata"]["ownerReferences"].array_or_empty().iter();
         let covered = owners.any(|owner| {
             let explains = matches!(object["kind"].as_str(), Some("Pod" | "ReplicaSet" | "Job"))
                 || owner["kind"] == "Pod";
             explains && owner["uid"].as_str().is_some_and(|uid| listed.contains(uid))
         });
-        if !covered || crate::deletion::is_blocked(whole, object) {
-            objects
-                .entry(object["metadata"]["namespace"].as_str().unwrap_or_default())
-                .or_default()
-                .push(object);
+        if !covered || crate::deletion::is_blocked(cluster_snapshot, object) {
+            objects.entry(object["metadata"]["namespace"].str_or_empty()).or_default().push(object);
         }
     }
     objects

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api_client::Api;
 use api_client::api::Object;
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::ListParams;
@@ -114,35 +115,43 @@ pub async fn read_health(client: &Client) -> Result<String, Error> {
 /// The items of a list, each with its API version and kind.
 pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error> {
     let mut list = read(client, path).await?;
-    let kind = list["kind"].as_str().unwrap_or_default();
+    let kind = list["kind"].str_or_empty();
     let version = list["apiVersion"].clone();
     let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
     let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
         // They are half of an object, and no rule reads them.
-        item.get_mut("metadata")
-            .and_then(Value::as_object_mut)
-            .map(|metadata| metadata.remove("managedFields"));
+        if let Some(Value::Object(metadata)) = item.get_mut("metadata") {
+            metadata.remove("managedFields");
+        }
         item.insert("apiVersion".into(), version.clone());
         item.insert("kind".into(), kind.as_str().into());
     }
     Ok(items)
 }
 
-/// Lists a resource of a group such as `apis/apps/v1`, in one namespace or all.
+/// A resource whose path is known without discovery.
+#[derive(Clone, Copy)]
+pub struct BuiltInResource {
+    /// Such as `apis/apps/v1`.
+    pub prefix: &'static str,
+    pub plural: &'static str,
+}
+
+/// Lists a resource in one namespace or all.
 pub async fn read_collection(
     client: &Client,
-    (group, plural): (&str, &str),
+    resource: BuiltInResource,
     namespace: Option<&str>,
 ) -> Result<Vec<Value>, Error> {
-    let place = namespace.map(|namespace| format!("namespaces/{namespace}/")).unwrap_or_default();
-    read_items(client, &format!("/{group}/{place}{plural}")).await
+    let scope = namespace.map(|namespace| format!("namespaces/{namespace}/")).unwrap_or_default();
+    read_items(client, &format!("/{}/{scope}{}", resource.prefix, resource.plural)).await
 }
 
 /// Like [`read_collection`], for several resources. Failures are recorded in `unseen`.
 pub async fn read_collections(
     client: &Client,
-    resources: &[(&str, &str)],
+    resources: &[BuiltInResource],
     namespace: Option<&str>,
     unseen: &mut Vec<String>,
 ) -> Vec<Value> {
@@ -150,15 +159,18 @@ pub async fn read_collections(
     for resource in resources {
         match read_collection(client, *resource, namespace).await {
             Ok(items) => objects.extend(items),
-            Err(error) => unseen.push(format!("{} ({error})", resource.1)),
+            Err(error) => unseen.push(format!("{} ({error})", resource.plural)),
         }
     }
     objects
 }
 
 /// The resources of [`ClusterSnapshot::workloads`].
-pub const WORKLOADS: [(&str, &str); 3] =
-    [("apis/apps/v1", "deployments"), ("apis/apps/v1", "statefulsets"), ("apis/apps/v1", "daemonsets")];
+pub const WORKLOADS: [BuiltInResource; 3] = [
+    BuiltInResource { prefix: "apis/apps/v1", plural: "deployments" },
+    BuiltInResource { prefix: "apis/apps/v1", plural: "statefulsets" },
+    BuiltInResource { prefix: "apis/apps/v1", plural: "daemonsets" },
+];
 
 /// Finds a resource by any of its names. As in kubectl, the first matching group wins.
 pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Error> {
@@ -251,7 +263,7 @@ fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
 
 /// Everything but the workloads and the network.
 pub async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterSnapshot {
-    fn inside<K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
+    fn scoped_api<K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
         client: &Client,
         namespace: Option<&str>,
     ) -> Api<K> {
@@ -262,13 +274,13 @@ pub async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterS
     }
     let mut unseen = Vec::new();
     let mut snapshot = ClusterSnapshot {
-        pods: shared(list(inside(client, namespace), "pods", &mut unseen).await),
-        replica_sets: list(inside(client, namespace), "replicasets", &mut unseen).await,
-        jobs: list(inside(client, namespace), "jobs", &mut unseen).await,
-        services: list(inside(client, namespace), "services", &mut unseen).await,
-        slices: list(inside(client, namespace), "endpointslices", &mut unseen).await,
-        claims: shared(list(inside(client, namespace), "persistentvolumeclaims", &mut unseen).await),
-        events: list(inside(client, namespace), "events", &mut unseen).await,
+        pods: shared(list(scoped_api(client, namespace), "pods", &mut unseen).await),
+        replica_sets: list(scoped_api(client, namespace), "replicasets", &mut unseen).await,
+        jobs: list(scoped_api(client, namespace), "jobs", &mut unseen).await,
+        services: list(scoped_api(client, namespace), "services", &mut unseen).await,
+        slices: list(scoped_api(client, namespace), "endpointslices", &mut unseen).await,
+        claims: shared(list(scoped_api(client, namespace), "persistentvolumeclaims", &mut unseen).await),
+        events: list(scoped_api(client, namespace), "events", &mut unseen).await,
         classes: shared(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
         nodes: shared(list(Api::all(client.clone()), "nodes", &mut unseen).await),
         unseen,

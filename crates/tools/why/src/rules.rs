@@ -1,5 +1,6 @@
 //! Selects the rules for an object's kind.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::{Diagnosis, Explanation, merged, substitute};
@@ -22,7 +23,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
 }
 
 fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> Explanation {
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let text = |pointer: &str| object.str_at(pointer).to_owned();
     let dependents = || {
         let owned = if depth == 0 { Vec::new() } else { snapshot.dependents(&text("/metadata/uid")) };
         let explained = owned.iter().map(|owned| with_dependents(snapshot, owned, depth - 1));
@@ -48,7 +49,7 @@ fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> 
 }
 
 fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
-    let text = |field: &str| object[field].as_str().unwrap_or_default();
+    let text = |field: &str| object[field].str_or_empty();
     let group = text("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
     match (group, text("kind")) {
         ("", "Pod") => snapshot::typed(object).map(|pod| pods::diagnose(snapshot, &pod)),

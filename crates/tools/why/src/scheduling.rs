@@ -82,11 +82,9 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
     }
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
-        groups
-            .entry(group(&cache, slot, &pending, &reject))
-            .or_insert_with(|| (Vec::new(), reject))
-            .0
-            .push(slot);
+        let reason = group(&cache, slot, &pending, &reject);
+        let (slots, _) = groups.entry(reason).or_insert_with(|| (Vec::new(), reject));
+        slots.push(slot);
     }
     let causes = groups.into_values().map(|(slots, reject)| {
         let mut cause = explained(&cache, &slots, &pending, &reject);
@@ -117,10 +115,10 @@ fn underlying(
         Reject::Volumes(conflict) => pod_volumes::conflicts(snapshot, pod, *conflict),
         Reject::Ports => {
             let wanted = host_ports(pod);
-            let there = snapshot.pods.iter().chain(&snapshot.others);
-            let there = there
+            let pods_on_nodes = snapshot.pods.iter().chain(&snapshot.others);
+            let pods_on_nodes = pods_on_nodes
                 .filter(|other| names.contains(&status::node_name(*other)) && !status::is_terminal(*other));
-            let holders = there.filter_map(|other| {
+            let holders = pods_on_nodes.filter_map(|other| {
                 let (port, protocol) = host_ports(other).into_iter().find(|port| wanted.contains(port))?;
                 let key = ObjectKey::of(&**other);
                 Some(
@@ -234,7 +232,7 @@ fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reje
             Cause::new(short).fix(fix)
         }
         Reject::Volumes(conflict) => Cause::new(conflict.reason()),
-        Reject::Pods(against) => Cause::new(match against {
+        Reject::Pods(conflict) => Cause::new(match conflict {
             PodConflict::SpreadLabel => "lacks a topologyKey label of the pod's topologySpreadConstraints",
             PodConflict::Spread => "would exceed a maxSkew of the pod's topologySpreadConstraints",
             PodConflict::Affinity => "does not satisfy the pod's affinity rules",
@@ -273,32 +271,55 @@ fn bytes(amount: i64) -> String {
 /// Formats an amount of a resource.
 type FormatAmount<'a> = &'a dyn Fn(i64) -> String;
 
+/// A pod's request of one resource, beside the most that any of some nodes has free.
+struct ResourceFit<'a> {
+    name: &'a str,
+    requested: i64,
+    free: i64,
+    format: FormatAmount<'a>,
+}
+
 /// The resources that all these nodes lack, each with the request and the largest free amount.
 fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
     let requests = &pending.info.requests;
-    let most = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
+    let most_free = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
     let milli = |amount: i64| format!("{}m", amount.max(0));
     let plain = |amount: i64| amount.max(0).to_string();
-    let mut all: Vec<(String, i64, i64, FormatAmount<'_>)> = vec![
-        ("cpu".to_owned(), requests.milli_cpu, most(&|slot| cache.resources.cpu.free(slot)), &milli),
-        ("memory".to_owned(), requests.memory, most(&|slot| cache.resources.memory.free(slot)), &bytes),
-        (
-            "ephemeral-storage".to_owned(),
-            requests.ephemeral_storage,
-            most(&|slot| cache.resources.ephemeral.free(slot)),
-            &bytes,
-        ),
-        ("pods".to_owned(), 1, most(&|slot| cache.resources.pod_count.free(slot)), &plain),
+    let mut all = vec![
+        ResourceFit {
+            name: "cpu",
+            requested: requests.milli_cpu,
+            free: most_free(&|slot| cache.resources.cpu.free(slot)),
+            format: &milli,
+        },
+        ResourceFit {
+            name: "memory",
+            requested: requests.memory,
+            free: most_free(&|slot| cache.resources.memory.free(slot)),
+            format: &bytes,
+        },
+        ResourceFit {
+            name: "ephemeral-storage",
+            requested: requests.ephemeral_storage,
+            free: most_free(&|slot| cache.resources.ephemeral.free(slot)),
+            format: &bytes,
+        },
+        ResourceFit {
+            name: "pods",
+            requested: 1,
+            free: most_free(&|slot| cache.resources.pod_count.free(slot)),
+            format: &plain,
+        },
     ];
     for (name, amount) in &requests.extended {
         let free = |slot| cache.resources.extended.get(name).map_or(0, |column| column.free(slot));
-        let text: FormatAmount<'_> = if name.starts_with("hugepages-") { &bytes } else { &plain };
-        all.push((name.clone(), *amount, most(&free), text));
+        let format: FormatAmount<'_> = if name.starts_with("hugepages-") { &bytes } else { &plain };
+        all.push(ResourceFit { name, requested: *amount, free: most_free(&free), format });
     }
-    let short = all.into_iter().filter(|(_, requested, free, _)| *requested > 0 && requested > free);
+    let short = all.into_iter().filter(|fit| fit.requested > 0 && fit.requested > fit.free);
     short
-        .map(|(name, requested, free, text)| {
-            format!("insufficient {name}: {} requested, {} free", text(requested), text(free))
+        .map(|ResourceFit { name, requested, free, format }| {
+            format!("insufficient {name}: {} requested, {} free", format(requested), format(free))
         })
         .collect()
 }

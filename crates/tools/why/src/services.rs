@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Service;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
 use pod_rules::status;
@@ -60,13 +61,13 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
     let selected = |labels: &BTreeMap<String, String>| {
         selector.iter().all(|(key, value)| labels.get(key) == Some(value))
     };
-    let there: Vec<_> = snapshot
+    let selected_pods: Vec<_> = snapshot
         .pods
         .iter()
         .filter(|pod| pod.metadata.labels.as_ref().is_some_and(selected))
         .cloned()
         .collect();
-    if there.is_empty() {
+    if selected_pods.is_empty() {
         let cause = Cause::new(format!("no pod of the namespace has the labels {wanted}"));
         let because = workloads::without_pods(snapshot, selector);
         return if because.is_empty() {
@@ -75,14 +76,14 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
             cause.because(because)
         };
     }
-    if there.iter().any(status::is_ready) {
+    if selected_pods.iter().any(status::is_ready) {
         let ports: Vec<String> =
             spec.ports.iter().flatten().filter_map(|port| port.target_port.as_ref()).map(port).collect();
         return Cause::new(format!("its ready pods do not have its target ports: {}", ports.join(", ")))
             .fix("Set targetPort to the name or number of a container port.");
     }
     Cause::new(format!("none of the pods with the labels {wanted} is ready"))
-        .because(workloads::pod_problems(snapshot, &there))
+        .because(workloads::pod_problems(snapshot, &selected_pods))
 }
 
 fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> String {
@@ -98,8 +99,8 @@ pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let class = ingress.pointer("/spec/ingressClassName").and_then(Value::as_str);
     let annotated = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
     let addresses = ingress.pointer("/status/loadBalancer/ingress").and_then(Value::as_array);
-    let taken = addresses.is_some_and(|addresses| !addresses.is_empty());
-    if !taken {
+    let has_address = addresses.is_some_and(|addresses| !addresses.is_empty());
+    if !has_address {
         let missing = class.map(|class| Reference::existing("ingressclasses.networking.k8s.io", "", class));
         causes.push(match class.or(annotated) {
             Some(class) => {
@@ -126,11 +127,10 @@ pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
         }
         causes.extend(found.into_iter().map(|cause| cause.about(format!("Service {name}"))));
     }
-    let namespace = ingress["metadata"]["namespace"].as_str().unwrap_or_default();
-    let secrets =
-        ingress["spec"]["tls"].as_array().into_iter().flatten().filter_map(|tls| tls["secretName"].as_str());
+    let namespace = ingress["metadata"]["namespace"].str_or_empty();
+    let secrets = ingress["spec"]["tls"].array_or_empty().iter().filter_map(|tls| tls["secretName"].as_str());
     causes.extend(secrets.map(|name| Reference::existing("secrets", namespace, name)));
-    (if taken { "has an address" } else { "has no address" }.to_owned(), causes)
+    (if has_address { "has an address" } else { "has no address" }.to_owned(), causes)
 }
 
 /// The ports of Ingress backends that their Service lacks.
@@ -151,9 +151,8 @@ fn missing_ports(service: &Service, wanted: &[&Value]) -> Vec<Cause> {
 
 /// The Services that an Ingress names, with the ports that it uses.
 fn backends(ingress: &Value) -> BTreeMap<&str, Vec<&Value>> {
-    let rules = ingress.pointer("/spec/rules").and_then(Value::as_array).into_iter().flatten();
-    let paths =
-        rules.flat_map(|rule| rule.pointer("/http/paths").and_then(Value::as_array).into_iter().flatten());
+    let rules = ingress.array_at("/spec/rules").iter();
+    let paths = rules.flat_map(|rule| rule.array_at("/http/paths"));
     let backends =
         paths.filter_map(|path| path.get("backend")).chain(ingress.pointer("/spec/defaultBackend"));
     let mut services = BTreeMap::<&str, Vec<&Value>>::new();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::api::{Decode, to_json_value};
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
@@ -163,13 +164,14 @@ impl ClusterSnapshot {
         sort(&mut self.claims, &mut snapshots, |claim| &claim.metadata, |snapshot| &mut snapshot.claims);
         sort(&mut self.events, &mut snapshots, |event| &event.metadata, |snapshot| &mut snapshot.events);
         for workload in self.workloads.drain(..) {
-            let namespace = workload["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
+            let namespace = workload["metadata"]["namespace"].str_or_empty().to_owned();
             snapshots.entry(namespace).or_default().workloads.push(workload);
         }
         for (namespace, snapshot) in &mut snapshots {
             let shared = self.cluster_scoped();
-            (snapshot.classes, snapshot.nodes, snapshot.unseen) =
-                (shared.classes, shared.nodes, shared.unseen);
+            snapshot.classes = shared.classes;
+            snapshot.nodes = shared.nodes;
+            snapshot.unseen = shared.unseen;
             if snapshot.needs_volumes() {
                 snapshot.volumes.clone_from(&self.volumes);
             }
@@ -215,11 +217,7 @@ impl ClusterSnapshot {
             owned.filter_map(|object| to_json_value(object).ok()).collect()
         }
         let workloads = self.workloads.iter().filter(|workload| {
-            workload["metadata"]["ownerReferences"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .any(|owner| owner["uid"] == uid)
+            workload["metadata"]["ownerReferences"].array_or_empty().iter().any(|owner| owner["uid"] == uid)
         });
         [
             workloads.cloned().collect(),

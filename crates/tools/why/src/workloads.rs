@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::api::to_json_value;
+use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
@@ -22,7 +23,7 @@ impl Workload<'_> {
     }
 
     fn text(&self, pointer: &str) -> &str {
-        self.0.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+        self.0.str_at(pointer)
     }
 
     fn is(&self, pointer: &str) -> bool {
@@ -34,7 +35,7 @@ impl Workload<'_> {
         let conditions = self.0.pointer("/status/conditions").and_then(Value::as_array);
         let found =
             conditions.into_iter().flatten().find(|one| one["type"] == kind && one["status"] == status)?;
-        Some(found["message"].as_str().unwrap_or_default())
+        Some(found["message"].str_or_empty())
     }
 
     /// The UIDs that own its pods: its own, and those of its ReplicaSets or Jobs.
@@ -54,31 +55,31 @@ impl Workload<'_> {
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
     let workload = Workload(object);
     let kind = workload.text("/kind");
-    let (wanted, there) = match kind {
+    let (desired, available) = match kind {
         "CronJob" => return cron_job(snapshot, &workload),
         "Job" => return job(snapshot, &workload),
         "DaemonSet" => {
             (workload.number("/status/desiredNumberScheduled"), workload.number("/status/numberAvailable"))
         }
         _ => {
-            let wanted = object.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(1);
-            (wanted, workload.number("/status/availableReplicas"))
+            let desired = object.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(1);
+            (desired, workload.number("/status/availableReplicas"))
         }
     };
-    let state = format!("has {there} of {wanted} pods available");
-    if kind == "DaemonSet" && wanted == 0 && workload.number("/status/observedGeneration") > 0 {
+    let state = format!("has {available} of {desired} pods available");
+    if kind == "DaemonSet" && desired == 0 && workload.number("/status/observedGeneration") > 0 {
         let cause = Cause::new("no node matches its nodeSelector, affinity and tolerations");
         return (state, vec![cause.fix("If that is not intended, label a node or change the pod template.")]);
     }
     let updated = match kind {
         // Old pods keep it available while the new ones fail.
         "Deployment" => {
-            workload.number("/status/updatedReplicas") >= wanted.max(workload.number("/status/replicas"))
+            workload.number("/status/updatedReplicas") >= desired.max(workload.number("/status/replicas"))
         }
-        "DaemonSet" => workload.number("/status/updatedNumberScheduled") >= wanted,
+        "DaemonSet" => workload.number("/status/updatedNumberScheduled") >= desired,
         _ => true,
     };
-    if there >= wanted && updated {
+    if available >= desired && updated {
         return (state, Vec::new());
     }
     if workload.is("/spec/paused") {
@@ -92,21 +93,21 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
             .fix("If this persists, check that the controller manager is running.");
         return (state, vec![behind]);
     }
-    (state, causes(snapshot, &workload, wanted))
+    (state, causes(snapshot, &workload, desired))
 }
 
 /// Why pods are missing, and the problems of the existing ones.
-fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, wanted: i64) -> Vec<Cause> {
+fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, desired: i64) -> Vec<Cause> {
     let owners = workload.owners(snapshot);
     let pods: Vec<_> = owners.iter().flat_map(|owner| snapshot.pods_of(owner)).collect();
     let mut causes = Vec::new();
     let active = pods.iter().filter(|pod| status::is_active(*pod)).count();
     let refused = owners.iter().find_map(|owner| snapshot.warning(owner, |reason| reason == "FailedCreate"));
     // The event outlasts the failure; the condition does not, and also covers a rollout beside old pods.
-    let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < wanted);
+    let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < desired);
     let message = workload.condition("ReplicaFailure", "True").or_else(|| refused?.message.as_deref());
     causes.extend(message.map(|message| {
-        let what = if i64::try_from(active).unwrap_or(i64::MAX) < wanted {
+        let what = if i64::try_from(active).unwrap_or(i64::MAX) < desired {
             format!("only {active} of its pods could be created")
         } else {
             "its new pods cannot be created".to_owned()
@@ -164,9 +165,9 @@ pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudge
     let known = to_json_value(&budget.status).unwrap_or_default();
     let number = |field: &str| known[field].as_i64().unwrap_or(0);
     let healthy = number("currentHealthy");
-    let wanted = number("desiredHealthy");
+    let desired = number("desiredHealthy");
     let state = format!("allows {} disruptions", number("disruptionsAllowed"));
-    if healthy >= wanted {
+    if healthy >= desired {
         return (state, Vec::new());
     }
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -174,12 +175,12 @@ pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudge
     let because = pod_problems(snapshot, &selected.cloned().collect::<Vec<_>>());
     (
         state,
-        vec![Cause::new(format!("it requires {wanted} healthy pods, and has {healthy}")).because(because)],
+        vec![Cause::new(format!("it requires {desired} healthy pods, and has {healthy}")).because(because)],
     )
 }
 
 fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
-    let done = format!(
+    let state = format!(
         "has {} succeeded and {} failed pods",
         job.number("/status/succeeded"),
         job.number("/status/failed")
@@ -190,17 +191,17 @@ fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
     if let Some(message) = job.condition("Failed", "True") {
         let pods: Vec<_> = snapshot.pods_of(job.text("/metadata/uid"));
         let failed = Cause::new(format!("it has failed: {message}")).because(pods::problems(snapshot, &pods));
-        return (done, vec![failed]);
+        return (state, vec![failed]);
     }
     if job.is("/spec/suspend") {
         let name = job.text("/metadata/name");
         let fix = format!("kubectl patch job {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
-        return (done, vec![Cause::new("it is suspended").fix(fix)]);
+        return (state, vec![Cause::new("it is suspended").fix(fix)]);
     }
     let pods = snapshot.pods_of(job.text("/metadata/uid"));
-    let runs = pods.iter().any(status::is_active);
-    let causes = if runs { pods::problems(snapshot, &pods) } else { causes(snapshot, job, 1) };
-    (done, causes)
+    let has_active_pods = pods.iter().any(status::is_active);
+    let causes = if has_active_pods { pods::problems(snapshot, &pods) } else { causes(snapshot, job, 1) };
+    (state, causes)
 }
 
 fn cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
 
@@ -31,7 +32,7 @@ pub fn remove_keys(object: &mut Value, pointer: &str, keys: &[&str]) {
 pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     let namespace = &version["metadata"]["namespace"];
-    match (text(&version["apiVersion"]), text(&version["kind"])) {
+    match (version["apiVersion"].str_or_empty(), version["kind"].str_or_empty()) {
         ("v1", "PersistentVolumeClaim") => {
             let volume = read_named(client, "persistentvolumes", None, &version["spec"]["volumeName"]).await;
             warnings.extend(match volume {
@@ -72,18 +73,14 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
         }
         _ => {}
     }
-    for owner in version["metadata"]["ownerReferences"].as_array().into_iter().flatten() {
+    for owner in version["metadata"]["ownerReferences"].array_or_empty() {
         warnings.push(format!(
             "it no longer has the owner {} {}",
-            text(&owner["kind"]),
-            text(&owner["name"])
+            owner["kind"].str_or_empty(),
+            owner["name"].str_or_empty()
         ));
     }
     Ok(warnings)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// Reads the core object that a reference names. An absent or invalid name refers to nothing.
@@ -93,11 +90,16 @@ async fn read_named(
     namespace: Option<&Value>,
     name: &Value,
 ) -> Result<Option<Value>, crate::reader::Error> {
-    if !namespace.into_iter().chain([name]).all(|part| names::is_dns1123_subdomain(text(part)).is_empty()) {
+    if !namespace
+        .into_iter()
+        .chain([name])
+        .all(|part| names::is_dns1123_subdomain(part.str_or_empty()).is_empty())
+    {
         return Ok(None);
     }
-    let scope = namespace.map(|namespace| format!("namespaces/{}/", text(namespace))).unwrap_or_default();
-    read_optional(client, &format!("/api/v1/{scope}{plural}/{}", text(name))).await
+    let scope =
+        namespace.map(|namespace| format!("namespaces/{}/", namespace.str_or_empty())).unwrap_or_default();
+    read_optional(client, &format!("/api/v1/{scope}{plural}/{}", name.str_or_empty())).await
 }
 
 /// A PVC returns to its volume if that still has its data, and otherwise gets a new one.
@@ -108,7 +110,7 @@ fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
     if let Some(volume) = volume.filter(|volume| !super::timeline::is_deleting(volume)) {
         let reference = &volume["spec"]["claimRef"];
         let is_ours = ["namespace", "name"].iter().all(|field| reference[field] == pvc["metadata"][field]);
-        if reference.is_null() || (is_ours && text(&reference["uid"]).is_empty()) {
+        if reference.is_null() || (is_ours && reference["uid"].str_or_empty().is_empty()) {
             return None;
         }
         // A released volume is never bound again while it names the UID of the deleted PVC.
@@ -145,7 +147,7 @@ fn release_volume(volume: &mut Value, pvc: Option<&Value>) -> Option<String> {
 /// A pod is scheduled again, unless its author chose the node.
 fn release_pod(version: &Value, pod: &mut Value) {
     // The scheduler's binding has no field manager.
-    let mut managers = version["metadata"]["managedFields"].as_array().into_iter().flatten();
+    let mut managers = version["metadata"]["managedFields"].array_or_empty().iter();
     if !managers.any(|manager| manager["fieldsV1"]["f:spec"].get("f:nodeName").is_some()) {
         remove_keys(pod, "/spec", &["nodeName"]);
     }

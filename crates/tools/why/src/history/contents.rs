@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::terminal::escape;
+use api_machinery::value_ext::ValueExt;
 use http::Method;
 use serde_json::Value;
 use small_code::StableSort;
@@ -142,7 +143,7 @@ fn is_blank(object: &Value) -> bool {
 fn has_finished(object: &Value) -> bool {
     let status = &object["status"];
     if object["apiVersion"] == "batch/v1" && object["kind"] == "Job" {
-        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let mut conditions = status["conditions"].array_or_empty().iter();
         return conditions.any(|condition| {
             condition["status"] == "True"
                 && (condition["type"] == "Complete" || condition["type"] == "Failed")
@@ -157,7 +158,7 @@ fn has_finished(object: &Value) -> bool {
 
 /// Whether a controller creates the object. A Service's Endpoints have no owner, but are not recorded.
 fn is_controlled(object: &Value) -> bool {
-    let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    let mut owners = object["metadata"]["ownerReferences"].array_or_empty().iter();
     owners.any(|owner| owner["controller"] == true)
         || (object["kind"] == "ConfigMap" && object["metadata"]["name"] == "kube-root-ca.crt")
 }
@@ -256,7 +257,7 @@ impl Contents {
                         client: namespace.client.clone(),
                         resource: resource.clone(),
                         namespace: namespace.name.clone(),
-                        name: state["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+                        name: state["metadata"]["name"].str_or_empty().to_owned(),
                     };
                     self.objects.push(DeletedObject { target, revision: entry.revision, state });
                 }

@@ -46,8 +46,13 @@ pub fn hidden(object: &Value) -> Value {
         match key.as_str() {
             "apiVersion" | "kind" => {}
             "metadata" => {
-                value.as_object_mut().map(|metadata| metadata.remove("managedFields"));
-                value.get_mut("annotations").into_iter().for_each(hide);
+                if let Some(metadata) = value.as_object_mut() {
+                    metadata.remove("managedFields");
+                }
+                // `kubectl apply` keeps a copy of the whole object in an annotation.
+                if let Some(annotations) = value.get_mut("annotations") {
+                    hide(annotations);
+                }
             }
             _ => hide(value),
         }
@@ -109,15 +114,16 @@ impl Differ {
         if let Some((old_names, new_names)) = named {
             for name in old_names.iter().chain(new_names.iter().filter(|name| !old_names.contains(name))) {
                 let find = |names: &[&str]| names.iter().position(|other| other == name);
-                let before = find(&old_names).map(|at| &old[at]);
-                let after = find(&new_names).map(|at| &new[at]);
+                let before = find(&old_names).map(|index| &old[index]);
+                let after = find(&new_names).map(|index| &new[index]);
                 self.item(&format!("{path}[name={name}]"), before, after);
             }
         } else if old.len() != new.len() && !old.iter().chain(new).any(Value::is_object) {
             self.report(path, Some(&old.into()), Some(&new.into()));
         } else {
-            (0..old.len().max(new.len()))
-                .for_each(|at| self.item(&format!("{path}[{at}]"), old.get(at), new.get(at)));
+            for index in 0..old.len().max(new.len()) {
+                self.item(&format!("{path}[{index}]"), old.get(index), new.get(index));
+            }
         }
     }
 

@@ -70,7 +70,8 @@ pub async fn run(target: &Target, revision: Option<u64>, options: Options) -> Re
     }
     let label = target.label();
     let heading = format!("Reverting {label} to revision {revision}");
-    print(&match update(target, &Edit::Restore(&version), &heading, is_confidential, options).await? {
+    let outcome = update(target, &Edit::Restore(&version), &heading, is_confidential, options).await?;
+    print(&match outcome {
         Outcome::Written => format!("{label} reverted to revision {revision}{}.\n", options.suffix()),
         Outcome::Unchanged => format!("{label} already is as at revision {revision}.\n"),
     })
@@ -103,9 +104,9 @@ async fn undo_last_change(target: &Target, current: Option<&Value>, options: Opt
     );
     let heading =
         escape(&format!("Undoing revision {revision}, written at {} by {}", entry.time, entry.user));
-    print(&match update(target, &Edit::Undo { before, after }, &heading, changes.is_confidential, options)
-        .await?
-    {
+    let outcome =
+        update(target, &Edit::Undo { before, after }, &heading, changes.is_confidential, options).await?;
+    print(&match outcome {
         Outcome::Written => format!("{label} reverted: revision {revision} is undone{}.\n", options.suffix()),
         Outcome::Unchanged => format!("{label} is unchanged: revision {revision} is already undone.\n"),
     })

@@ -1,6 +1,7 @@
 //! The requests that read an object's history and write the object.
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{names, terminal};
 use http::header::CONTENT_TYPE;
 use kube::Client;
@@ -103,7 +104,7 @@ impl Target {
     /// The path of the object in the API version of `state`, which is the one that it was stored in.
     pub fn path_for(&self, state: &Value) -> String {
         let path = self.path();
-        let version = state["apiVersion"].as_str().unwrap_or_default();
+        let version = state["apiVersion"].str_or_empty();
         let number = version.rsplit('/').next().filter(|number| names::is_dns1123_label(number).is_empty());
         let mut segments: Vec<&str> = path.split('/').collect();
         let at = if path.starts_with("/apis/") { 3 } else { 2 };

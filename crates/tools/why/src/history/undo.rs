@@ -1,7 +1,6 @@
 //! Takes one change back out of an object that has changed again since: a three-way merge.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use api_machinery::terminal::escape;
 use serde_json::{Map, Value};
@@ -13,19 +12,11 @@ use super::diff;
 const ITEM_KEYS: [&str; 2] = ["name", "key"];
 
 /// A field of the change has since been given a third value.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} was changed again later; give --revert a revision to overwrite that", escape(.path.trim_start_matches('.')))]
 pub struct Conflict {
     path: String,
 }
-
-impl fmt::Display for Conflict {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = escape(self.path.trim_start_matches('.'));
-        write!(formatter, "{path} was changed again later; give --revert a revision to overwrite that")
-    }
-}
-
-impl std::error::Error for Conflict {}
 
 /// `current` without the change from `before` to `after`.
 pub fn undo(before: &Value, after: &Value, current: &Value) -> Result<Value, Conflict> {

@@ -4,16 +4,16 @@ use std::env::var;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    let is = |name: &str, value: &str| var(name).is_ok_and(|found| found == value);
+    let variable_equals = |name: &str, value: &str| var(name).is_ok_and(|found| found == value);
     // Only where Rust itself links with lld, which knows how.
-    if !is("TARGET", "x86_64-unknown-linux-gnu") || !is("PROFILE", "release") {
+    if !variable_equals("TARGET", "x86_64-unknown-linux-gnu") || !variable_equals("PROFILE", "release") {
         return;
     }
     // One copy of functions that are the same: every component decodes the same kinds of objects, and each crate brings its
     // own copy of that code.
     println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
-    // A list of what must be moved when the program starts takes a bit a place instead of 24 bytes. Who loads the program
-    // must know of it; a static one loads itself.
+    // Packed, a relocation takes one bit instead of 24 bytes. The loader must know the format, and a static program is
+    // its own loader.
     let features = var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
     if features.split(',').any(|feature| feature == "crt-static") {
         println!("cargo:rustc-link-arg-bins=-Wl,--pack-dyn-relocs=relr");

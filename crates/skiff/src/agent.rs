@@ -34,28 +34,25 @@ const KUBELET_PORT: u16 = 10250;
 pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let mut adoption = preflight_settings(&mut flags)?;
     preflight::at_start(&flags.setup(adoption.knows_cidrs())?).await?;
-    let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
-    // The kubelet listens only after the join. Report a port conflict before any CSR is created.
-    TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
+    check_kubelet_port(&flags.node).await?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     check_component_args(&flags.node)?;
-    flags
-        .node
-        .registries
-        .check(&flags.node.data_dir, flags.node.container_runtime_endpoint.is_some())
-        .await?;
+    let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
+    flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
     let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
     lock.create()?;
     let node = &flags.node;
-    let held = flags.node.addressing.node_ranges();
-    let ranges =
-        Ranges { unmasqueraded: node.backend.unmasqueraded(), ..Ranges::new(&held.pods, &held.services) };
+    let node_ranges = flags.node.addressing.node_ranges();
+    let ranges = Ranges {
+        unmasqueraded: node.backend.unmasqueraded(),
+        ..Ranges::new(&node_ranges.pods, &node_ranges.services)
+    };
     let mode = node.backend.mode();
     let addresses = node.addressing.node_ips();
     let network =
-        NodeNetwork::prepare(node.name()?, mode, &addresses, held, kubelet::network::BRIDGE).await?;
+        NodeNetwork::prepare(node.name()?, mode, &addresses, node_ranges, kubelet::network::BRIDGE).await?;
 
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
@@ -75,18 +72,20 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
             Writer::Agent,
         ));
     }
-    let marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
+    let policy_marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
     kubelet.network_gate = flags
         .node
         .network_policy
-        .start(&mut components, proxy_context.clone(), flags.node.name()?, marker)
+        .start(&mut components, proxy_context.clone(), flags.node.name()?, policy_marker)
         .await?;
     let link = network.link.clone();
     components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let network_context = proxy_context.clone();
-    let own = kubelet_context.client.clone();
-    components.spawn_boxed(async move { network.run(network_context, own).await.context("pod network") });
+    let kubelet_client = kubelet_context.client.clone();
+    components.spawn_boxed(async move {
+        network.run(network_context, kubelet_client).await.context("pod network")
+    });
     components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
     components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
@@ -96,6 +95,13 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     tasks.close();
     tasks.wait().await;
     outcome
+}
+
+/// The kubelet listens only after the join. This reports a port conflict before any CSR is created.
+async fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
+    let address = SocketAddr::new(node.address(), KUBELET_PORT);
+    TcpListener::bind(address).await.with_context(|| format!("the kubelet cannot listen on {address}"))?;
+    Ok(())
 }
 
 async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: api_client::Context) -> Result<()> {
@@ -125,7 +131,9 @@ fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
     }
     let adoption = Adoption::resume(flags.node.clone(), &flags.node.data_dir);
     if flags.join.server.is_none() || adoption.knows_cidrs() {
-        flags.node = if flags.join.server.is_some() { adoption.flags()? } else { flags.node.clone() };
+        if flags.join.server.is_some() {
+            flags.node = adoption.flags()?;
+        }
         flags.node.addressing.check()?;
     }
     Ok(adoption)
@@ -134,7 +142,8 @@ fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
 /// Validates the flags as a start does, and completes them. Returns whether the cluster's CIDRs are known.
 pub fn validate(flags: &mut AgentFlags) -> Result<bool> {
     let adoption = preflight_settings(flags)?;
-    check_component_args(&flags.node).map(|()| adoption.knows_cidrs())
+    check_component_args(&flags.node)?;
+    Ok(adoption.knows_cidrs())
 }
 
 /// The clients and the serving certificate of the agent's components.
@@ -202,8 +211,11 @@ async fn credentials(
 
 /// Refuses an invalid configuration of the kubelet or kube-proxy before the node joins and writes its certificates.
 pub fn check_component_args(node: &NodeFlags) -> Result<()> {
-    let held = node.addressing.node_ranges();
-    kube_proxy::served_ranges(&Ranges::new(held.pods, held.services), node.kube_proxy.settings()?.mode)?;
+    let node_ranges = node.addressing.node_ranges();
+    kube_proxy::served_ranges(
+        &Ranges::new(node_ranges.pods, node_ranges.services),
+        node.kube_proxy.settings()?.mode,
+    )?;
     if node.disable_kube_proxy && !node.kube_proxy.kube_proxy_arg.is_empty() {
         tracing::warn!("--kube-proxy-arg has no effect with --disable-kube-proxy");
     }
@@ -220,8 +232,11 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     let address = node.address();
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
     config.node_ips = node.addressing.node_ips();
-    config.required_programs.extend((!node.disable_kube_proxy).then(|| "nft".into()));
-    (config.default_pod, config.validate_pod) = (apiserver::default_pod, apiserver::validate_pod);
+    if !node.disable_kube_proxy {
+        config.required_programs.push("nft".into());
+    }
+    config.default_pod = apiserver::default_pod;
+    config.validate_pod = apiserver::validate_pod;
     config.runtime_endpoint = node.container_runtime_endpoint.clone();
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = node.addressing.cluster_dns();

@@ -11,8 +11,10 @@ use crate::{agent, server};
 
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     let (line, _) = cli::stock_command_line(flags.command_line().into_iter());
-    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    let (settings, setup, node) = match Flags::parse_from(line.words).command {
+    for warning in &line.warnings {
+        tracing::warn!("{warning}");
+    }
+    let (validation, setup, node) = match Flags::parse_from(line.words).command {
         Command::Server(flags) => {
             let ha =
                 managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
@@ -25,10 +27,13 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
-    let external = node.container_runtime_endpoint.is_some();
-    let images =
-        if setup.node.is_some() { node.registries.check(&node.data_dir, external).await } else { Ok(()) };
-    preflight::check_config(&setup, settings.and(images)).await
+    let has_external_runtime = node.container_runtime_endpoint.is_some();
+    let registries_check = if setup.node.is_some() {
+        node.registries.check(&node.data_dir, has_external_runtime).await
+    } else {
+        Ok(())
+    };
+    preflight::check_config(&setup, validation.and(registries_check)).await
 }
 
 impl ServerFlags {

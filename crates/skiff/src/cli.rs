@@ -88,22 +88,25 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
         line.words,
         &Origin::own(),
     );
-    let complete = complete.unwrap_or_else(|error| {
-        let problems = match error.downcast::<command_line::InvalidSettings>() {
-            Ok(invalid) => {
-                for warning in &invalid.warnings {
-                    eprintln!("warning: {}", api_machinery::terminal::escape(warning));
-                }
-                invalid.problems
-            }
-            Err(error) => vec![format!("{error:#}")],
-        };
-        let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
-        let message = lines.join("\nerror: ");
-        clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
-    });
+    let complete = complete.unwrap_or_else(|error| exit_with_invalid_settings(error));
     let warnings = [line.warnings, complete.warnings.clone()].concat();
     (CommandLine { words: complete.words(), warnings, ..line }, complete)
+}
+
+/// Prints every problem as a usage error. The log is not installed yet, since its flags are among the settings.
+fn exit_with_invalid_settings(error: anyhow::Error) -> ! {
+    let problems = match error.downcast::<command_line::InvalidSettings>() {
+        Ok(invalid) => {
+            for warning in &invalid.warnings {
+                eprintln!("warning: {}", api_machinery::terminal::escape(warning));
+            }
+            invalid.problems
+        }
+        Err(error) => vec![format!("{error:#}")],
+    };
+    let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
+    let message = lines.join("\nerror: ");
+    clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
 }
 
 /// Parses a command line. `--help` works beside a flag whose value is refused, such as a file that does not exist yet.
@@ -196,10 +199,10 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     };
     let name = has_node.then(|| node.name()).transpose()?;
     let mut token = line.given("token").map(str::to_owned);
-    if role == "server"
-        && line.variables.contains_key(OsStr::new("SKIFF_TOKEN"))
-        && token.take_if(|token| !matches!(ServerToken::parse(token, None), Ok(Some(_)))).is_some()
-    {
+    let is_from_environment = line.variables.contains_key(OsStr::new("SKIFF_TOKEN"));
+    let is_server_token = |token: &str| matches!(ServerToken::parse(token, None), Ok(Some(_)));
+    if role == "server" && is_from_environment && !token.as_deref().is_none_or(is_server_token) {
+        token = None;
         tracing::warn!("ignoring SKIFF_TOKEN, which is not a server token");
     }
     Ok(Service {

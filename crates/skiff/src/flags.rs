@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
 use datastore::DatastoreFlags;
@@ -78,10 +78,10 @@ impl ServerFlags {
     }
 }
 
-fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let lifetime = parse_setting(text)?;
+fn parse_lifetime(text: &str) -> Result<Duration> {
+    let lifetime = parse_setting(text).map_err(anyhow::Error::msg)?;
     let allowed = Duration::from_secs(10)..=Duration::from_hours(87_600);
-    if allowed.contains(&lifetime) { Ok(lifetime) } else { Err("must be between 10s and 87600h".to_owned()) }
+    if allowed.contains(&lifetime) { Ok(lifetime) } else { bail!("must be between 10s and 87600h") }
 }
 
 /// The value of `--control-plane-endpoint`.
@@ -93,14 +93,14 @@ pub struct Endpoint {
     pub host: String,
 }
 
-fn endpoint(text: &str) -> Result<Endpoint, String> {
-    let uri: http::Uri = text.parse().map_err(|error| format!("invalid URL: {error}"))?;
+fn endpoint(text: &str) -> Result<Endpoint> {
+    let uri: http::Uri = text.parse().map_err(|error| anyhow!("invalid URL: {error}"))?;
     match uri.host() {
         Some(host) if uri.scheme_str() == Some("https") && uri.path() == "/" && uri.query().is_none() => {
             let host = host.trim_matches(['[', ']']).to_owned();
             Ok(Endpoint { url: text.trim_end_matches('/').to_owned(), host })
         }
-        _ => Err("must be of the form https://HOST:PORT".to_owned()),
+        _ => bail!("must be of the form https://HOST:PORT"),
     }
 }
 

@@ -23,7 +23,7 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
         .kube_apiserver_arg
         .iter()
         .any(|argument| argument.contains("encryption-provider-config"));
-    let checked = [
+    let server_settings = [
         (
             "control-plane-endpoint",
             flags.control_plane_endpoint.iter().map(|endpoint| &*endpoint.url).collect(),
@@ -39,7 +39,8 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
         ("load-balancer-pool", flags.load_balancer_pool.join(",")),
         ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
     ];
-    settings.extend(checked.map(|(name, value)| (name.to_owned(), value)));
+    // Unlike the settings above, these are not adopted from the cluster. They are only compared when a server joins.
+    settings.extend(server_settings.map(|(name, value)| (name.to_owned(), value)));
     let name = flags.node.name()?;
     let address = flags.node.address();
     Ok(ha.configure(

@@ -30,6 +30,6 @@ async fn ensure_class(client: &kube::Client) -> Result<()> {
     let class = controllers::local_path::default_class();
     match api.create(&PostParams::default(), &class).await {
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
-        made => made.map(drop).context("cannot create StorageClass local-path"),
+        created => created.map(drop).context("cannot create StorageClass local-path"),
     }
 }

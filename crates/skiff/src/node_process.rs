@@ -48,13 +48,13 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
     installer::processes::stop_outdated_agent(&lock, &server.fingerprint(&flags)?).await?;
     let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
     loop {
-        let held = tokio::select! {
+        let lock_file = tokio::select! {
             biased;
             () = shutdown.cancelled() => return Ok(()),
             () = host::daemon_log::keep_rotating(directory.join(LOG)) => return Ok(()),
-            held = locked(lock.clone()) => held?,
+            lock_file = locked(lock.clone()) => lock_file?,
         };
-        start(&flags, &server, held, &directory)?;
+        start(&flags, &server, lock_file, &directory)?;
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
         }
@@ -107,11 +107,11 @@ pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &
 
 /// The path of this executable. After an upgrade it holds the new binary, from which the agent then starts.
 fn program_file() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find the running executable")?;
-    if own.exists() {
-        return Ok(own);
+    let executable = std::env::current_exe().context("cannot find the running executable")?;
+    if executable.exists() {
+        return Ok(executable);
     }
     // The kernel appends this to the path of a replaced file.
-    let path = own.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
-    Ok(path.map_or(own.clone(), PathBuf::from))
+    let path = executable.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+    Ok(path.map_or(executable.clone(), PathBuf::from))
 }

@@ -66,6 +66,8 @@ struct PolicyGate(StartGate);
 
 impl NetworkGate for PolicyGate {
     fn wait<'a>(&'a self, pod: &'a Pod, pod_ips: &'a [String]) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.0.wait(pod, pod_ips, GATE_TIMEOUT))
+        Box::pin(
+            async move { self.0.wait(pod, pod_ips, GATE_TIMEOUT).await.map_err(|error| error.to_string()) },
+        )
     }
 }

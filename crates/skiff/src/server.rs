@@ -43,20 +43,20 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let base = BaseContext::new(&shutdown);
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
-    let joins = crate::high_availability::configure(&mut ha, &mut flags)?;
+    let join_handler = crate::high_availability::configure(&mut ha, &mut flags)?;
     let mut plan = ServerConfig::of(&flags)?;
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
-    plan.config.join = Some(joins);
+    plan.config.join = Some(join_handler);
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
-        flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
+        flags.node.registries.check(&plan.data_dir, flags.node.container_runtime_endpoint.is_some()).await?;
     }
     let addons = addons_config(&flags)?;
     let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
-    let mut lock = RoleLock::acquire(&plan.directory, "server")?;
+    let mut lock = RoleLock::acquire(&plan.data_dir, "server")?;
     if !ha.start(&mut lock).await? {
         return Ok(());
     }
@@ -65,19 +65,20 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     token.accept(&certificates.pki)?;
     let pki = &certificates.pki;
     let tls = certificates.serving.subscribe();
-    let own = server.client(apiserver::loopback::identity());
+    let loopback = server.client(apiserver::loopback::identity());
     // Before serving, because scripts read the token as soon as the server is ready.
-    join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
+    join::token_command::create_node_token(&loopback, &plan.data_dir, pki.signing_ca(), &plan.entropy)
+        .await?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     components.spawn_boxed(futures::FutureExt::map(serving, Ok));
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
-    components.spawn_boxed(ha.run(own.clone()));
-    let context = BaseContext::new(&shutdown).context(own.clone());
+    components.spawn_boxed(ha.run(loopback.clone()));
+    let context = BaseContext::new(&shutdown).context(loopback.clone());
     let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
-    components.spawn_boxed(settings.publish(context.clone(), &plan.directory).await?);
+    components.spawn_boxed(settings.publish(context.clone(), &plan.data_dir).await?);
     let connection = certificates.agent_connection();
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
@@ -87,23 +88,51 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(addons::run(Context { client, ..context.clone() }, addons));
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if plan.local_storage {
-        components.spawn_boxed(local_storage::run(own.clone(), shutdown.clone()));
+        components.spawn_boxed(local_storage::run(loopback.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
-        let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
-        let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
-        node_process::stop_if_unregistered(&own, &flags.node.name()?, &plan.directory).await?;
-        components.spawn_boxed(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
-        components.spawn_boxed(node_process::supervise(agent, server, shutdown.clone()));
-        let registration = flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server);
-        components.spawn_boxed(registration);
+        start_agent(&flags, connection, context, &mut components).await?;
     } else {
-        installer::processes::stop_outdated_agent(&plan.directory.join("agent/agent.lock"), "none").await?;
+        installer::processes::stop_outdated_agent(&plan.data_dir.join("agent/agent.lock"), "none").await?;
     }
     let outcome = supervise(components, &shutdown).await;
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+/// Starts or adopts this server's agent, relays its errors, and keeps its Node's labels and taints current.
+async fn start_agent(
+    flags: &ServerFlags,
+    connection: String,
+    context: Context,
+    components: &mut JoinSet<Result<()>>,
+) -> Result<()> {
+    let node = &flags.node;
+    let agent_flags = AgentFlags { join: JoinFlags::default(), node: node.clone() };
+    let agent_context = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
+    node_process::stop_if_unregistered(&context.client, &node.name()?, &node.data_dir).await?;
+    // The relay begins at the current end of the log, so it is set up before the agent can write.
+    components.spawn_boxed(preflight::agent_log::relay(&node.data_dir, context.shutdown.clone()));
+    components.spawn_boxed(node_process::supervise(agent_flags, agent_context, context.shutdown.clone()));
+    components.spawn_boxed(node.registration.clone().apply(context, node.name()?, Writer::Server));
+    Ok(())
+}
+
+/// The names and addresses for which the server's certificates are valid.
+fn certificate_names(flags: &ServerFlags) -> Result<Names> {
+    let node = &flags.node;
+    let endpoint_host = flags.control_plane_endpoint.iter().map(|endpoint| endpoint.host.clone());
+    let configured_names = flags.serving.certificate_names(&node.registration.node_external_ip);
+    Ok(Names {
+        node_name: node.name()?,
+        hostname: host::system::machine().context("cannot read the hostname")?.hostname,
+        addresses: node.addressing.node_ips(),
+        // The `kubernetes` Service has the first address of the primary Service CIDR.
+        service_address: node.addressing.service_cidrs()[0].nth(1),
+        cluster_domain: node.cluster_domain.clone(),
+        extra: endpoint_host.chain(configured_names).collect(),
+    })
 }
 
 /// Completes the node's flags with what its data directory remembers.
@@ -124,7 +153,7 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
     let plan = ServerConfig::of(flags)?;
     let flags = &mut flags.clone();
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
-    let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.directory, "server")?).await?;
+    let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.data_dir, "server")?).await?;
     Ok((server, datastore))
 }
 
@@ -144,7 +173,7 @@ fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {
 
 /// The validated flags of a server.
 struct ServerConfig {
-    directory: PathBuf,
+    data_dir: PathBuf,
     /// The URL of `--control-plane-endpoint`.
     endpoint: Option<String>,
     listen: SocketAddr,
@@ -152,12 +181,12 @@ struct ServerConfig {
     config: apiserver::Config,
     components: crate::component_args::ComponentSettings,
     /// Assigns the addresses of LoadBalancer Services.
-    addresses: Option<Arc<BareMetal>>,
+    address_pool: Option<Arc<BareMetal>>,
     service_lb: service_lb::Settings,
     /// Whether the local-path provisioner is enabled.
     local_storage: bool,
     /// The lifetime of certificates issued for CSRs.
-    signing: SignedDuration,
+    signing_duration: SignedDuration,
     clock: Clock,
     entropy: Entropy,
 }
@@ -182,7 +211,7 @@ impl ServerConfig {
             tracing::warn!("--bind-address: pods and other nodes cannot reach a loopback address");
         }
         let address = flags.node.address();
-        let elects = !flags.datastore.datastore_endpoint.is_empty();
+        let is_store_shared = !flags.datastore.datastore_endpoint.is_empty();
         let mut config = apiserver::Config {
             service_cidr,
             secondary_service_cidr: flags.node.addressing.service_cidrs().get(1).copied(),
@@ -194,28 +223,16 @@ impl ServerConfig {
             new_cluster_annotations: [service_lb::ENABLED_ANNOTATION]
                 .map(|(k, v)| (k.into(), v.into()))
                 .into(),
-            shared_store: elects,
-            history: flags.history.recorder(&flags.node.data_dir, elects),
-            runs_components: !elects,
+            shared_store: is_store_shared,
+            history: flags.history.recorder(&flags.node.data_dir, is_store_shared),
+            runs_components: !is_store_shared,
             stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
             egress: egress_mode(flags.egress_selector_mode),
             ..apiserver::Config::default()
         };
-        let names = Names {
-            node_name: flags.node.name()?,
-            hostname: host::system::machine().context("cannot read the hostname")?.hostname,
-            addresses: flags.node.addressing.node_ips(),
-            service_address: service_cidr.nth(1),
-            cluster_domain: flags.node.cluster_domain.clone(),
-            extra: flags
-                .control_plane_endpoint
-                .iter()
-                .map(|endpoint| endpoint.host.clone())
-                .chain(flags.serving.certificate_names(&flags.node.registration.node_external_ip))
-                .collect(),
-        };
+        let names = certificate_names(flags)?;
         Ok(ServerConfig {
-            directory: flags.node.data_dir.clone(),
+            data_dir: flags.node.data_dir.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
             listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
@@ -225,10 +242,13 @@ impl ServerConfig {
                 !flags.load_balancer_pool.is_empty(),
             )?,
             config,
-            addresses: load_balancers::provider(flags, address)?,
+            address_pool: load_balancers::provider(flags, address)?,
             service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
-            signing: flags.cluster_signing_duration.try_into().context("--cluster-signing-duration")?,
+            signing_duration: flags
+                .cluster_signing_duration
+                .try_into()
+                .context("--cluster-signing-duration")?,
             clock: Clock::system(),
             entropy: Entropy::from_os(),
         })
@@ -240,20 +260,20 @@ impl ServerConfig {
         flags: &ServerFlags,
         lock: &mut RoleLock,
     ) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
-        let store = flags.datastore.check(Some(&self.directory), &[CA, SERVICE_ACCOUNT_KEY]).await?;
+        let store = flags.datastore.check(Some(&self.data_dir), &[CA, SERVICE_ACCOUNT_KEY]).await?;
         let url = flags.serving.local_url();
         let mut certificates = ServerCertificates::load(rotation::Settings {
-            data_dir: self.directory.clone(),
+            data_dir: self.data_dir.clone(),
             names: self.names.clone(),
             lifetime: flags.certificate_lifetime,
-            signing_duration: self.signing,
+            signing_duration: self.signing_duration,
             // Through the control plane endpoint, the agent survives the loss of this server.
             agent_url: (!flags.disable_agent).then(|| self.endpoint.clone().unwrap_or_else(|| url.clone())),
             url,
             user_kubeconfig: flags
                 .write_kubeconfig
                 .clone()
-                .or_else(|| flags.serving.default_kubeconfig(&self.directory)),
+                .or_else(|| flags.serving.default_kubeconfig(&self.data_dir)),
             kubeconfig_mode: flags.serving.write_kubeconfig_mode,
             kubeconfig_group: flags.serving.write_kubeconfig_group,
             clock: self.clock.clone(),
@@ -299,7 +319,7 @@ impl ServerConfig {
             self.entropy.clone(),
         )?;
         let server = ApiServer::start(config, dependencies, gate).await?;
-        store.enforce(flags.store_quota, memory, Some(&self.directory)).await?;
+        store.enforce(flags.store_quota, memory, Some(&self.data_dir)).await?;
         Ok(server)
     }
 
@@ -308,7 +328,7 @@ impl ServerConfig {
         &self,
         server: &Arc<ApiServer>,
         certificates: &ServerCertificates,
-        elect: bool,
+        leader_elect: bool,
         shutdown: &CancellationToken,
         components: &mut JoinSet<Result<()>>,
     ) -> Result<()> {
@@ -321,26 +341,31 @@ impl ServerConfig {
         };
         let (settings, embedded) = self.components.scheduler.clone();
         let scheduler = context(gate::scheduler());
-        let id = identity(&scheduler, elect)?;
+        let id = identity(&scheduler, leader_elect)?;
         let run = move |context| scheduler::run(context, settings.clone());
-        let embedded = embedded.with_default_listener(scheduler::options::PORT, self.directory.join(CA));
+        let embedded = embedded.with_default_listener(scheduler::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
-        components.spawn_boxed(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
-        if let Some(addresses) = self.addresses.clone() {
+        components.spawn_boxed(run_in_server(
+            context(gate::service_lb()),
+            service_lb::NAME,
+            leader_elect,
+            run,
+        ));
+        if let Some(address_pool) = self.address_pool.clone() {
             let (controllers, embedded) = self.components.cloud.clone();
             let context = context(gate::cloud_controller_manager());
             // A new leader reads the assigned addresses from the Services.
-            let config = cloud::Config { controllers, ..cloud::Config::new(addresses) };
-            let id = identity(&context, elect)?;
+            let config = cloud::Config { controllers, ..cloud::Config::new(address_pool) };
+            let id = identity(&context, leader_elect)?;
             let run = move |context| cloud::run(context, config.clone());
-            let embedded = embedded.with_default_listener(cloud::options::PORT, self.directory.join(CA));
+            let embedded = embedded.with_default_listener(cloud::options::PORT, self.data_dir.join(CA));
             components.spawn_boxed(embedded.run(context, cloud::options::NAME, id, run));
         }
         let controllers = context(gate::controller_manager());
         let authority = certificates.controller_authority();
-        let own = SocketAddr::new(self.config.advertise_address, self.config.port);
+        let advertised = SocketAddr::new(self.config.advertise_address, self.config.port);
         let (config, embedded) = self.components.controllers(server);
         let config = controllers::Config {
             api_servers: ApiServers {
@@ -349,13 +374,13 @@ impl ServerConfig {
                 url: None,
                 ca: None,
             },
-            server: Some(self.endpoint.clone().unwrap_or_else(|| format!("https://{own}"))),
+            server: Some(self.endpoint.clone().unwrap_or_else(|| format!("https://{advertised}"))),
             local_path: self.local_storage,
             ..config
         };
-        let id = identity(&controllers, elect)?;
-        let run = move |context| authority.clone().run_controllers(context, config.clone(), elect);
-        let embedded = embedded.with_default_listener(controllers::options::PORT, self.directory.join(CA));
+        let id = identity(&controllers, leader_elect)?;
+        let run = move |context| authority.clone().run_controllers(context, config.clone(), leader_elect);
+        let embedded = embedded.with_default_listener(controllers::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())
     }

@@ -10,15 +10,14 @@ use tokio_util::sync::CancellationToken;
 /// whole.
 pub async fn supervise(mut components: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
     let mut outcome = Ok(());
-    while let Some(ended) = components.join_next().await {
-        let ended = ended.context("a component panicked").and_then(|result| result);
-        let ended = if ended.is_ok() && !shutdown.is_cancelled() {
-            Err(anyhow!("a component exited unexpectedly"))
-        } else {
-            ended
-        };
+    while let Some(joined) = components.join_next().await {
+        let mut result = joined.context("a component panicked").and_then(|result| result);
+        if result.is_ok() && !shutdown.is_cancelled() {
+            result = Err(anyhow!("a component exited unexpectedly"));
+        }
         shutdown.cancel();
-        outcome = outcome.and(ended);
+        // The first error is kept, since it caused the shutdown.
+        outcome = outcome.and(result);
     }
     outcome
 }
@@ -34,19 +33,19 @@ pub fn holder_identity(context: &Context) -> Result<String> {
     Ok(format!("{hostname}_{}", context.entropy.uuid()))
 }
 
-/// Runs a component of `skiff server` until shutdown. With `elect` it runs whenever this server holds the Lease `name`:
+/// Runs a component of `skiff server` until shutdown. With `leader_elect` it runs whenever this server holds the Lease `name`:
 /// losing the Lease stops the component, not the server.
 pub async fn run_in_server<F: Future<Output = ()>>(
     context: Context,
     name: &'static str,
-    elect: bool,
+    leader_elect: bool,
     component: impl Fn(Context) -> F,
 ) -> Result<()> {
-    let identity = identity(&context, elect)?;
+    let identity = identity(&context, leader_elect)?;
     Embedded::default().run(context, name, identity, component).await
 }
 
 /// A holder identity, if there is an election.
-pub fn identity(context: &Context, elect: bool) -> Result<Option<String>> {
-    elect.then(|| holder_identity(context)).transpose()
+pub fn identity(context: &Context, leader_elect: bool) -> Result<Option<String>> {
+    leader_elect.then(|| holder_identity(context)).transpose()
 }

@@ -24,8 +24,8 @@ impl Explain for Explainer {
 
 async fn reply(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
     if let Some((kind, object)) = name.split_once('.') {
-        let question = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
-        return Ok(vec![explain_object(client, namespace, &question).await?.to_object(namespace)]);
+        let query = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
+        return Ok(vec![explain_object(client, namespace, &query).await?.to_object(namespace)]);
     }
     if !name.is_empty() {
         return Err(Error::Malformed(name.to_owned()));

@@ -126,7 +126,7 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
     };
     let installation = Installation {
         data_dir: std::path::absolute(&flags.data_dir).context("--data-dir")?,
-        node: parse_name(&node).map_err(|why| anyhow!("--node-name: {why}"))?,
+        node: parse_name(&node).map_err(|error| anyhow!("--node-name: {error}"))?,
         datastore: flags.datastore,
         storage: flags.storage.absolute()?,
     };
@@ -156,7 +156,7 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
     let path = file.map_or_else(|| Ok(installation.next_path(name)), std::path::absolute)?;
     if installation.uses_s3() {
         parse_name(&path.file_name().unwrap_or_default().to_string_lossy())
-            .map_err(|why| anyhow!("a name in S3 {why}"))?;
+            .map_err(|error| anyhow!("a name in S3 {error}"))?;
     }
     let saved = installation.save_from_outside(&path)?;
     print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));

@@ -53,11 +53,11 @@ fn partial_path(path: &Path) -> PathBuf {
 
 /// Creates a file with mode 0600 that has its name only once it is complete and durable. Returns its size.
 pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>) -> Result<u64> {
-    let is_unused = || {
+    let ensure_unused = || {
         ensure!(path.symlink_metadata().is_err(), "{} exists already", path.display());
         Ok(())
     };
-    is_unused()?;
+    ensure_unused()?;
     let directory = path.parent().context("the path has no file name")?;
     let partial = partial_path(path);
     create_directory(directory)?;
@@ -65,12 +65,13 @@ pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>
     let failed = || format!("cannot write {}", path.display());
     let mut file =
         File::options().write(true).create_new(true).mode(0o600).open(&partial).with_context(failed)?;
+    // The lock tells `remove_abandoned` in another process that this file is still being written.
     if let Err(error) = file.try_lock() {
         tracing::debug!(%error, "failed to lock a partial snapshot");
     }
     let written = write(&mut file)
         .and_then(|()| file.sync_all().with_context(failed))
-        .and_then(|()| is_unused())
+        .and_then(|()| ensure_unused())
         .and_then(|()| fs::rename(&partial, path).with_context(failed));
     if written.is_err()
         && let Err(error) = fs::remove_file(&partial)

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::cron::Schedule;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args, ValueEnum};
@@ -107,14 +107,14 @@ pub(crate) enum BucketLookup {
     Path,
 }
 
-fn parse_schedule(text: &str) -> Result<Schedule, String> {
-    let schedule = Schedule::parse(text)?;
+fn parse_schedule(text: &str) -> Result<Schedule> {
+    let schedule = Schedule::parse(text).map_err(anyhow::Error::msg)?;
     let start = jiff::Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC);
-    if schedule.next(&start).is_some() { Ok(schedule) } else { Err("this schedule never fires".to_owned()) }
+    if schedule.next(&start).is_some() { Ok(schedule) } else { bail!("this schedule never fires") }
 }
 
 /// Parses the name of a snapshot, or its first part.
-pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_name(text: &str) -> Result<String> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
         && text.len() <= 240
@@ -122,8 +122,7 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     {
         return Ok(text.to_owned());
     }
-    Err("must start with a letter or digit, and have at most 240 letters, digits, '-', '_' and '.'"
-        .to_owned())
+    bail!("must start with a letter or digit, and have at most 240 letters, digits, '-', '_' and '.'")
 }
 
 impl StorageFlags {

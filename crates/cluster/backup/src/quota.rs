@@ -21,18 +21,22 @@ const MAX_DEFAULT_QUOTA: u64 = 8 << 30;
 /// Enough for about 8,000 single deletes.
 const RESERVE_BYTES: u64 = 4 << 20;
 
+/// A quota that is no size, or too small for a cluster.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be a size of at least 1Mi, such as 2Gi")]
+pub struct InvalidQuota;
+
 /// Parses `--store-quota`.
-pub fn parse(text: &str) -> Result<u64, String> {
+pub fn parse(text: &str) -> Result<u64, InvalidQuota> {
     let bytes = Quantity::parse(text).ok().and_then(|quantity| u64::try_from(quantity.units()).ok());
-    bytes
-        .filter(|bytes| *bytes >= MIN_QUOTA)
-        .ok_or_else(|| "must be a size of at least 1Mi, such as 2Gi".to_owned())
+    bytes.filter(|bytes| *bytes >= MIN_QUOTA).ok_or(InvalidQuota)
 }
 
 /// The quota of [`VARIABLE`], for a command that has no flag for it.
 pub fn from_environment() -> Result<Option<u64>> {
     let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
-    text.map(|text| parse(&text.to_string_lossy()).map_err(|why| anyhow!("{VARIABLE}: {why}"))).transpose()
+    text.map(|text| parse(&text.to_string_lossy()).map_err(|error| anyhow!("{VARIABLE}: {error}")))
+        .transpose()
 }
 
 /// Whether a stored object has a deletion timestamp.
@@ -52,7 +56,12 @@ fn is_terminating(value: &[u8]) -> bool {
 /// A store whose limits can be enforced.
 pub enum LimitedStore {
     /// It enforces them itself.
-    Embedded(Arc<EmbeddedStore>, Arc<dyn Store>),
+    Embedded {
+        /// The store that has the limits.
+        embedded: Arc<EmbeddedStore>,
+        /// The API server's view of it.
+        api_store: Arc<dyn Store>,
+    },
     /// A wrapper does.
     Shared(Arc<QuotaStore>),
 }
@@ -61,7 +70,9 @@ impl LimitedStore {
     /// Wraps `store`, which is the API server's view of `datastore`.
     pub fn new(datastore: &Datastore, store: Arc<dyn Store>) -> LimitedStore {
         match datastore {
-            Datastore::Embedded(embedded) => LimitedStore::Embedded(embedded.clone(), store),
+            Datastore::Embedded(embedded) => {
+                LimitedStore::Embedded { embedded: embedded.clone(), api_store: store }
+            }
             Datastore::Etcd(_) => LimitedStore::Shared(Arc::new(QuotaStore::new(store, is_terminating))),
         }
     }
@@ -69,7 +80,7 @@ impl LimitedStore {
     /// The store for the API server.
     pub fn store(&self) -> Arc<dyn Store> {
         match self {
-            LimitedStore::Embedded(_, store) => store.clone(),
+            LimitedStore::Embedded { api_store, .. } => api_store.clone(),
             LimitedStore::Shared(store) => store.clone(),
         }
     }
@@ -87,7 +98,7 @@ impl LimitedStore {
         }
         tracing::info!(quota_bytes, "enforcing the store's quota");
         let store = match self {
-            LimitedStore::Embedded(store, _) => store,
+            LimitedStore::Embedded { embedded, .. } => embedded,
             LimitedStore::Shared(store) => {
                 store.enforce(quota_bytes, counting);
                 return Ok(());

@@ -59,7 +59,9 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         return Ok(());
     };
     let report = report(&repair);
-    report.iter().for_each(|line| print_line(line));
+    for line in &report {
+        print_line(line);
+    }
     ensure!(
         repair.kept_keys().next().is_some(),
         "no object can be read; nothing was changed. Use `skiff snapshot restore`"

@@ -42,37 +42,38 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let mut reader = Reader::open(Box::new(file), passphrase.as_deref())?;
 
     let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
-    let server = data_dir.join("server");
-    let existing = key_files::collect(&server)?;
+    let server_dir = data_dir.join("server");
+    let existing = key_files::collect(&server_dir)?;
     let is_resumed = data_dir.join(RESTORE_MARKER).exists();
     ensure!(
         force || is_resumed || !is_occupied(data_dir, &existing, &reader.files)?,
         "{} already holds a cluster; nothing was changed. --force replaces it, and keeps its files in {}",
         data_dir.display(),
-        server.join("replaced-TIME").display()
+        server_dir.join("replaced-TIME").display()
     );
     let etcd = empty_etcd(target, is_resumed)?;
-    let old_store =
-        Some(data_dir.join(EMBEDDED_STORE)).filter(|path| path.is_dir()).map(FileDisk::new).transpose()?;
+    let store_dir = data_dir.join(EMBEDDED_STORE);
+    let old_store = if store_dir.is_dir() { Some(FileDisk::new(store_dir)?) } else { None };
     // An older version's server holds only this lock.
     let _store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
         Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
         Err(LockError::Io(error)) => return Err(error).context("cannot lock the store"),
         Ok(lock) => lock,
     };
-    let known = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
-    let revision = next_epoch(header.revision.max(known.unwrap_or(0)), &clock);
+    let highest_old_revision = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
+    let revision = next_epoch(header.revision.max(highest_old_revision.unwrap_or(0)), &clock);
 
     lock.create()?;
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
-    let aside = dated_path(&server, REPLACED, &clock);
-    let had_member = server.join("etcd/member.json").exists() || reader.files.contains_key("tls/etcd/ca.pem");
+    let replaced_dir = dated_path(&server_dir, REPLACED, &clock);
+    let had_member =
+        server_dir.join("etcd/member.json").exists() || reader.files.contains_key("tls/etcd/ca.pem");
     let is_embedded = etcd.is_none();
-    replace(data_dir, &aside, &existing, &mut reader, etcd, revision).context(
+    replace(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision).context(
         "the restore is incomplete, and no server starts on this data directory until it is run again",
     )?;
     fs::remove_file(data_dir.join(RESTORE_MARKER)).context("cannot remove the restore's marker")?;
-    sync_directory(&server)?;
+    sync_directory(&server_dir)?;
 
     let contents = contents.unwrap_or_default();
     contents.warn();
@@ -80,8 +81,8 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         "restored {} keys of revision {} as revision {revision}",
         contents.entries, header.revision
     ));
-    if aside.exists() {
-        print_line(&format!("the previous files are in {}", aside.display()));
+    if replaced_dir.exists() {
+        print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
     print_line("start the server with the flags that it had, at the address that its nodes use");
     if had_member && is_embedded {
@@ -126,18 +127,18 @@ fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOpti
 
 fn replace(
     data_dir: &Path,
-    aside: &Path,
+    replaced_dir: &Path,
     existing: &KeyFiles,
     reader: &mut Reader<'_>,
     etcd: Option<EtcdOptions>,
     revision: Revision,
 ) -> Result<()> {
-    let server = data_dir.join("server");
+    let server_dir = data_dir.join("server");
     wait(managed_etcd::command::uninstall(data_dir, false))
         .context("cannot stop this server's etcd member")?;
-    replace_key_files(&server, aside, existing, &reader.files)?;
+    replace_key_files(&server_dir, replaced_dir, existing, &reader.files)?;
     for name in STATE_DIRECTORIES {
-        move_contents(&server.join(name), aside, name)?;
+        move_contents(&server_dir.join(name), replaced_dir, name)?;
     }
     let encryption = datastore::encryption(data_dir)?;
     let mut entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
@@ -162,30 +163,35 @@ fn replace(
 }
 
 /// Copies all existing files aside, so that the old store keeps its keys, and then installs the snapshot's.
-fn replace_key_files(server: &Path, aside: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Result<()> {
+fn replace_key_files(
+    server_dir: &Path,
+    replaced_dir: &Path,
+    existing: &KeyFiles,
+    restored: &KeyFiles,
+) -> Result<()> {
     let write = |path: PathBuf, contents: &[u8]| {
-        create_directory(path.parent().unwrap_or(server))?;
+        create_directory(path.parent().unwrap_or(server_dir))?;
         anyhow::Ok(pki::write_private(&path, contents)?)
     };
     for (name, contents) in existing {
-        write(aside.join(name), contents)?;
+        write(replaced_dir.join(name), contents)?;
     }
     for name in existing.keys().filter(|name| !restored.contains_key(*name) && !name.starts_with(MANIFESTS)) {
-        let path = server.join(name);
+        let path = server_dir.join(name);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-        sync_directory(path.parent().unwrap_or(server))?;
+        sync_directory(path.parent().unwrap_or(server_dir))?;
     }
     for (name, contents) in restored.iter().filter(|(name, contents)| existing.get(*name) != Some(*contents))
     {
-        write(server.join(name), contents)?;
+        write(server_dir.join(name), contents)?;
     }
     Ok(())
 }
 
-/// Moves the contents of a directory to `aside/name`. The directory stays, since it may be a mount point or a symlink; on
+/// Moves the contents of a directory to `replaced_dir/name`. The directory stays, since it may be a mount point or a symlink; on
 /// another file system they move to a subdirectory of it.
-fn move_contents(directory: &Path, aside: &Path, name: &str) -> Result<()> {
-    let mut target = aside.join(name);
+fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()> {
+    let mut target = replaced_dir.join(name);
     // The user may keep snapshots there, as k3s does.
     let is_state = |entry: &String| match name {
         "db" => directory.join(entry).is_file(),
@@ -197,7 +203,7 @@ fn move_contents(directory: &Path, aside: &Path, name: &str) -> Result<()> {
         create_directory(&target)?;
         let mut moved = fs::rename(directory.join(&entry), target.join(&entry));
         if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
-            target = directory.join(aside.file_name().unwrap_or_default());
+            target = directory.join(replaced_dir.file_name().unwrap_or_default());
             create_directory(&target)?;
             print_line(&format!("the previous files of {} are in {}", directory.display(), target.display()));
             moved = fs::rename(directory.join(&entry), target.join(&entry));

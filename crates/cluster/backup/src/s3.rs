@@ -60,7 +60,7 @@ pub(crate) struct Bucket {
     /// The path of the bucket, without a trailing slash.
     root: String,
     /// Empty, or with a trailing slash.
-    folder: String,
+    key_prefix: String,
     bucket: String,
     region: String,
     credentials: CredentialSource,
@@ -74,12 +74,13 @@ impl Bucket {
             return Ok(None);
         }
         let bucket = flags.etcd_s3_bucket.as_deref().context("--etcd-s3 requires --etcd-s3-bucket")?;
-        let bucket = parse_name(bucket).map_err(|why| anyhow!("--etcd-s3-bucket: {why}"))?;
-        let region = parse_name(&flags.etcd_s3_region).map_err(|why| anyhow!("--etcd-s3-region: {why}"))?;
-        let folder =
+        let bucket = parse_name(bucket).map_err(|error| anyhow!("--etcd-s3-bucket: {error}"))?;
+        let region =
+            parse_name(&flags.etcd_s3_region).map_err(|error| anyhow!("--etcd-s3-region: {error}"))?;
+        let key_prefix =
             flags.etcd_s3_folder.as_deref().unwrap_or_default().split('/').filter(|part| !part.is_empty());
         ensure!(
-            folder.clone().all(|part| part != "." && part != ".."),
+            key_prefix.clone().all(|part| part != "." && part != ".."),
             "--etcd-s3-folder: must not contain . or .."
         );
         ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
@@ -98,7 +99,7 @@ impl Bucket {
             scheme,
             host: if is_in_host { format!("{bucket}.{host}") } else { host },
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
-            folder: folder.map(|part| format!("{part}/")).collect(),
+            key_prefix: key_prefix.map(|part| format!("{part}/")).collect(),
             credentials: credential_source(flags, &region)?,
             timeout: flags.etcd_s3_timeout,
             bucket,
@@ -108,7 +109,7 @@ impl Bucket {
 
     /// The `s3://` URL of an object.
     pub(crate) fn location(&self, name: &str) -> String {
-        format!("s3://{}/{}{name}", self.bucket, self.folder)
+        format!("s3://{}/{}{name}", self.bucket, self.key_prefix)
     }
 
     /// The objects in the folder.
@@ -120,7 +121,7 @@ impl Bucket {
                 ("continuation-token", &*token),
                 ("delimiter", "/"),
                 ("list-type", "2"),
-                ("prefix", &self.folder),
+                ("prefix", &self.key_prefix),
             ];
             let query: Vec<_> = query.into_iter().filter(|(_, value)| !value.is_empty()).collect();
             let text = body_text(&self.send(Method::GET, "", &query, "", Bytes::new())?);
@@ -128,7 +129,7 @@ impl Bucket {
             let page = document.root_element();
             ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
             for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
-                let name = xml::text(entry, &["Key"]).strip_prefix(&self.folder).unwrap_or_default();
+                let name = xml::text(entry, &["Key"]).strip_prefix(&self.key_prefix).unwrap_or_default();
                 let size = xml::text(entry, &["Size"]).parse().unwrap_or(0);
                 let modified = xml::text(entry, &["LastModified"]);
                 objects.extend(parse_name(name).map(|name| Object {
@@ -156,31 +157,31 @@ impl Bucket {
             return self.send(Method::PUT, name, &[], "", read_part(&mut file)?).map(drop);
         }
         let text = body_text(&self.send(Method::POST, name, &[("uploads", "")], "", Bytes::new())?);
-        let id = xml::text(xml::parse(&text)?.root_element(), &["UploadId"]).to_owned();
-        ensure!(!id.is_empty(), "{} returned no upload ID", self.host);
-        let uploaded = self.upload_parts(name, &id, &mut file);
+        let upload_id = xml::text(xml::parse(&text)?.root_element(), &["UploadId"]).to_owned();
+        ensure!(!upload_id.is_empty(), "{} returned no upload ID", self.host);
+        let uploaded = self.upload_parts(name, &upload_id, &mut file);
         if uploaded.is_err()
-            && let Err(error) = self.send(Method::DELETE, name, &[("uploadId", &id)], "", Bytes::new())
+            && let Err(error) = self.send(Method::DELETE, name, &[("uploadId", &upload_id)], "", Bytes::new())
         {
             tracing::warn!("failed to abort an upload, so its parts stay in the bucket: {error:#}");
         }
         uploaded
     }
 
-    fn upload_parts(&self, name: &str, id: &str, file: &mut File) -> Result<()> {
+    fn upload_parts(&self, name: &str, upload_id: &str, file: &mut File) -> Result<()> {
         let mut parts = String::new();
         for number in 1.. {
             let part = read_part(file)?;
             if part.is_empty() {
                 break;
             }
-            let query = [("partNumber", &*number.to_string()), ("uploadId", id)];
+            let query = [("partNumber", &*number.to_string()), ("uploadId", upload_id)];
             let response = self.send(Method::PUT, name, &query, "", part)?;
             let tag = header_text(&response, header::ETAG).replace('&', "&amp;").replace('<', "&lt;");
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
         }
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
-        let response = self.send(Method::POST, name, &[("uploadId", id)], "", body.into())?;
+        let response = self.send(Method::POST, name, &[("uploadId", upload_id)], "", body.into())?;
         // This request can fail after its status was sent.
         error_of(&response).map_or(Ok(()), |error| Err(anyhow!("{}: {error}", self.location(name))))
     }
@@ -210,7 +211,7 @@ impl Bucket {
         range: &str,
         body: Bytes,
     ) -> Result<Response<Bytes>> {
-        let key = if name.is_empty() { String::new() } else { format!("{}{name}", self.folder) };
+        let key = if name.is_empty() { String::new() } else { format!("{}{name}", self.key_prefix) };
         let mut target = format!("{}/{}", self.root, utf8_percent_encode(&key, PATH));
         for (index, (name, value)) in query.iter().enumerate() {
             target += &format!(

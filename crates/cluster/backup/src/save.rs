@@ -123,9 +123,9 @@ impl Installation {
                 written => {
                     let summary =
                         format!("revision {revision}, {} keys, {} bytes", contents.entries, written?);
-                    failures.iter().for_each(|failure| {
-                        tracing::warn!("took the snapshot {origin}, after failing {failure}")
-                    });
+                    for failure in &failures {
+                        tracing::warn!("took the snapshot {origin}, after failing {failure}");
+                    }
                     contents.warn();
                     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                     return Ok(Saved { path: path.to_owned(), name, summary });

@@ -109,26 +109,27 @@ impl Scheduler {
         LAST_SUCCESS.with([]).set(self.newest().map_or(0, Timestamp::as_second) as f64);
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
-        let mut last = self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now());
+        let mut last_attempt = self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now());
         let mut retry_at = None;
         loop {
-            last = last.min(clock.now());
-            let Some(due) = schedule.next(&last.to_zoned(TimeZone::UTC)).map(|due| due.timestamp()) else {
+            last_attempt = last_attempt.min(clock.now());
+            let Some(due) = schedule.next(&last_attempt.to_zoned(TimeZone::UTC)).map(|due| due.timestamp())
+            else {
                 return;
             };
-            let left = Duration::try_from(clock.now().duration_until(due.min(retry_at.unwrap_or(due))));
-            if let Some(left) = left.ok().filter(|left| !left.is_zero()) {
-                tokio::time::sleep(left.min(CLOCK_INTERVAL)).await;
+            let remaining = Duration::try_from(clock.now().duration_until(due.min(retry_at.unwrap_or(due))));
+            if let Some(remaining) = remaining.ok().filter(|remaining| !remaining.is_zero()) {
+                tokio::time::sleep(remaining.min(CLOCK_INTERVAL)).await;
                 continue;
             }
             let saved = self.save(&store).await;
-            last = clock.now();
-            retry_at = last.checked_add(RETRY_DELAY).ok().filter(|_| saved.is_err());
+            last_attempt = clock.now();
+            retry_at = if saved.is_err() { last_attempt.checked_add(RETRY_DELAY).ok() } else { None };
             match saved {
                 Err(error) => saving.report(Err(error), "failed to take a scheduled snapshot"),
                 Ok(saved) => {
                     saving.problem.set(None);
-                    LAST_SUCCESS.with([]).set(last.as_second() as f64);
+                    LAST_SUCCESS.with([]).set(last_attempt.as_second() as f64);
                     // Not retried: each retry would push an older snapshot out of the directory.
                     uploading.report(
                         self.upload(saved).await,

@@ -43,8 +43,14 @@ impl OpenStore {
 /// The entries of a cluster at one revision.
 pub(crate) enum Source {
     /// Shares its values with the embedded store, so no compaction can interrupt it.
-    Memory(Revision, Vec<(Arc<str>, Packed)>),
-    Store(Arc<dyn Store>, Revision),
+    Memory {
+        revision: Revision,
+        entries: Vec<(Arc<str>, Packed)>,
+    },
+    Store {
+        store: Arc<dyn Store>,
+        revision: Revision,
+    },
     Files(Box<StoreFiles>),
     Server(Box<Reader<'static>>),
 }
@@ -54,9 +60,11 @@ impl Source {
         match store {
             OpenStore::Embedded(store) => {
                 let (revision, entries) = store.entries();
-                Ok(Source::Memory(revision, entries))
+                Ok(Source::Memory { revision, entries })
             }
-            OpenStore::Shared(store) => Ok(Source::Store(store.clone(), wait(store.newest_revision())?)),
+            OpenStore::Shared(store) => {
+                Ok(Source::Store { store: store.clone(), revision: wait(store.newest_revision())? })
+            }
         }
     }
 
@@ -76,7 +84,7 @@ impl Source {
             );
             let store = wait(flags.open_member_copy(data_dir))?;
             let revision = wait(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
-            return Ok(Source::Store(store, revision));
+            return Ok(Source::Store { store, revision });
         }
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
         let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
@@ -101,7 +109,7 @@ impl Source {
 
     pub(crate) fn revision(&self) -> Revision {
         match self {
-            Source::Memory(revision, _) | Source::Store(_, revision) => *revision,
+            Source::Memory { revision, .. } | Source::Store { revision, .. } => *revision,
             Source::Files(files) => files.revision(),
             Source::Server(reader) => reader.header.revision,
         }
@@ -110,12 +118,12 @@ impl Source {
     /// Writes all entries.
     pub(crate) fn copy_to(self, writer: &mut Writer<'_>) -> Result<()> {
         match self {
-            Source::Memory(_, entries) => {
+            Source::Memory { entries, .. } => {
                 for (key, value) in entries.into_iter().filter(|(key, _)| is_cluster_key(key)) {
                     writer.entry(&key, &value.bytes())?;
                 }
             }
-            Source::Store(store, revision) => {
+            Source::Store { store, revision } => {
                 let mut scan = Scan::new(&*store, revision, ETCD_PAGE_KEYS);
                 while let Some(items) = wait(scan.next_page())? {
                     items.into_iter().try_for_each(|item| writer.entry(&item.key, &item.value))?;

@@ -56,7 +56,8 @@ impl DatastoreFlags {
     }
 
     fn endpoints_flag(&self) -> &'static str {
-        if self.origin == Origin::Managed { Origin::Datastore } else { self.origin }.names()[0]
+        let origin = if self.origin == Origin::Managed { Origin::Datastore } else { self.origin };
+        origin.names().endpoints
     }
 
     fn user(&self) -> Option<EtcdUser> {

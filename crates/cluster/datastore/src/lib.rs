@@ -74,15 +74,35 @@ pub enum Origin {
     Managed,
 }
 
+/// How error messages name the settings of an etcd.
+struct FlagNames {
+    endpoints: &'static str,
+    cafile: &'static str,
+    certfile: &'static str,
+    keyfile: &'static str,
+}
+
 impl Origin {
-    /// The names of the endpoints, the CA, the certificate and the key.
-    fn names(self) -> [&'static str; 4] {
+    fn names(self) -> FlagNames {
         match self {
-            Origin::Datastore => {
-                ["--datastore-endpoint", "--datastore-cafile", "--datastore-certfile", "--datastore-keyfile"]
-            }
-            Origin::KubeApiserver => ["--etcd-servers", "--etcd-cafile", "--etcd-certfile", "--etcd-keyfile"],
-            Origin::Managed => ["this server", "etcd's CA", "etcd's client certificate", "etcd's client key"],
+            Origin::Datastore => FlagNames {
+                endpoints: "--datastore-endpoint",
+                cafile: "--datastore-cafile",
+                certfile: "--datastore-certfile",
+                keyfile: "--datastore-keyfile",
+            },
+            Origin::KubeApiserver => FlagNames {
+                endpoints: "--etcd-servers",
+                cafile: "--etcd-cafile",
+                certfile: "--etcd-certfile",
+                keyfile: "--etcd-keyfile",
+            },
+            Origin::Managed => FlagNames {
+                endpoints: "this server",
+                cafile: "etcd's CA",
+                certfile: "etcd's client certificate",
+                keyfile: "etcd's client key",
+            },
         }
     }
 }
@@ -111,10 +131,11 @@ impl Datastore {
         config: &apiserver::Config,
         has_data_dir: bool,
     ) -> Result<Arc<dyn Store>> {
-        if let (None, Datastore::Embedded(store)) = (&config.encryption, self) {
-            return providers::require_none(store).map(|()| self.store());
-        }
         if config.encryption.is_none() {
+            if let Datastore::Embedded(store) = self {
+                providers::require_none(store)?;
+                return Ok(self.store());
+            }
             providers::require_no_encrypted_secrets(&*self.store()).await?;
         }
         let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
@@ -184,7 +205,7 @@ impl DatastoreFlags {
         data_dir: Option<&'a Path>,
         keys: &[&str],
     ) -> Result<CheckedDatastore<'a>> {
-        let [endpoints, cafile, certfile, _] = self.origin.names();
+        let FlagNames { endpoints, cafile, certfile, .. } = self.origin.names();
         refuse_url_credentials(&self.datastore_endpoint).context(endpoints)?;
         self.validate()?;
         let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
@@ -238,7 +259,7 @@ impl DatastoreFlags {
     }
 
     async fn connect(&self, data_dir: Option<&Path>, ca: &str, tls: Option<EtcdTls>) -> Result<Datastore> {
-        let [endpoints, ..] = self.origin.names();
+        let endpoints = self.origin.names().endpoints;
         if self.datastore_endpoint.is_empty() {
             let data_dir = data_dir.context("the embedded store requires --data-dir")?;
             return match embedded_store(data_dir) {
@@ -246,7 +267,7 @@ impl DatastoreFlags {
                 Ok(store) => Ok(Datastore::Embedded(store)),
             };
         }
-        let (encryption, shared) = match data_dir {
+        let (encryption, hint) = match data_dir {
             Some(data_dir) => {
                 if self.origin != Origin::Managed {
                     warn_of_unused_store(data_dir);
@@ -258,27 +279,27 @@ impl DatastoreFlags {
                 )
             }
             None => {
-                let words = "without --data-dir Secrets are not encrypted; --adopt-etcd adopts an upstream API server's data";
-                (Encryption::default(), words.to_owned())
+                let hint = "without --data-dir Secrets are not encrypted; --adopt-etcd adopts an upstream API server's data";
+                (Encryption::default(), hint.to_owned())
             }
         };
-        let others = Foreign::new(Catalog::built_in());
+        let foreign = Foreign::new(Catalog::built_in());
         let options = EtcdOptions {
             adopt: self.adopt,
-            resource_names: others.resource_names(),
-            translate: Some(Arc::new(move |key, value| others.read(key, value))),
+            resource_names: foreign.resource_names(),
+            translate: Some(Arc::new(move |key, value| foreign.read(key, value))),
             encryption,
             identity: identity(ca)?,
             ..self.options_with(tls)
         };
         let store = identity::open(options, ca).await;
-        let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({shared})"))?;
+        let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({hint})"))?;
         Ok(Datastore::Etcd(store::offset::apply(Arc::new(store)).await?))
     }
 
     /// The TLS settings for etcd, with a client certificate that is reloaded when its files change.
     pub fn tls(&self) -> Result<Option<EtcdTls>> {
-        let [_, cafile, certfile, keyfile] = self.origin.names();
+        let FlagNames { cafile, certfile, keyfile, .. } = self.origin.names();
         let read = |flag: &str, path: &Path| {
             std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
         };
@@ -323,8 +344,8 @@ pub fn identity(ca: &str) -> Result<String> {
 }
 
 fn with_advice(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow::Error {
-    let taken = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
-    if !taken {
+    let is_in_use = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
+    if !is_in_use {
         return error;
     }
     error.context(format!(

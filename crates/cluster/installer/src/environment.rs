@@ -54,8 +54,14 @@ fn quoted(value: &str) -> String {
     if value.chars().all(|letter| letter.is_ascii_alphanumeric() || "%+,-./:=@_".contains(letter)) {
         return value.to_owned();
     }
-    let escape = |letter: char| "\"\\$`".contains(letter).then_some('\\').into_iter().chain([letter]);
-    format!("\"{}\"", value.chars().flat_map(escape).collect::<String>())
+    let mut escaped = String::new();
+    for letter in value.chars() {
+        if "\"\\$`".contains(letter) {
+            escaped.push('\\');
+        }
+        escaped.push(letter);
+    }
+    format!("\"{escaped}\"")
 }
 
 #[cfg(test)]

@@ -37,7 +37,9 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let mut origin = Origin { root: flags.root.clone(), ..Origin::own() };
     let Service { role, token, line, data_dir, installation, .. } = parse(&flags.command, &origin)?;
     secrets::refuse_s3_secrets(&line, installation.is_some_and(|installation| installation.uses_s3()))?;
-    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &line.warnings {
+        tracing::warn!("{warning}");
+    }
     // The service has another working directory, so it gets absolute paths.
     let typed = line.typed.iter().skip(1).map(|word| word.to_str().map(str::to_owned));
     let typed: Vec<String> =

@@ -25,14 +25,14 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     if Path::new(program).file_name().is_none_or(|name| name != "skiff") {
         return false;
     }
-    let named = data_dir_of(rest)
+    let process_dir = data_dir_of(rest)
         .or_else(|| configured_data_dir(process, command, rest))
         .unwrap_or_else(|| DATA_DIR.into());
     let in_role =
         if role.is_empty() { !matches!(command.as_str(), "uninstall" | "stop") } else { command == role };
-    let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
-    let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
-    in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
+    let process_dir = Path::new(&format!("/proc/{}/cwd", process.pid)).join(process_dir);
+    let resolved = process_dir.canonicalize().ok().zip(data_dir.canonicalize().ok());
+    in_role && (process_dir == data_dir || resolved.is_some_and(|(process_dir, ours)| process_dir == ours))
 }
 
 /// Whether the process has locked the role's directory, or has the lock that a server passes to its agent at the start.
@@ -108,12 +108,12 @@ pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
 }
 
 /// Sends SIGTERM to the matching processes, and SIGKILL to those that outlast the timeout.
-pub async fn terminate_all(ours: impl Fn(&Identity) -> bool) -> Result<()> {
-    let own = i32::try_from(std::process::id()).unwrap_or(0);
+pub async fn terminate_all(matches: impl Fn(&Identity) -> bool) -> Result<()> {
+    let own_pid = i32::try_from(std::process::id()).unwrap_or(0);
     let found: Vec<Identity> = host::process::all()
         .context("cannot list processes")?
         .into_iter()
-        .filter(|process| process.pid != own && ours(process))
+        .filter(|process| process.pid != own_pid && matches(process))
         .collect();
     for process in &found {
         process.terminate().with_context(|| format!("cannot terminate process {}", process.pid))?;

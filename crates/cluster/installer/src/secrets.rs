@@ -21,9 +21,9 @@ pub fn token_file(role: &str) -> &'static str {
 pub fn move_token(root: &Path, role: &str, command: &[String], token: &str) -> Result<Vec<String>> {
     write_token(root, role, token)?;
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    let place = find_token(&words).map_or(words.len()..words.len(), |(place, _)| place);
+    let range = find_token(&words).map_or(words.len()..words.len(), |(range, _)| range);
     let mut command = command.to_vec();
-    command.splice(place, ["--token-file".to_owned(), format!("/{}", token_file(role))]);
+    command.splice(range, ["--token-file".to_owned(), format!("/{}", token_file(role))]);
     Ok(command)
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::value_ext::ValueExt;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use host::process::ProcessError;
@@ -47,8 +48,8 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     let has_unit = |role: &&str| Path::new("/").join(UNITS).join(unit_name(role)).exists();
     let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
     if flags.snapshot_only {
-        let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
-        return machine
+        let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
+        return service
             .installation
             .context("an agent has no store to take a snapshot of")?
             .save_before_upgrade()
@@ -72,28 +73,36 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     }
     let from = version_of(&installed).await?;
     let to = version_of(&new).await?;
-    skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
+    skew::upgrade(&from, &to)?;
     let outcome = describe_outcome(
         &unit_name(role),
-        (&from, &host::build_id::of(&installed)?),
-        (&to, &host::build_id::of(&new)?),
+        Build { version: &from, id: &host::build_id::of(&installed)? },
+        Build { version: &to, id: &host::build_id::of(&new)? },
     );
-    let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
-    machine.check(&to).await?;
-    if let Some(installation) = machine.installation.clone().filter(|_| !flags.no_snapshot) {
+    let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
+    service.check(&to).await?;
+    if let Some(installation) = service.installation.clone().filter(|_| !flags.no_snapshot) {
         installation
             .save_before_upgrade()
             .await
             .context("nothing was upgraded; --no-snapshot skips the snapshot")?;
     }
     crate::secrets::migrate_unit(Path::new("/")).await?;
-    replace(&machine, &installed, &new, &from, &to).await?;
+    replace(&service, &installed, &new, &from, &to).await?;
     println!("{outcome}");
     Ok(())
 }
 
-/// Says what was done, given the version and the build ID of each binary. Builds of one version have no order.
-fn describe_outcome(unit: &str, (from, old_build): (&str, &str), (to, new_build): (&str, &str)) -> String {
+/// Identifies a binary.
+struct Build<'a> {
+    version: &'a str,
+    id: &'a str,
+}
+
+/// Says what was done. Builds of one version have no order.
+fn describe_outcome(unit: &str, old: Build<'_>, new: Build<'_>) -> String {
+    let Build { version: from, id: old_build } = old;
+    let Build { version: to, id: new_build } = new;
     if from != to {
         format!("upgraded {unit} from {from} to {to}")
     } else if old_build != new_build {
@@ -105,8 +114,8 @@ fn describe_outcome(unit: &str, (from, old_build): (&str, &str), (to, new_build)
 
 async fn version_of(program: &Path) -> Result<String> {
     let name = program.display();
-    let words = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
-    let output = host::process::run(words, &["--version"]).await.map_err(|error| match error {
+    let path = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
+    let output = host::process::run(path, &["--version"]).await.map_err(|error| match error {
         ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
             anyhow::anyhow!("{name} is not executable (chmod +x)")
         }
@@ -126,15 +135,15 @@ trait Restart {
 }
 
 /// Installs the new binary and restarts, rolling back on failure.
-async fn replace(machine: &impl Restart, installed: &Path, new: &Path, from: &str, to: &str) -> Result<()> {
+async fn replace(service: &impl Restart, installed: &Path, new: &Path, from: &str, to: &str) -> Result<()> {
     let previous = installed.with_file_name(PREVIOUS);
     install_binary(installed, &previous)?;
     install_binary(new, installed)?;
-    if let Err(error) = machine.restart(to).await {
+    if let Err(error) = service.restart(to).await {
         std::fs::rename(&previous, installed)
             .with_context(|| format!("{error:#}; cannot restore {}", previous.display()))?;
         println!("rolling back: {}", api_machinery::terminal::escape(&format!("{error:#}")));
-        machine.restart(from).await.with_context(|| {
+        service.restart(from).await.with_context(|| {
             format!("{error:#}; rolled back to {from}, which did not become ready either")
         })?;
         return Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")));
@@ -149,22 +158,22 @@ struct InstalledService {
     node: Option<String>,
     data_dir: PathBuf,
     /// The server that an agent has joined.
-    joined: Option<String>,
+    server_url: Option<String>,
     installation: Option<backup::Installation>,
-    limit: Duration,
+    ready_timeout: Duration,
 }
 
 impl InstalledService {
     /// Reads the flags of the running service.
-    fn find(role: &'static str, parse: ParseService, limit: Duration) -> Result<InstalledService> {
+    fn find(role: &'static str, parse: ParseService, ready_timeout: Duration) -> Result<InstalledService> {
         let binary =
             if runs_packaged_binary(role)? { PACKAGED_BINARY.into() } else { Path::new("/").join(BINARY) };
         let running =
             host::process::all().context("cannot list processes")?.into_iter().find_map(|process| {
-                let words = process.arguments();
-                let ours = words.first().is_some_and(|program| Path::new(program) == binary)
-                    && words.get(1).is_some_and(|word| word == role);
-                ours.then_some((process.pid, words))
+                let arguments = process.arguments();
+                let ours = arguments.first().is_some_and(|program| Path::new(program) == binary)
+                    && arguments.get(1).is_some_and(|word| word == role);
+                ours.then_some((process.pid, arguments))
             });
         let unit = unit_name(role);
         let (pid, running) = running.with_context(|| format!("{unit} is not running; start it first"))?;
@@ -175,21 +184,21 @@ impl InstalledService {
         if role == "agent" && server.is_none() {
             bail!("the agent was started without --server; upgrade the server that runs it");
         }
-        Ok(InstalledService { role, node, data_dir, joined: server, installation, limit })
+        Ok(InstalledService { role, node, data_dir, server_url: server, installation, ready_timeout })
     }
 
     async fn check(&self, new: &str) -> Result<()> {
-        let needed = "cannot check the version skew with the API server";
+        let failure = "cannot check the version skew with the API server";
         if self.role == "agent" {
-            let server = self.get_json("/version").await.context(needed)?;
-            let server = server["gitVersion"].as_str().unwrap_or_default();
-            return skew::node_upgrade(new, server).map_err(anyhow::Error::msg);
+            let server = self.get_json("/version").await.context(failure)?;
+            let server = server["gitVersion"].str_or_empty();
+            return skew::node_upgrade(new, server);
         }
-        let nodes = self.get_json("/api/v1/nodes").await.context(needed)?;
-        for node in nodes["items"].as_array().into_iter().flatten() {
-            let version = node["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
+        let nodes = self.get_json("/api/v1/nodes").await.context(failure)?;
+        for node in nodes["items"].array_or_empty() {
+            let version = node["status"]["nodeInfo"]["kubeletVersion"].str_or_empty();
             if let Skew::Refused(why) = skew::check_node(version, new) {
-                bail!("node {}: {why}", node["metadata"]["name"].as_str().unwrap_or_default());
+                bail!("node {}: {why}", node["metadata"]["name"].str_or_empty());
             }
         }
         Ok(())
@@ -201,7 +210,7 @@ impl InstalledService {
     }
 
     async fn text(&self, path: &str) -> Result<String> {
-        let client = match &self.joined {
+        let client = match &self.server_url {
             Some(server) => join::agent::as_node(server, &self.data_dir)?,
             None => api_client::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
@@ -233,7 +242,7 @@ impl InstalledService {
         if found != version {
             bail!("node {node} has version {found}");
         }
-        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let mut conditions = status["conditions"].array_or_empty().iter();
         if !conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
             bail!("node {node} is not ready");
         }
@@ -244,12 +253,12 @@ impl InstalledService {
     }
 
     /// Polls until the check passes or the timeout expires.
-    async fn until<F: Future<Output = Result<()>>>(&self, question: impl Fn() -> F) -> Result<()> {
-        let deadline = tokio::time::Instant::now() + self.limit;
+    async fn until<F: Future<Output = Result<()>>>(&self, check: impl Fn() -> F) -> Result<()> {
+        let deadline = tokio::time::Instant::now() + self.ready_timeout;
         loop {
-            match question().await {
+            match check().await {
                 Err(error) if tokio::time::Instant::now() >= deadline => {
-                    return Err(error.context(format!("not ready within {:?}", self.limit)));
+                    return Err(error.context(format!("not ready within {:?}", self.ready_timeout)));
                 }
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 Ok(()) => return Ok(()),
@@ -301,11 +310,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let installed = directory.path().join("skiff");
         let new = directory.path().join("new");
-        let machine = Fake(installed.clone());
+        let service = Fake(installed.clone());
         for (content, works) in [("broken", false), ("v2", true)] {
             std::fs::write(&installed, "v1").expect("a file");
             std::fs::write(&new, content).expect("a file");
-            let outcome = replace(&machine, &installed, &new, "v1", "v2").await;
+            let outcome = replace(&service, &installed, &new, "v1", "v2").await;
             let now = std::fs::read_to_string(&installed).expect("a file");
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
             assert!(!directory.path().join(PREVIOUS).exists());
@@ -321,7 +330,8 @@ mod tests {
 
     #[test]
     fn only_a_newer_version_is_called_an_upgrade() {
-        let outcome = |to, build| describe_outcome("unit", ("v1", "aa"), (to, build));
+        let outcome =
+            |version, id| describe_outcome("unit", Build { version: "v1", id: "aa" }, Build { version, id });
         assert_eq!(outcome("v2", "bb"), "upgraded unit from v1 to v2");
         assert_eq!(outcome("v1", "bb"), "replaced build aa of unit with build bb; both are v1");
         assert_eq!(outcome("v1", "aa"), "restarted unit, which already had build aa of v1");

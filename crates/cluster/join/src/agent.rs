@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Node;
 use small_code::SpawnBoxed;
 
 use crate::authority::AuthorityFollower;
-use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
+use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose, Validity};
 use crate::discovery;
 use crate::failover::KnownServers;
 use crate::server_token::ServerToken;
@@ -153,23 +153,21 @@ pub async fn join(
     let authority_path = directory.join(AUTHORITY);
     let Some((pair, authority)) = credentials(server, flags, node, base).await? else { return Ok(None) };
     let identity = pair.identity()?;
-    let known = KnownServers::load(&node.data_dir);
-    let client = connect(server, authority.as_bytes(), &known, identity.clone(), Component::Kubelet)?;
+    let known_servers = KnownServers::load(&node.data_dir);
+    let client = connect(server, authority.as_bytes(), &known_servers, identity.clone(), Component::Kubelet)?;
     let network_path = directory.join("network.pem");
-    let network_pair = match CertificatePair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
-        Some(pair) => pair,
-        None => {
-            let requesting = certificates::request(&client, &name, &Purpose::Network);
-            let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
-            let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
-            pair.write(&network_path)?;
-            pair
-        }
+    let Some(network_pair) = network_certificate(&client, &name, &network_path, base).await? else {
+        return Ok(None);
     };
     let network_identity = network_pair.identity()?;
-    let network =
-        connect(server, authority.as_bytes(), &known, network_identity.clone(), Component::KubeProxy)?;
-    let servers = known.start(base.context(network.clone()));
+    let network = connect(
+        server,
+        authority.as_bytes(),
+        &known_servers,
+        network_identity.clone(),
+        Component::KubeProxy,
+    )?;
+    let servers = known_servers.start(base.context(network.clone()));
     let serving_path = directory.join("kubelet-serving.pem");
     let serving = serving_identity(&serving_path)?;
     let context = base.context(client.clone());
@@ -182,7 +180,7 @@ pub async fn join(
         certificates: vec![path.clone(), network_path.clone(), serving_path.clone()],
         renewals: Arc::default(),
     };
-    let names = Purpose::Serving(vec![name.clone()], vec![node.address]);
+    let names = Purpose::Serving { names: vec![name.clone()], addresses: vec![node.address] };
     let has_server_address = literal_address(server) == Some(node.address);
     let bootstrap = flags.bootstrap_client(server, &authority);
     for (purpose, path, identity) in [
@@ -206,6 +204,23 @@ pub async fn join(
     Ok(Some(Joined { server, identity, client, network, serving, authority, authority_path, servers }))
 }
 
+/// kube-proxy's stored certificate, or a new one that the kubelet's `client` requests. `None` if shutdown comes first.
+async fn network_certificate(
+    client: &kube::Client,
+    node: &str,
+    path: &Path,
+    base: &BaseContext,
+) -> Result<Option<CertificatePair>> {
+    if let Some(pair) = CertificatePair::read(path)?.filter(|pair| is_valid(pair, base)) {
+        return Ok(Some(pair));
+    }
+    let requesting = certificates::request(client, node, &Purpose::Network);
+    let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
+    let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
+    pair.write(path)?;
+    Ok(Some(pair))
+}
+
 /// The kubelet's serving certificate, which a node that has not registered yet lacks.
 fn serving_identity(path: &Path) -> Result<Arc<Identity>> {
     let identity = CertificatePair::read(path)?.map(|pair| pair.identity()).transpose();
@@ -222,11 +237,15 @@ async fn credentials(
     let directory = node.data_dir.join(PKI_DIR);
     let path = directory.join(CLIENT);
     let authority_path = directory.join(AUTHORITY);
-    let before = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
-    let why =
-        before.as_ref().map_or(Some(NOT_JOINED.to_owned()), |(pair, _)| unusable(pair, &node.name, base));
-    let Some(why) = why else { return Ok(before) };
-    let Some(token) = flags.token()?.context(why)?.resolve(server, base).await? else { return Ok(None) };
+    let stored = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
+    let problem = match &stored {
+        Some((pair, _)) => unusable(pair, &node.name, base),
+        None => Some(NOT_JOINED.to_owned()),
+    };
+    let Some(problem) = problem else { return Ok(stored) };
+    // Without a token, the reason for needing one is the error.
+    let token = flags.token()?.context(problem)?;
+    let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
     let Some((pair, authority)) = bootstrap(server, &token, &node.name, base).await? else { return Ok(None) };
     pki::write_if_changed(&authority_path, &authority)?;
     pair.write(&path)?;
@@ -242,12 +261,12 @@ fn literal_address(url: &str) -> Option<std::net::IpAddr> {
 fn connect(
     server: &str,
     authority: &[u8],
-    known: &KnownServers,
+    known_servers: &KnownServers,
     identity: Arc<Identity>,
     component: Component,
 ) -> Result<kube::Client> {
     let endpoint = Endpoint {
-        failover: Some(known.failover.clone()),
+        failover: Some(known_servers.failover.clone()),
         component: Some(component),
         ..Endpoint::new(server, authority)
     };
@@ -269,34 +288,34 @@ const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 
 /// Why a stored certificate cannot be used, if it cannot.
 pub(crate) fn unusable(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
-    let named = pem::parse(&pair.certificate).is_ok_and(|block| {
+    let has_node_name = pem::parse(&pair.certificate).is_ok_and(|block| {
         x509_parser::parse_x509_certificate(block.contents()).is_ok_and(|(_, parsed)| {
             let mut names = parsed.subject().iter_common_name();
             names.next().and_then(|found| found.as_str().ok()) == Some(format!("system:node:{name}").as_str())
         })
     });
-    if !named {
+    if !has_node_name {
         return Some(format!("this node has not joined as {name:?} yet; pass --token"));
     }
-    let Ok((begins, ends)) = pair.validity() else {
+    let Ok(Validity { not_before, not_after }) = pair.validity() else {
         return Some("this node's certificate is invalid; pass --token to join again".to_owned());
     };
     let now = base.clock.now();
-    if begins <= now && now < ends {
+    if not_before <= now && now < not_after {
         return None;
     }
     Some(format!(
         "this node's certificate is valid from {} to {}, but its clock says {}; set the clock \
          (is NTP running?), or pass --token to join again",
-        api_machinery::clock::rfc3339(begins),
-        api_machinery::clock::rfc3339(ends),
+        api_machinery::clock::rfc3339(not_before),
+        api_machinery::clock::rfc3339(not_after),
         api_machinery::clock::rfc3339(now),
     ))
 }
 
 fn is_valid(pair: &CertificatePair, base: &BaseContext) -> bool {
     let now = base.clock.now();
-    pair.validity().is_ok_and(|(begins, ends)| begins <= now && now < ends)
+    pair.validity().is_ok_and(|Validity { not_before, not_after }| not_before <= now && now < not_after)
 }
 
 /// Uses the token to obtain the client certificate and the CA.
@@ -337,11 +356,11 @@ async fn bootstrap(
 fn check_skew(server: &str) -> Result<()> {
     match skew::check_node(api_machinery::VERSION, server) {
         Skew::None => Ok(()),
-        Skew::Warned(words) => {
-            tracing::warn!("{words}");
+        Skew::Warned(message) => {
+            tracing::warn!("{message}");
             Ok(())
         }
-        Skew::Refused(words) => bail!("{words}"),
+        Skew::Refused(message) => bail!("{message}"),
     }
 }
 
@@ -385,10 +404,10 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_is_reported() {
-        let begins: jiff::Timestamp = "2026-03-01T00:00:00Z".parse().expect("a time");
+        let not_before: jiff::Timestamp = "2026-03-01T00:00:00Z".parse().expect("a time");
         let why = |name: &str, at: SignedDuration| {
             let base = BaseContext {
-                clock: Clock::simulated(begins + at),
+                clock: Clock::simulated(not_before + at),
                 entropy: Entropy::seeded(1),
                 tasks: tokio_util::task::TaskTracker::new(),
                 shutdown: tokio_util::sync::CancellationToken::new(),
@@ -397,10 +416,10 @@ mod tests {
         };
         assert_eq!(why("a", SignedDuration::from_mins(5)), "");
         let behind = why("a", SignedDuration::from_mins(-55));
-        for words in
+        for message in
             ["its clock says 2026-02-28T23:05:00Z", "valid from 2026-03-01T00:00:00Z", "set the clock"]
         {
-            assert!(behind.contains(words), "{behind}");
+            assert!(behind.contains(message), "{behind}");
         }
         assert!(
             why("a", SignedDuration::from_hours(31 * 24 + 1)).contains("its clock says 2026-04-01T01:00:00Z")

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api_client::identity::Identity;
+use api_machinery::value_ext::ValueExt;
 use http::header::CONTENT_TYPE;
 use pki::rotation::{CertificateInfo, certificates};
 use serde_json::{Value, json};
@@ -117,14 +118,16 @@ impl AuthorityFollower {
         }
         // The kubelet reports a server that is down, and other API servers do not have this operation.
         let Ok(response) = response else { return Ok(()) };
-        let bundle = response["bundle"].as_str().unwrap_or_default();
+        let bundle = response["bundle"].str_or_empty();
         let authorities: Option<Vec<_>> =
             certificates(bundle).iter().map(|der| CertificateInfo::of(der)).collect();
         let authorities = authorities.unwrap_or_default();
         ensure!(!authorities.is_empty(), "the server sent no valid CA");
         if bundle != self.bundle {
             pki::write_if_changed(&self.path, bundle)?;
-            self.identities.iter().for_each(|identity| identity.replace_authority(bundle.as_bytes()));
+            for identity in &self.identities {
+                identity.replace_authority(bundle.as_bytes());
+            }
             bundle.clone_into(&mut self.bundle);
             tracing::info!(authorities = authorities.len(), "the cluster's CAs have changed");
         }

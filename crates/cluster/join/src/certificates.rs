@@ -46,7 +46,14 @@ pub enum Purpose {
     /// The client certificate of kube-proxy and the pod network.
     Network,
     /// The kubelet's serving certificate, for these names and addresses.
-    Serving(Vec<String>, Vec<IpAddr>),
+    Serving { names: Vec<String>, addresses: Vec<IpAddr> },
+}
+
+/// The period in which a certificate is valid.
+#[derive(Clone, Copy)]
+pub struct Validity {
+    pub not_before: Timestamp,
+    pub not_after: Timestamp,
 }
 
 /// A certificate and its key in PEM.
@@ -87,22 +94,26 @@ impl CertificatePair {
     }
 
     /// The certificate's `notBefore` and `notAfter`.
-    pub fn validity(&self) -> Result<(Timestamp, Timestamp)> {
+    pub fn validity(&self) -> Result<Validity> {
         let block = pem::parse(&self.certificate).context("invalid certificate")?;
         let (_, parsed) =
             x509_parser::parse_x509_certificate(block.contents()).context("invalid certificate")?;
         let at = |second: i64| Timestamp::from_second(second).context("invalid certificate validity period");
         let validity = parsed.validity();
-        Ok((at(validity.not_before.timestamp())?, at(validity.not_after.timestamp())?))
+        Ok(Validity {
+            not_before: at(validity.not_before.timestamp())?,
+            not_after: at(validity.not_after.timestamp())?,
+        })
     }
 }
 
 /// When a certificate is renewed: `jitter`, between 0 and 1, chooses a moment between 70% and 90% of its life.
-pub fn renewal((begins, ends): (Timestamp, Timestamp), jitter: f64) -> Timestamp {
-    let life = ends.duration_since(begins).as_secs_f64();
-    let seconds = life * (0.7 + 0.2 * jitter.clamp(0.0, 1.0));
-    let latest = ends - MIN_RENEWAL_MARGIN.min(ends.duration_since(begins) / 2);
-    latest.min(begins + SignedDuration::from_secs(seconds as i64))
+pub fn renewal(validity: Validity, jitter: f64) -> Timestamp {
+    let Validity { not_before, not_after } = validity;
+    let lifetime = not_after.duration_since(not_before).as_secs_f64();
+    let seconds = lifetime * (0.7 + 0.2 * jitter.clamp(0.0, 1.0));
+    let latest = not_after - MIN_RENEWAL_MARGIN.min(not_after.duration_since(not_before) / 2);
+    latest.min(not_before + SignedDuration::from_secs(seconds as i64))
 }
 
 /// Creates a CSR and waits for its certificate, without a timeout: approval may be manual.
@@ -119,7 +130,7 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
     let (signer, usage) = match purpose {
         Purpose::Network => (API_CLIENT, "client auth"),
         Purpose::Client => (KUBELET_CLIENT, "client auth"),
-        Purpose::Serving(names, addresses) => {
+        Purpose::Serving { names, addresses } => {
             for name in names {
                 params
                     .subject_alt_names
@@ -134,7 +145,7 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
         .context("cannot encode the CSR")?
         .pem()
         .context("cannot encode the CSR")?;
-    let mut wanted = CertificateSigningRequest {
+    let mut csr = CertificateSigningRequest {
         spec: CertificateSigningRequestSpec {
             request: ByteString(pkcs10.into_bytes()),
             signer_name: signer.to_owned(),
@@ -143,24 +154,24 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
         },
         ..CertificateSigningRequest::default()
     };
-    wanted.metadata.generate_name = Some("csr-".to_owned());
+    csr.metadata.generate_name = Some("csr-".to_owned());
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let made = api.create(&PostParams::default(), &wanted).await?;
-    let certificate = wait(&api, made).await?;
+    let created = api.create(&PostParams::default(), &csr).await?;
+    let certificate = wait(&api, created).await?;
     Ok(CertificatePair { certificate, key: key.serialize_pem() })
 }
 
 /// Watches a CSR until it is signed or refused.
-async fn wait(api: &Api<CertificateSigningRequest>, mut known: CertificateSigningRequest) -> Result<String> {
-    let name = known.metadata.name.clone().unwrap_or_default();
+async fn wait(api: &Api<CertificateSigningRequest>, mut csr: CertificateSigningRequest) -> Result<String> {
+    let name = csr.metadata.name.clone().unwrap_or_default();
     tracing::debug!(request = name, "waiting for a certificate");
     loop {
-        if let Some(certificate) = outcome(&known)? {
+        if let Some(certificate) = outcome(&csr)? {
             return Ok(certificate);
         }
         let parameters =
             WatchParams::default().fields(&format!("metadata.name={name}")).timeout(WATCH_SECONDS);
-        let from = known.metadata.resource_version.clone().unwrap_or_default();
+        let from = csr.metadata.resource_version.clone().unwrap_or_default();
         let mut events = std::pin::pin!(api.watch(&parameters, &from).await?);
         while let Some(event) = events.try_next().await? {
             match event {
@@ -177,7 +188,7 @@ async fn wait(api: &Api<CertificateSigningRequest>, mut known: CertificateSignin
             request = name,
             "still waiting for a certificate; see `kubectl describe csr`, and approve it with `kubectl certificate approve`"
         );
-        known = api.get(&name).await?;
+        csr = api.get(&name).await?;
     }
 }
 
@@ -228,9 +239,9 @@ impl CertificateRotator {
         let mut backoff = RETRY;
         loop {
             let due = self.due(context);
-            let left = due.duration_since(context.clock.now());
-            if left > SignedDuration::ZERO && !self.lacks_addresses() {
-                self.sleep(left.unsigned_abs()).await;
+            let remaining = due.duration_since(context.clock.now());
+            if remaining > SignedDuration::ZERO && !self.lacks_addresses() {
+                self.sleep(remaining.unsigned_abs()).await;
                 continue;
             }
             match self.renew(context).await {
@@ -239,7 +250,7 @@ impl CertificateRotator {
                 Err(error) => {
                     match self.purpose {
                         Purpose::Client => CLIENT_RENEW_ERRORS.with([]).inc(),
-                        Purpose::Serving(..) => SERVER_RENEW_ERRORS.with([]).inc(),
+                        Purpose::Serving { .. } => SERVER_RENEW_ERRORS.with([]).inc(),
                         Purpose::Network => {}
                     }
                     tracing::warn!(
@@ -253,9 +264,9 @@ impl CertificateRotator {
         }
     }
 
-    async fn sleep(&self, left: Duration) {
+    async fn sleep(&self, remaining: Duration) {
         tokio::select! {
-            () = tokio::time::sleep(left.min(MAX_SLEEP)) => {}
+            () = tokio::time::sleep(remaining.min(MAX_SLEEP)) => {}
             () = self.wake.notified() => {}
         }
     }
@@ -264,7 +275,7 @@ impl CertificateRotator {
         match self.purpose {
             Purpose::Client => "client",
             Purpose::Network => "network",
-            Purpose::Serving(..) => "serving",
+            Purpose::Serving { .. } => "serving",
         }
     }
 
@@ -302,7 +313,7 @@ impl CertificateRotator {
 
     /// Whether the serving certificate is the one of [`CertificateRotator::serve_by_name`], or for an earlier address.
     fn lacks_addresses(&self) -> bool {
-        let Purpose::Serving(_, wanted) = &self.purpose else { return false };
+        let Purpose::Serving { addresses: wanted, .. } = &self.purpose else { return false };
         let lacks_one = || {
             let block = pem::parse(CertificatePair::read(&self.path).ok()??.certificate).ok()?;
             let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
@@ -322,13 +333,13 @@ impl CertificateRotator {
 
     fn has_expired(&self, context: &Context) -> bool {
         let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
-        validity.is_some_and(|(_, ends)| ends < context.clock.now())
+        validity.is_some_and(|validity| validity.not_after < context.clock.now())
     }
 
     /// While the request for its addresses awaits approval, the kubelet serves with a certificate for its name alone, which
     /// is all that the API server verifies. Returns when that one is due; never for a client certificate.
     async fn serve_by_name(&self, context: &Context) -> Result<()> {
-        let Purpose::Serving(names, _) = &self.purpose else { return std::future::pending().await };
+        let Purpose::Serving { names, .. } = &self.purpose else { return std::future::pending().await };
         let nodes: Api<Node> = Api::all(context.client.clone());
         let mut is_stuck = self.has_server_address;
         while !is_stuck {
@@ -338,11 +349,11 @@ impl CertificateRotator {
         tracing::warn!(
             "the serving CSR is pending (see `kubectl describe csr`); requesting one without addresses"
         );
-        self.install(
-            &request(&context.client, &self.node, &Purpose::Serving(names.clone(), Vec::new())).await?,
-        )?;
-        while let Ok(left) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
-            self.sleep(left).await;
+        let name_only = Purpose::Serving { names: names.clone(), addresses: Vec::new() };
+        let pair = request(&context.client, &self.node, &name_only).await?;
+        self.install(&pair)?;
+        while let Ok(remaining) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
+            self.sleep(remaining).await;
         }
         Ok(())
     }
@@ -370,22 +381,22 @@ impl Collector for Expiry {
     fn collect(&self, page: &mut Page) {
         let name = match self.purpose {
             Purpose::Client => "kubelet_certificate_manager_client_ttl_seconds",
-            Purpose::Serving(..) => "kubelet_certificate_manager_server_ttl_seconds",
+            Purpose::Serving { .. } => "kubelet_certificate_manager_server_ttl_seconds",
             Purpose::Network => return,
         };
         let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
-        let left = validity.map(|(_, ends)| (ends.as_second() - self.clock.now().as_second()) as f64);
+        let remaining =
+            validity.map(|validity| (validity.not_after.as_second() - self.clock.now().as_second()) as f64);
         let help = "[ALPHA] Seconds until the certificate expires, or +Inf if there is no valid one.";
-        page.family(name, Kind::Gauge, help).add(&[], left.unwrap_or(f64::INFINITY), None);
+        page.family(name, Kind::Gauge, help).add(&[], remaining.unwrap_or(f64::INFINITY), None);
     }
 }
 
 /// Jitter, so that nodes that joined together do not renew together.
-fn jitter_of(validity: (Timestamp, Timestamp)) -> f64 {
-    Entropy::seeded(
-        validity.0.as_second().unsigned_abs() ^ validity.1.as_second().unsigned_abs().rotate_left(17),
-    )
-    .unit_f64()
+fn jitter_of(validity: Validity) -> f64 {
+    let start = validity.not_before.as_second().unsigned_abs();
+    let end = validity.not_after.as_second().unsigned_abs();
+    Entropy::seeded(start ^ end.rotate_left(17)).unit_f64()
 }
 
 #[cfg(test)]
@@ -395,13 +406,15 @@ mod tests {
 
     #[test]
     fn renewal_comes_late_but_in_time() {
-        let begins: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a time");
-        let ends = begins + SignedDuration::from_hours(100);
+        let not_before: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a time");
+        let not_after = not_before + SignedDuration::from_hours(100);
         for (jitter, hours) in [(0.0, 70), (0.5, 80), (1.0, 90), (7.0, 90)] {
-            let at = renewal((begins, ends), jitter).duration_since(begins).as_secs_f64() / 3600.0;
+            let at =
+                renewal(Validity { not_before, not_after }, jitter).duration_since(not_before).as_secs_f64()
+                    / 3600.0;
             assert!((at - f64::from(hours)).abs() < 0.01, "{jitter}: {at}");
         }
-        assert!((0.0..=1.0).contains(&jitter_of((begins, ends))));
+        assert!((0.0..=1.0).contains(&jitter_of(Validity { not_before, not_after })));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
-use crate::token::{CaPin, JoinToken};
+use crate::token::{CaPin, JoinToken, PinMismatch};
 
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 /// The join endpoint of a server, up to the operation.
@@ -103,10 +103,10 @@ async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp
         Ok(response) => response,
         Err(error) => return Ok(Attempt::NotYet(causes(&error))),
     };
-    let theirs =
+    let server_time =
         response.headers().get(http::header::DATE).and_then(|date| date.to_str().ok()).and_then(date);
-    if let Some(theirs) = theirs {
-        compare_clocks(server, now(), theirs)?;
+    if let Some(server_time) = server_time {
+        compare_clocks(server, now(), server_time)?;
     }
     let status = response.status();
     if status.is_server_error() || matches!(status.as_u16(), 404 | 429) {
@@ -134,18 +134,18 @@ fn date(text: &str) -> Option<Timestamp> {
 }
 
 /// Reports clock skew, which would otherwise appear as an obscure certificate error.
-fn compare_clocks(server: &str, ours: Timestamp, theirs: Timestamp) -> Result<()> {
-    let apart = ours.duration_since(theirs);
-    if apart.abs() <= MAX_CLOCK_SKEW {
+fn compare_clocks(server: &str, node_time: Timestamp, server_time: Timestamp) -> Result<()> {
+    let skew = node_time.duration_since(server_time);
+    if skew.abs() <= MAX_CLOCK_SKEW {
         return Ok(());
     }
-    let seconds = apart.abs().as_secs();
-    let direction = if apart.is_negative() { "behind" } else { "ahead of" };
+    let seconds = skew.abs().as_secs();
+    let direction = if skew.is_negative() { "behind" } else { "ahead of" };
     bail!(
         "the clocks differ: this node has {} and {server} has {}, so this node is {seconds} s {direction} the server; \
          certificates cannot be verified until both are correct (is NTP running?)",
-        api_machinery::clock::rfc3339(ours),
-        api_machinery::clock::rfc3339(theirs),
+        api_machinery::clock::rfc3339(node_time),
+        api_machinery::clock::rfc3339(server_time),
     )
 }
 
@@ -162,7 +162,7 @@ pub fn authority(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<
     let Some(pin) = pin else { return Ok(authority) };
     match pin.choose(&authority) {
         Ok(authority) => Ok(authority),
-        Err(found) => bail!(
+        Err(PinMismatch { found }) => bail!(
             "the CA of {server} does not match the token: its hash is {found}, expected {pin}; this is a different \
              cluster, or the connection is being intercepted"
         ),
@@ -197,10 +197,10 @@ pub fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut inner = error.source();
     while let Some(cause) = inner {
-        let words = cause.to_string();
-        if !text.contains(&words) {
+        let message = cause.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&words);
+            text.push_str(&message);
         }
         inner = cause.source();
     }
@@ -214,15 +214,15 @@ mod tests {
 
     #[test]
     fn clocks() {
-        let theirs = date("Wed, 25 Nov 2026 15:00:00 GMT").expect("a date");
-        assert_eq!(theirs, "2026-11-25T15:00:00Z".parse().expect("a time"));
+        let server_time = date("Wed, 25 Nov 2026 15:00:00 GMT").expect("a date");
+        assert_eq!(server_time, "2026-11-25T15:00:00Z".parse().expect("a time"));
         for (seconds, good) in [(0, true), (239, true), (-239, true), (3600, false), (-3600, false)] {
-            let ours = theirs + SignedDuration::from_secs(seconds);
-            let result = compare_clocks("https://a:6443", ours, theirs);
+            let node_time = server_time + SignedDuration::from_secs(seconds);
+            let result = compare_clocks("https://a:6443", node_time, server_time);
             assert_eq!(result.is_ok(), good, "{seconds}");
             if let Err(error) = result {
-                let words = error.to_string();
-                assert!(words.contains("2026-11-25T15:00:00Z") && words.contains("3600 s"), "{words}");
+                let message = error.to_string();
+                assert!(message.contains("2026-11-25T15:00:00Z") && message.contains("3600 s"), "{message}");
             }
         }
     }

@@ -81,7 +81,7 @@ impl KnownServers {
     /// Follows the servers and probes the current one, until shutdown. Returns the running servers.
     pub(crate) fn start(mut self, context: Context) -> watch::Receiver<Vec<SocketAddr>> {
         let (running, receiver) = watch::channel(Vec::new());
-        let (several, probing) = watch::channel(self.has_alternatives());
+        let (has_alternatives, probing) = watch::channel(self.has_alternatives());
         let probes = probe(context.client.clone(), self.failover.clone(), probing);
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(probes));
         context.tasks.clone().spawn_boxed(async move {
@@ -95,7 +95,7 @@ impl KnownServers {
                 let found: Vec<SocketAddr> =
                     slices.list().iter().flat_map(|slice| endpoints(slice)).collect();
                 self.update(&found);
-                several.send_replace(self.has_alternatives());
+                has_alternatives.send_replace(self.has_alternatives());
                 running.send_replace(found);
             })
             .await;
@@ -117,9 +117,9 @@ pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Clien
 }
 
 /// Leaves a server that accepts connections but is not ready, such as one that is cut off from etcd's quorum.
-async fn probe(client: kube::Client, failover: Arc<Failover>, mut several: watch::Receiver<bool>) {
+async fn probe(client: kube::Client, failover: Arc<Failover>, mut has_alternatives: watch::Receiver<bool>) {
     let mut failures = 0;
-    while several.wait_for(|several| *several).await.is_ok() {
+    while has_alternatives.wait_for(|has_alternatives| *has_alternatives).await.is_ok() {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let mut request = http::Request::new(kube::client::Body::empty());
         *request.uri_mut() = http::Uri::from_static("/readyz");
@@ -133,11 +133,11 @@ async fn probe(client: kube::Client, failover: Arc<Failover>, mut several: watch
     }
 }
 
-/// Calls `act` once the informer has synced and after each change, until shutdown.
+/// Calls `on_change` once the informer has synced and after each change, until shutdown.
 pub(crate) async fn each<K: api_client::api::Object>(
     context: &Context,
     informer: &Informer<K>,
-    mut act: impl FnMut(),
+    mut on_change: impl FnMut(),
 ) {
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
@@ -146,7 +146,7 @@ pub(crate) async fn each<K: api_client::api::Object>(
         return;
     }
     loop {
-        act();
+        on_change();
         if context.shutdown.run_until_cancelled(changed.notified()).await.is_none() {
             return;
         }

@@ -10,6 +10,7 @@ use api_client::kubeconfig::Endpoint;
 use api_client::options::BaseContext;
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal::escape;
+use api_machinery::value_ext::ValueExt;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
@@ -118,7 +119,7 @@ impl Session {
             _ => bail!("cannot join {server}: {}", message(status, &response)),
         }
         ensure!(
-            self.key.verify(Prover::Server, nonce, response["proof"].as_str().unwrap_or_default()),
+            self.key.verify(Prover::Server, nonce, response["proof"].str_or_empty()),
             "{server} could not prove that it has the token; the connection may be intercepted"
         );
         Ok(response["body"].take())

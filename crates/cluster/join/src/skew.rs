@@ -3,6 +3,8 @@
 //! Skewed versions interoperate because nodes patch their status, and the API keeps the fields that a client did not
 //! send.
 
+use anyhow::{Result, bail};
+
 /// Minor versions that a node may be behind its control plane, as upstream.
 const MAX_MINORS_BEHIND: u32 = 3;
 /// Minor versions that a node may be ahead, for an upgrade that began with the nodes.
@@ -24,49 +26,50 @@ pub fn check_node(node: &str, server: &str) -> Skew {
     let (Some(own), Some(theirs)) = (minor(node), minor(server)) else {
         return Skew::Warned(format!("cannot compare node version {node} with server version {server}"));
     };
-    let apart = format!("this node has version {node} and its server has {server}");
-    match (own.0 == theirs.0).then_some((own.1, theirs.1)) {
+    let versions = format!("this node has version {node} and its server has {server}");
+    let comparable_minors = (own.major == theirs.major).then_some((own.minor, theirs.minor));
+    match comparable_minors {
         Some((own, theirs)) if own == theirs => Skew::None,
-        Some((own, theirs)) if own > theirs && own - theirs <= MAX_MINORS_AHEAD => {
-            Skew::Warned(format!("{apart}: upgrade the server, which should never be older than its nodes"))
-        }
+        Some((own, theirs)) if own > theirs && own - theirs <= MAX_MINORS_AHEAD => Skew::Warned(format!(
+            "{versions}: upgrade the server, which should never be older than its nodes"
+        )),
         Some((own, theirs)) if own < theirs && theirs - own <= MAX_MINORS_BEHIND => {
-            Skew::Warned(format!("{apart}: upgrade the node"))
+            Skew::Warned(format!("{versions}: upgrade the node"))
         }
         Some((own, theirs)) if own > theirs => Skew::Refused(format!(
-            "{apart}: a node may be at most {MAX_MINORS_AHEAD} minor version ahead; upgrade the server first"
+            "{versions}: a node may be at most {MAX_MINORS_AHEAD} minor version ahead; upgrade the server first"
         )),
         _ => Skew::Refused(format!(
-            "{apart}: a node may be at most {MAX_MINORS_BEHIND} minor versions behind; install a newer version on this node"
+            "{versions}: a node may be at most {MAX_MINORS_BEHIND} minor versions behind; install a newer version on this node"
         )),
     }
 }
 
 /// Allows an upgrade to the same or a newer version that skips no minor version. Servers of one cluster may differ by
 /// as much.
-pub fn upgrade(from: &str, to: &str) -> Result<(), String> {
+pub fn upgrade(from: &str, to: &str) -> Result<()> {
     let (Some(old), Some(new)) = (minor(from), minor(to)) else {
-        return Err(format!("cannot compare versions {from} and {to}"));
+        bail!("cannot compare versions {from} and {to}");
     };
     if numbers(to) < numbers(from) {
-        return Err(format!("{to} is older than {from}, which is installed; downgrades are not supported"));
+        bail!("{to} is older than {from}, which is installed; downgrades are not supported");
     }
-    if old.0 != new.0 || new.1 - old.1 > 1 {
-        return Err(format!(
+    if old.major != new.major || new.minor - old.minor > 1 {
+        bail!(
             "from {from} to {to}: one minor version at a time; upgrade to v{}.{} first",
-            old.0,
-            old.1 + 1
-        ));
+            old.major,
+            old.minor + 1
+        );
     }
     Ok(())
 }
 
 /// Allows a node's upgrade if the skew is supported and the node does not become newer than its server.
-pub fn node_upgrade(to: &str, server: &str) -> Result<(), String> {
+pub fn node_upgrade(to: &str, server: &str) -> Result<()> {
     match check_node(to, server) {
-        Skew::Refused(words) => Err(words),
+        Skew::Refused(message) => bail!(message),
         _ if minor(to) > minor(server) => {
-            Err(format!("{to} is newer than the server's {server}: upgrade the server first"))
+            bail!("{to} is newer than the server's {server}: upgrade the server first")
         }
         _ => Ok(()),
     }
@@ -77,10 +80,17 @@ fn numbers(version: &str) -> Vec<u64> {
     version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
 
-fn minor(version: &str) -> Option<(u32, u32)> {
+/// The part of a version that the skew policy is about.
+#[derive(PartialEq, PartialOrd)]
+struct Release {
+    major: u32,
+    minor: u32,
+}
+
+fn minor(version: &str) -> Option<Release> {
     let (major, rest) = version.strip_prefix('v').unwrap_or(version).split_once('.')?;
     let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
-    Some((major.parse().ok()?, rest[..end].parse().ok()?))
+    Some(Release { major: major.parse().ok()?, minor: rest[..end].parse().ok()? })
 }
 
 #[cfg(test)]
@@ -102,10 +112,11 @@ mod tests {
             ("nonsense", "cannot compare"),
         ];
         for (to, wanted) in cases {
-            let message = upgrade("v1.37.1+skiff-0.1.0", to).err().unwrap_or_default();
+            let message =
+                upgrade("v1.37.1+skiff-0.1.0", to).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(message.contains(wanted) && message.is_empty() == wanted.is_empty(), "{to}: {message}");
         }
-        let node = |to| node_upgrade(to, "v1.37.1").err().unwrap_or_default();
+        let node = |to| node_upgrade(to, "v1.37.1").err().map(|error| error.to_string()).unwrap_or_default();
         assert_eq!((node("v1.37.9"), node("v1.34.0")), (String::new(), String::new()));
         assert!(node("v1.38.0").contains("upgrade the server first"));
         assert!(node("v1.33.0").contains("at most 3 minor versions behind"));

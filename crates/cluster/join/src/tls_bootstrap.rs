@@ -49,19 +49,19 @@ fn kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
 
 /// The kubeconfig's endpoint if the node has a valid certificate: the rotated one, or else the kubeconfig's own, as
 /// kubeadm provides it.
-fn before(written: &Path, path: &Path, node: &str, base: &BaseContext) -> Result<Option<Endpoint>> {
-    if !written.exists() {
+fn before(kubeconfig_path: &Path, path: &Path, node: &str, base: &BaseContext) -> Result<Option<Endpoint>> {
+    if !kubeconfig_path.exists() {
         return Ok(None);
     }
-    let config = Kubeconfig::read(written).context("--kubeconfig")?;
-    let is_good = |pair: &CertificatePair| unusable(pair, node, base).is_none();
-    if CertificatePair::read(path)?.as_ref().is_some_and(is_good) {
+    let config = Kubeconfig::read(kubeconfig_path).context("--kubeconfig")?;
+    let is_usable = |pair: &CertificatePair| unusable(pair, node, base).is_none();
+    if CertificatePair::read(path)?.as_ref().is_some_and(is_usable) {
         return Ok(Some(config.endpoint));
     }
     let Ok((certificate, key)) = config.certificate() else { return Ok(None) };
     let text = |bytes| String::from_utf8(bytes).context("--kubeconfig: a certificate or key is not PEM");
     let pair = CertificatePair { certificate: text(certificate)?, key: text(key)? };
-    if !is_good(&pair) {
+    if !is_usable(&pair) {
         return Ok(None);
     }
     pair.write(path)?;
@@ -70,23 +70,24 @@ fn before(written: &Path, path: &Path, node: &str, base: &BaseContext) -> Result
 
 /// Obtains a client certificate, or resumes with the stored one. `None` if shutdown comes first.
 pub async fn bootstrap(
-    from: &Path,
-    written: &Path,
+    bootstrap_kubeconfig: &Path,
+    kubeconfig_path: &Path,
     directory: &Path,
     node: &str,
     base: &BaseContext,
 ) -> Result<Option<Bootstrapped>> {
     let path = directory.join(CLIENT);
-    let endpoint = match before(written, &path, node, base)? {
+    let endpoint = match before(kubeconfig_path, &path, node, base)? {
         Some(before) => before,
         None => {
-            let endpoint = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
-            let first = api_client::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
-            let requesting = certificates::request(&first, node, &Purpose::Client);
+            let endpoint = Kubeconfig::read(bootstrap_kubeconfig).context("--bootstrap-kubeconfig")?.endpoint;
+            let bootstrap_client = api_client::connect::from_kubeconfig(bootstrap_kubeconfig)
+                .context("--bootstrap-kubeconfig")?;
+            let requesting = certificates::request(&bootstrap_client, node, &Purpose::Client);
             let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain the kubelet's client certificate")?;
             pair.write(&path)?;
-            pki::write_if_changed(written, &kubeconfig(&endpoint, &path))?;
+            pki::write_if_changed(kubeconfig_path, &kubeconfig(&endpoint, &path))?;
             tracing::info!(node, server = endpoint.server, "obtained the kubelet's client certificate");
             endpoint
         }
@@ -114,7 +115,12 @@ impl Bootstrapped {
             let replaced = identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes());
             replaced.context("cannot load the kubelet's serving certificate")?;
         }
-        self.rotate(Purpose::Serving(vec![self.node.clone()], addresses), SERVING, identity.clone(), base);
+        self.rotate(
+            Purpose::Serving { names: vec![self.node.clone()], addresses },
+            SERVING,
+            identity.clone(),
+            base,
+        );
         Ok(identity)
     }
 
@@ -153,11 +159,11 @@ users: [{name: u, user: {token: abcdef.0123456789abcdef}}]
             ("https://192.0.2.1:6443", &b"PEM"[..])
         );
         assert_eq!(config.token(), Some("abcdef.0123456789abcdef"));
-        let written = kubeconfig(&config.endpoint, Path::new("/p/current.pem"));
-        let again = Kubeconfig::parse(&written, Path::new("/k")).expect("a kubeconfig");
-        assert!(again.endpoint == config.endpoint && again.endpoint.proxy_url.is_some(), "{written}");
+        let kubeconfig_path = kubeconfig(&config.endpoint, Path::new("/p/current.pem"));
+        let again = Kubeconfig::parse(&kubeconfig_path, Path::new("/k")).expect("a kubeconfig");
+        assert!(again.endpoint == config.endpoint && again.endpoint.proxy_url.is_some(), "{kubeconfig_path}");
         assert_eq!(again.token(), None, "the token is for the beginning only");
-        assert!(written.contains("client-key: /p/current.pem"), "{written}");
+        assert!(kubeconfig_path.contains("client-key: /p/current.pem"), "{kubeconfig_path}");
         for bad in ["clusters: []\nusers: []", "clusters: [{cluster: {server: s}}]\nusers: []", "x"] {
             assert!(Kubeconfig::parse(bad, Path::new("/k")).is_err(), "{bad}");
         }

@@ -67,16 +67,16 @@ impl JoinToken {
     pub fn parse(token: &str, hash: Option<&str>) -> Result<JoinToken> {
         let token = token.trim();
         let hash = public_key_pin(hash)?;
-        let (pin, short) = match token.strip_prefix(PREFIX) {
+        let (pin, bootstrap_token) = match token.strip_prefix(PREFIX) {
             Some(rest) => {
                 let parts = rest.split_once("::").filter(|(hash, _)| is_hash(hash));
-                let (own, short) =
+                let (ca_hash, bootstrap_token) =
                     parts.context("a token that starts with K10 must be of the form K10HASH::ID.SECRET")?;
-                (Some(CaPin::Pem(own.to_lowercase())), short)
+                (Some(CaPin::Pem(ca_hash.to_lowercase())), bootstrap_token)
             }
             None => (None, token),
         };
-        let (id, secret) = split(short)?;
+        let (id, secret) = split(bootstrap_token)?;
         let pin = hash.or(pin);
         let pin = pin.context(
             "a token of the form ID.SECRET requires --ca-cert-hash sha256:HEX to identify the cluster",
@@ -95,9 +95,16 @@ impl JoinToken {
     }
 }
 
+/// No CA of a bundle has the pinned hash.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PinMismatch {
+    /// The hashes that the bundle has instead, in the pin's notation.
+    pub found: String,
+}
+
 impl CaPin {
-    /// The pinned CA in a PEM bundle, or else the hashes that were found.
-    pub fn choose(&self, authority: &str) -> Result<String, String> {
+    /// The pinned CA in a PEM bundle.
+    pub fn choose(&self, authority: &str) -> Result<String, PinMismatch> {
         match self {
             CaPin::Pem(hash) => {
                 let found = sha256(authority.as_bytes());
@@ -107,21 +114,21 @@ impl CaPin {
                 // During a rotation the bundle has two CAs, and a token pins one of them.
                 let mut singles =
                     pki::rotation::certificates(authority).into_iter().map(|der| pki::certificate_pem(&der));
-                singles.find(|single| sha256(single.as_bytes()) == *hash).ok_or(found)
+                singles.find(|single| sha256(single.as_bytes()) == *hash).ok_or(PinMismatch { found })
             }
             CaPin::PublicKey(hash) => {
                 let mut found = Vec::new();
                 for block in pem::parse_many(authority).unwrap_or_default() {
-                    let own = public_key_hash(block.contents()).unwrap_or_default();
-                    if own == *hash {
+                    let ca_hash = public_key_hash(block.contents()).unwrap_or_default();
+                    if ca_hash == *hash {
                         return Ok(pem::encode_config(
                             &block,
                             pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
                         ));
                     }
-                    found.push(format!("sha256:{own}"));
+                    found.push(format!("sha256:{ca_hash}"));
                 }
-                Err(found.join(", "))
+                Err(PinMismatch { found: found.join(", ") })
             }
         }
     }
@@ -178,16 +185,22 @@ mod tests {
         let certificate = params.self_signed(&key).expect("a certificate");
         let text = certificate.pem().replace("\r\n", "\n");
         assert_eq!(CaPin::Pem(sha256(text.as_bytes())).choose(&text), Ok(text.clone()));
-        assert_eq!(CaPin::Pem(HASH.to_owned()).choose(&text), Err(sha256(text.as_bytes())));
-        let own = public_key_hash(certificate.der()).expect("a certificate");
+        assert_eq!(
+            CaPin::Pem(HASH.to_owned()).choose(&text),
+            Err(PinMismatch { found: sha256(text.as_bytes()) })
+        );
+        let ca_hash = public_key_hash(certificate.der()).expect("a certificate");
         let other = rcgen::KeyPair::generate().expect("a key");
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let both = format!("{}{text}", params.self_signed(&other).expect("a certificate").pem());
         assert_eq!(
-            CaPin::PublicKey(own.clone()).choose(&both),
+            CaPin::PublicKey(ca_hash.clone()).choose(&both),
             Ok(text.clone()),
             "only the one that is meant"
         );
-        assert_eq!(CaPin::PublicKey(HASH.to_lowercase()).choose(&text), Err(format!("sha256:{own}")));
+        assert_eq!(
+            CaPin::PublicKey(HASH.to_lowercase()).choose(&text),
+            Err(PinMismatch { found: format!("sha256:{ca_hash}") })
+        );
     }
 }

@@ -139,9 +139,9 @@ fn secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Resu
     if !description.is_empty() {
         data.insert("description".to_owned(), description.to_owned());
     }
-    let mut made = Secret { type_: Some(TYPE.to_owned()), string_data: Some(data), ..Secret::default() };
-    made.metadata.name = Some(format!("bootstrap-token-{id}"));
-    Ok(made)
+    let mut object = Secret { type_: Some(TYPE.to_owned()), string_data: Some(data), ..Secret::default() };
+    object.metadata.name = Some(format!("bootstrap-token-{id}"));
+    Ok(object)
 }
 
 fn table(tokens: &[Secret]) -> String {
@@ -159,8 +159,8 @@ fn table(tokens: &[Secret]) -> String {
             .filter(|usage| entry(&format!("usage-bootstrap-{usage}")) == "true")
             .collect();
         let expires = or(entry("expiration"), "<never>");
-        let words = or(entry("description"), "<none>");
-        lines.push([entry("token-id"), expires, or(usages.join(","), "<none>"), words]);
+        let description = or(entry("description"), "<none>");
+        lines.push([entry("token-id"), expires, or(usages.join(","), "<none>"), description]);
     }
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
     let widths = [width(0), width(1), width(2)];
@@ -260,9 +260,9 @@ mod tests {
         assert!(split(&token).is_ok(), "{token}");
         assert_ne!(token, generate(&Entropy::seeded(2)));
         let end: Timestamp = "2026-01-02T00:00:00Z".parse().expect("a time");
-        let made = secret("abcdef.0123456789abcdef", Some(end), "for me").expect("a token");
-        assert_eq!(made.metadata.name.as_deref(), Some("bootstrap-token-abcdef"));
-        let data = made.string_data.expect("data");
+        let object = secret("abcdef.0123456789abcdef", Some(end), "for me").expect("a token");
+        assert_eq!(object.metadata.name.as_deref(), Some("bootstrap-token-abcdef"));
+        let data = object.string_data.expect("data");
         assert_eq!(data["expiration"], "2026-01-02T00:00:00Z");
         assert_eq!(data["auth-extra-groups"], GROUP);
         assert!(secret("abcdef", None, "").is_err());
@@ -282,11 +282,11 @@ mod tests {
 
     #[test]
     fn lists_show_no_secrets() {
-        let mut made = secret("abcdef.0123456789abcdef", None, "for me").expect("a token");
-        let data = made.string_data.take().expect("data").into_iter();
-        made.data =
+        let mut object = secret("abcdef.0123456789abcdef", None, "for me").expect("a token");
+        let data = object.string_data.take().expect("data").into_iter();
+        object.data =
             Some(data.map(|(key, value)| (key, k8s_openapi::ByteString(value.into_bytes()))).collect());
-        let text = table(&[made]);
+        let text = table(&[object]);
         assert_eq!(
             text,
             "TOKEN    EXPIRES   USAGES                   DESCRIPTION\n\

@@ -63,7 +63,8 @@ impl HaFlags {
             && let Err(error) = self.server_token()
         {
             tracing::warn!(why = format!("{error:#}"), "ignoring SKIFF_TOKEN and SKIFF_TOKEN_FILE");
-            (flags.token, flags.token_file) = (None, None);
+            flags.token = None;
+            flags.token_file = None;
         }
         flags
     }

@@ -36,12 +36,15 @@ pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
         join::skew::upgrade(own, &version).is_ok() || join::skew::upgrade(&version, own).is_ok(),
         "this server has version {own} and {server} has {version}; servers may differ by one minor version"
     );
-    let squeeze = |text: &str| text.split_whitespace().collect::<String>();
+    let without_whitespace = |text: &str| text.split_whitespace().collect::<String>();
     let path = files.data_dir.join(CA);
     // During a rotation the server has two CAs.
-    let theirs = pki::rotation::certificates(&session.authority);
-    let is_known =
-        |found: &str| theirs.iter().any(|der| squeeze(found).contains(&squeeze(&pki::certificate_pem(der))));
+    let cluster_cas = pki::rotation::certificates(&session.authority);
+    let is_known = |found: &str| {
+        cluster_cas
+            .iter()
+            .any(|der| without_whitespace(found).contains(&without_whitespace(&pki::certificate_pem(der))))
+    };
     if files::read(&path)?.is_some_and(|found| !is_known(&found)) {
         bail!(
             "{} is the CA of another cluster than that of {server}; use an empty --data-dir",
@@ -64,13 +67,7 @@ pub async fn add(
     let response = tokio::select! {
         response = session.call(ADD_SERVER, &candidate) => response?,
         // The server connects to both ports at every attempt.
-        (error, ..) = futures::future::select_all(listeners.iter().map(|listener| Box::pin(async move {
-            loop {
-                if let Err(error) = listener.accept().await {
-                    return error;
-                }
-            }
-        }))) => return Err(error).context("cannot accept connections on etcd's ports"),
+        error = accept_until_error(&listeners) => return Err(error).context("cannot accept connections on etcd's ports"),
     };
     // The error could quote a key.
     let admission: Admission =
@@ -78,17 +75,35 @@ pub async fn add(
     let mut record = Record::new(Phase::Joining, local.address);
     files.save(&record)?;
     files.discard_data()?;
-    process::rotate_log(files, true)?;
+    process::start_new_log(files)?;
     for name in SHARED_FILES {
         match admission.files.get(name) {
             Some(text) => pki::write_if_changed(&files.data_dir.join(name), text)?,
             None => ensure!(name == NODE_TOKEN, "{} has lost its {name}", session.server),
         }
     }
-    (record.phase, record.id, record.learned) = (Phase::Learner, admission.id, learned.clone());
-    (record.initial_cluster, record.voters) = (admission.initial_cluster, admission.voters);
+    record.phase = Phase::Learner;
+    record.id = admission.id;
+    record.learned = learned.clone();
+    record.initial_cluster = admission.initial_cluster;
+    record.voters = admission.voters;
     files.save(&record)?;
     Ok(record)
+}
+
+/// Accepts and closes connections until a listener fails.
+async fn accept_until_error(listeners: &[tokio::net::TcpListener]) -> std::io::Error {
+    let accepting = listeners.iter().map(|listener| {
+        Box::pin(async move {
+            loop {
+                if let Err(error) = listener.accept().await {
+                    return error;
+                }
+            }
+        })
+    });
+    let (error, ..) = futures::future::select_all(accepting).await;
+    error
 }
 
 /// A learner of this server, which may have been promoted or removed since it was recorded.
@@ -159,7 +174,8 @@ impl Learner<'_> {
     }
 
     async fn leave(&self) -> Result<()> {
-        self.find().await?.0.remove_with_retries(self.record.id).await?;
+        let (cluster, _) = self.find().await?;
+        cluster.remove_with_retries(self.record.id).await?;
         process::stop(self.files).await?;
         self.files.save(&Record::new(Phase::Joining, self.record.address))?;
         self.files.discard_data()

@@ -3,7 +3,6 @@
 //! Changes hold a lock in etcd, so that no two servers act on the same member list.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use api_machinery::terminal::escape;
@@ -23,35 +22,20 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(40);
 const RETRY: Backoff = Backoff::from_millis(250, 1_000);
 
 /// Why a change was not made.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// It may succeed in a moment.
+    #[error("{0}")]
     Retry(String),
     /// The candidate's name or address belongs to a voting member.
+    #[error(
+        "its name or address belongs to the server {0}; choose another --node-name, or remove that server first \
+         (skiff etcd remove {0})"
+    )]
     Taken(String),
+    #[error("{0}")]
     Unsafe(Obstacle),
 }
-
-impl fmt::Display for ChangeError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ChangeError::Retry(why) => out.write_str(why),
-            ChangeError::Taken(name) => write!(
-                out,
-                "its name or address belongs to the server {name}; choose another --node-name, or remove that server \
-                 first (skiff etcd remove {name})"
-            ),
-            ChangeError::Unsafe(Obstacle::LastMember) => out.write_str("it is the only voting member"),
-            ChangeError::Unsafe(Obstacle::Quorum(down)) => write!(
-                out,
-                "the remaining members would have no quorum; first restore or remove {}",
-                escape(&down.join(", "))
-            ),
-        }
-    }
-}
-
-impl std::error::Error for ChangeError {}
 
 impl From<StoreError> for ChangeError {
     fn from(error: StoreError) -> Self {
@@ -140,7 +124,11 @@ impl Membership {
         let lease = self.lock().await?;
         let outcome = self.remove_locked(matches).await;
         // The member that granted the lock may be the one that was removed.
-        unlock(outcome.as_ref().ok().and_then(Option::as_ref).unwrap_or(&self.admin), lease).await;
+        let admin = match &outcome {
+            Ok(Some(remaining)) => remaining,
+            _ => &self.admin,
+        };
+        unlock(admin, lease).await;
         outcome.map(|remaining| remaining.is_some())
     }
 
@@ -168,6 +156,7 @@ impl Membership {
         let remaining = plan::removal(&members, &self.healthy(&others).await, target.id);
         let remaining = remaining.map_err(ChangeError::Unsafe)?;
         let admin = self.connect(remaining)?;
+        // Removing the leader would stall writes until the others have elected a new one.
         if admin.status().await?.leader == target.id {
             self.connect(target)?.move_leader(remaining.id).await?;
         }

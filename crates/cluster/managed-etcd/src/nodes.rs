@@ -43,7 +43,7 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         id: format!("{id:x}"),
     };
     let changed = Arc::new(Notify::new());
-    let inform = |labels: Option<String>, fields: Option<String>| {
+    let watch_nodes = |labels: Option<String>, fields: Option<String>| {
         let api = Api::all(context.client.clone());
         let selection = Selection { labels, fields };
         let informer: Informer<Node> =
@@ -52,12 +52,12 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         informer.on_change(move |_| changed.notify_one());
         informer
     };
-    let servers = inform(Some(ROLE_LABEL.to_owned()), None);
-    let own = local.has_node.then(|| inform(None, Some(format!("metadata.name={}", local.name))));
+    let servers = watch_nodes(Some(ROLE_LABEL.to_owned()), None);
+    let own_node = local.has_node.then(|| watch_nodes(None, Some(format!("metadata.name={}", local.name))));
     let mut backoff = RETRY;
     loop {
         let mut outcomes = Vec::new();
-        for node in own.iter().flat_map(Informer::list).collect::<Vec<_>>() {
+        for node in own_node.iter().flat_map(Informer::list).collect::<Vec<_>>() {
             outcomes.push(controller.mark(&node).await);
         }
         for node in servers.list() {
@@ -83,7 +83,9 @@ impl Controller<'_> {
             return Ok(());
         }
         let mut finalizers = node.finalizers().to_vec();
-        finalizers.extend((!has_finalizer).then(|| FINALIZER.to_owned()));
+        if !has_finalizer {
+            finalizers.push(FINALIZER.to_owned());
+        }
         let metadata = json!({"finalizers": finalizers, "labels": {ROLE_LABEL: "true"}, "annotations": {ID_ANNOTATION: self.id}});
         self.patch(node, metadata).await
     }

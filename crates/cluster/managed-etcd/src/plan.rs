@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api_machinery::terminal::escape;
 use data_dir::checks::StoreKind;
 use serde::{Deserialize, Serialize};
 use store::EtcdMember;
@@ -92,10 +93,12 @@ pub const REMOVED: &str = "this server was removed from its cluster. Run `skiff 
                            server/etcd from the data directory and pass --server and --token";
 
 /// Why a member must stay.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
+    #[error("it is the only voting member")]
     LastMember,
     /// The names of the remaining members that do not work.
+    #[error("the remaining members would have no quorum; first restore or remove {}", escape(&.0.join(", ")))]
     Quorum(Vec<String>),
 }
 

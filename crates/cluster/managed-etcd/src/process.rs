@@ -128,6 +128,7 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
         }
         stop(files).await?;
     }
+    // Only a test, so that a port conflict is reported with its remedy.
     drop(bind_ports(record.address).await?);
     pki::write_if_changed(&path, &wanted)?;
     pki::write_if_changed(&files.member(STDIN), "")?;
@@ -183,9 +184,13 @@ pub fn exit_error(files: &Files) -> anyhow::Error {
     anyhow!("etcd exited; see {}, which ends with: {message}", files.member(LOG).display())
 }
 
-/// Moves the log's contents to `etcd.log.1` if it is larger than the limit, or in any case with `always`.
-pub fn rotate_log(files: &Files, always: bool) -> Result<()> {
+/// Empties the log for a new member, so that [`was_removed`] does not find the removal of an earlier one.
+pub fn start_new_log(files: &Files) -> Result<()> {
+    rotate_log(files, 0)
+}
+
+/// Moves the log's contents to `etcd.log.1` if it has more than `limit` bytes.
+pub fn rotate_log(files: &Files, limit: u64) -> Result<()> {
     let path = files.member(LOG);
-    let limit = if always { 0 } else { host::daemon_log::MAX_BYTES };
     host::daemon_log::rotate(&path, limit).with_context(|| format!("cannot rotate {}", path.display()))
 }

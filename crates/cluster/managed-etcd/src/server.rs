@@ -113,7 +113,8 @@ impl HighAvailability {
             let shutdown = this.base.shutdown.clone();
             let Some(contacted) = shutdown.run_until_cancelled(this.contact()).await else { return Ok(None) };
             let Some((session, learned)) = contacted? else { return Ok(None) };
-            (this.session, this.learned) = (Some(session), learned);
+            this.session = Some(session);
+            this.learned = learned;
         }
         Ok(Some(this))
     }
@@ -240,7 +241,7 @@ impl HighAvailability {
         record.cluster_token = self.base.entropy.uuid();
         self.files.save(&record)?;
         self.files.discard_data()?;
-        process::rotate_log(&self.files, true)?;
+        process::start_new_log(&self.files)?;
         self.supervisor(local, record)?.wait_until_ready().await?;
         if !checks::has_embedded_store(data_dir)? {
             return Ok(());
@@ -271,11 +272,12 @@ impl HighAvailability {
         {
             return Ok(true);
         }
-        let again = if self.session.is_none() { self.contact().await? } else { None };
-        let first = self.session.as_ref().map(|session| (session, &self.learned));
-        let Some((session, cluster)) = first.or(again.as_ref().map(|(session, cluster)| (session, cluster)))
-        else {
-            return Ok(false);
+        // A resumed join has no session yet, and needs one only now that its learner was dropped.
+        let contacted = if self.session.is_none() { self.contact().await? } else { None };
+        let (session, cluster) = match (&self.session, &contacted) {
+            (Some(session), _) => (session, &self.learned),
+            (None, Some((session, cluster))) => (session, cluster),
+            (None, None) => return Ok(false),
         };
         settings::check(&local.settings, cluster)?;
         let record = joining::add(session, &self.files, local, cluster).await?;
@@ -307,8 +309,9 @@ impl HighAvailability {
     /// Passes on the outcome of starting the API server. If it failed right after a join, the member leaves again, so that the
     /// quorum does not depend on a machine whose server never ran.
     pub async fn confirm<T>(&self, outcome: Result<T>) -> Result<T> {
-        if let (Err(_), Start::Join | Start::FinishJoin, Some(member)) =
-            (&outcome, self.start, &self.supervisor)
+        if outcome.is_err()
+            && matches!(self.start, Start::Join | Start::FinishJoin)
+            && let Some(member) = &self.supervisor
         {
             self.learner(&member.name, &member.record)?.withdraw().await;
         }

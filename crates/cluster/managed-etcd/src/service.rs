@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use api_client::Api;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
@@ -123,7 +124,7 @@ impl JoinService {
 
     async fn add_server(&self, client: kube::Client, candidate: Candidate) -> Result<Admission, ApiError> {
         let membership = self.membership()?;
-        check_candidate(&candidate, &self.local).map_err(conflict)?;
+        check_candidate(&candidate, &self.local).map_err(|error| conflict(error.to_string()))?;
         check_node_name(client, &candidate).await?;
         for address in [PEER_PORT, CLIENT_PORT].map(|port| SocketAddr::new(candidate.address, port)) {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
@@ -154,17 +155,17 @@ fn conflict(message: String) -> ApiError {
     ApiError::new(Reason::Conflict, message)
 }
 
-fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<(), String> {
+fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<()> {
     let address = candidate.address;
     let own = local.address;
     if let Some(why) = is_dns1123_subdomain(&candidate.name).first() {
-        return Err(format!("--node-name: {why}"));
+        bail!("--node-name: {why}");
     }
     if address.is_unspecified()
         || address.is_loopback() != own.is_loopback()
         || address.is_ipv4() != own.is_ipv4()
     {
-        return Err(format!("etcd members at {address} and {own} cannot reach each other; set --node-ip"));
+        bail!("etcd members at {address} and {own} cannot reach each other; set --node-ip");
     }
     Ok(())
 }

@@ -44,8 +44,13 @@ pub struct Supervisor {
     pub membership: Membership,
 }
 
-/// When a learner was first seen, and when it was last reachable.
-type Learners = BTreeMap<u64, (Instant, Instant)>;
+/// Learners by member ID.
+type Learners = BTreeMap<u64, LearnerTimes>;
+
+struct LearnerTimes {
+    first_seen: Instant,
+    last_reached: Instant,
+}
 
 impl Supervisor {
     async fn start(&self) -> Result<Identity> {
@@ -112,7 +117,7 @@ impl Supervisor {
         let mut reclaim_at = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = process::rotate_log(&self.files, false) {
+            if let Err(error) = process::rotate_log(&self.files, host::daemon_log::MAX_BYTES) {
                 tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
             }
             if renewed.elapsed() > RENEWAL_INTERVAL {
@@ -139,8 +144,9 @@ impl Supervisor {
         let members = self.membership.admin.members().await?;
         learners.retain(|id, _| members.iter().any(|member| member.id == *id && member.is_learner));
         for learner in members.iter().filter(|member| member.is_learner) {
-            let (first_seen, last_reached) =
-                learners.entry(learner.id).or_insert((Instant::now(), Instant::now()));
+            let now = Instant::now();
+            let LearnerTimes { first_seen, last_reached } =
+                learners.entry(learner.id).or_insert(LearnerTimes { first_seen: now, last_reached: now });
             if is_reachable(learner).await {
                 *last_reached = Instant::now();
             }

@@ -26,8 +26,10 @@ const MAX_MESSAGES: usize = 100;
 struct AgentLog {
     path: PathBuf,
     watch: Watch,
-    /// The inode that was last read, and the end of its last complete line.
-    position: (u64, u64),
+    /// The file that was last read.
+    inode: u64,
+    /// The end of its last complete line.
+    offset: u64,
     recent: VecDeque<(Instant, String)>,
 }
 
@@ -50,10 +52,15 @@ pub fn relay(
 impl AgentLog {
     fn open(path: &Path) -> io::Result<Self> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        let found = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
+        let metadata = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
         let watch = Watch::of_log(path)?;
-        let position = (found.ino(), found.len());
-        Ok(Self { path: path.to_owned(), watch, position, recent: VecDeque::new() })
+        Ok(Self {
+            path: path.to_owned(),
+            watch,
+            inode: metadata.ino(),
+            offset: metadata.len(),
+            recent: VecDeque::new(),
+        })
     }
 
     async fn follow(mut self) -> io::Result<()> {
@@ -70,21 +77,23 @@ impl AgentLog {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             file => file?,
         };
-        let found = file.metadata()?;
-        if found.ino() != self.position.0 {
+        let metadata = file.metadata()?;
+        if metadata.ino() != self.inode {
             self.watch = Watch::of_log(&self.path)?;
         }
         // It was replaced or truncated.
-        if found.ino() != self.position.0 || found.len() < self.position.1 {
-            self.position = (found.ino(), 0);
+        if metadata.ino() != self.inode || metadata.len() < self.offset {
+            self.inode = metadata.ino();
+            self.offset = 0;
         }
-        let start = self.position.1.max(found.len().saturating_sub(MAX_READ_BYTES));
+        let start = self.offset.max(metadata.len().saturating_sub(MAX_READ_BYTES));
         file.seek(SeekFrom::Start(start))?;
         let mut bytes = Vec::new();
         file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+        // A line that is still being written is read next time.
         bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1));
-        let partial_lines = usize::from(start > self.position.1);
-        self.position.1 = start + bytes.len() as u64;
+        let partial_lines = usize::from(start > self.offset);
+        self.offset = start + bytes.len() as u64;
         let text = String::from_utf8_lossy(&bytes);
         let errors = text.lines().skip(partial_lines).filter_map(error_of);
         let errors = errors.map(|message| message.chars().take(MAX_MESSAGE_CHARS).collect::<String>());

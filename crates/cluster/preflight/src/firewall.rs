@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use api_machinery::value_ext::ValueExt;
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use serde_json::Value;
 
@@ -75,7 +76,7 @@ fn parse_iptables(saved: &str) -> Firewall {
 async fn read_nftables() -> Result<Vec<Firewall>, ProcessError> {
     let chains = list("nft", &["--json", "list", "chains"]).await?;
     let mut firewalls = Vec::new();
-    for (table, drops_input, drops_forwarded) in
+    for (table, DefaultDrops { drops_input, drops_forwarded }) in
         dropping_tables(&serde_json::from_str(&chains).unwrap_or_default())
     {
         let (family, name) = table.split_once(' ').unwrap_or_default();
@@ -86,11 +87,18 @@ async fn read_nftables() -> Result<Vec<Firewall>, ProcessError> {
     Ok(firewalls)
 }
 
-/// The native tables that drop by default, and whether they do so for input and for forwarded packets.
-fn dropping_tables(listing: &Value) -> Vec<(String, bool, bool)> {
-    let mut tables = std::collections::BTreeMap::<String, (bool, bool)>::new();
-    for chain in listing["nftables"].as_array().into_iter().flatten().map(|entry| &entry["chain"]) {
-        let text = |field: &str| chain[field].as_str().unwrap_or_default();
+/// The hooks at which a table drops what no rule accepts.
+#[derive(Debug, Default, PartialEq)]
+struct DefaultDrops {
+    drops_input: bool,
+    drops_forwarded: bool,
+}
+
+/// The native tables that drop by default, by family and name.
+fn dropping_tables(listing: &Value) -> Vec<(String, DefaultDrops)> {
+    let mut tables = std::collections::BTreeMap::<String, DefaultDrops>::new();
+    for chain in listing["nftables"].array_or_empty().iter().map(|entry| &entry["chain"]) {
+        let text = |field: &str| chain[field].str_or_empty();
         let of_iptables = text("family") != "inet" && ["INPUT", "FORWARD"].contains(&text("name"));
         // The name goes to nft's parser.
         let is_plain =
@@ -100,10 +108,14 @@ fn dropping_tables(listing: &Value) -> Vec<(String, bool, bool)> {
         let drops = text("policy") == "drop" || text("table") == "firewalld";
         if drops && is_plain && !of_iptables && !is_ours && ["input", "forward"].contains(&text("hook")) {
             let table = tables.entry(format!("{} {}", text("family"), text("table"))).or_default();
-            *(if text("hook") == "input" { &mut table.0 } else { &mut table.1 }) = true;
+            if text("hook") == "input" {
+                table.drops_input = true;
+            } else {
+                table.drops_forwarded = true;
+            }
         }
     }
-    tables.into_iter().map(|(table, (input, forward))| (table, input, forward)).collect()
+    tables.into_iter().collect()
 }
 
 fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
@@ -226,7 +238,10 @@ mod tests {
             chain("inet", "filter", "forward", "forward", "drop"),
             chain("inet", "firewalld", "filter_INPUT", "input", "accept"),
         ]});
-        let expected = [("inet filter".to_owned(), false, true), ("inet firewalld".to_owned(), true, false)];
+        let expected = [
+            ("inet filter".to_owned(), DefaultDrops { drops_input: false, drops_forwarded: true }),
+            ("inet firewalld".to_owned(), DefaultDrops { drops_input: true, drops_forwarded: false }),
+        ];
         assert_eq!(dropping_tables(&listing), expected);
     }
 }

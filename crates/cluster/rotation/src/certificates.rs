@@ -56,16 +56,28 @@ pub struct Settings {
     pub entropy: Entropy,
 }
 
+/// What the controllers need of the cluster's CA.
+#[derive(Clone, Debug)]
+struct CsrSigner {
+    /// All trusted CAs, in PEM.
+    bundle: String,
+    /// The CA that signs.
+    authority: Arc<Authority>,
+}
+
 impl Settings {
     fn load(&self) -> Result<Pki> {
         Ok(Pki::load(&self.data_dir, &self.names, self.lifetime, &self.clock, &self.entropy)?)
     }
 
-    fn signer(&self, pki: &Pki) -> Result<(String, Arc<Authority>)> {
+    fn signer(&self, pki: &Pki) -> Result<CsrSigner> {
         let authority = Authority::from_pem(pki.signing_ca(), &pki.ca_key(), self.entropy.clone());
         let authority =
             authority.context("invalid cluster signing CA")?.with_max_duration(self.signing_duration);
-        Ok((pki.ca_certificate().to_owned(), Arc::new(authority.with_intermediates(pki.ca_bridges()))))
+        Ok(CsrSigner {
+            bundle: pki.ca_certificate().to_owned(),
+            authority: Arc::new(authority.with_intermediates(pki.ca_bridges())),
+        })
     }
 }
 
@@ -85,11 +97,10 @@ pub struct ServerCertificates {
     /// Presented to aggregated API servers.
     front_proxy: Arc<Identity>,
     authentication: watch::Sender<AuthenticationUpdate>,
-    /// The CA bundle, and the CA that signs CSRs.
-    signer: watch::Sender<(String, Arc<Authority>)>,
+    signer: watch::Sender<CsrSigner>,
     /// Whether a change has yet to reach the disk.
     unsaved: bool,
-    checked: Instant,
+    last_checked: Instant,
     warned_at_days: i64,
 }
 
@@ -136,7 +147,7 @@ impl ServerCertificates {
             kubelet_client,
             front_proxy: Arc::default(),
             unsaved: false,
-            checked: Instant::now(),
+            last_checked: Instant::now(),
             warned_at_days: CA_WARNING_DAYS,
         };
         certificates.update_clients()?;
@@ -193,10 +204,10 @@ impl ServerCertificates {
 
     /// Renews the certificates that are due. What fails is repeated at the next check.
     pub(crate) fn renew_if_due(&mut self) {
-        if self.checked.elapsed() < self.check_interval() {
+        if self.last_checked.elapsed() < self.check_interval() {
             return;
         }
-        self.checked = Instant::now();
+        self.last_checked = Instant::now();
         let Settings { clock, entropy, .. } = &self.settings;
         if let Some(days) = self.pki.ca_days_left(clock).filter(|days| *days < self.warned_at_days) {
             tracing::warn!(days, "a CA in server/tls is about to expire; run `skiff certificate rotate-ca`");
@@ -218,7 +229,7 @@ impl ServerCertificates {
         self.token_keys.replace(pki.service_account_key(), pki.other_service_account_key())?;
         self.kubelets.trust(&pki.authorities())?;
         // The bundle differs at every stage.
-        if pki.ca_certificate() != self.signer.borrow().0 {
+        if pki.ca_certificate() != self.signer.borrow().bundle {
             self.signer.send_replace(self.settings.signer(&pki)?);
         }
         self.authentication.send_replace(authentication(&pki));
@@ -277,7 +288,7 @@ impl ServerCertificates {
 
 /// The CA that the controllers publish and sign with.
 #[derive(Clone, Debug)]
-pub struct ControllerAuthority(watch::Receiver<(String, Arc<Authority>)>);
+pub struct ControllerAuthority(watch::Receiver<CsrSigner>);
 
 impl ControllerAuthority {
     /// Runs the controllers until shutdown, and starts them again at each stage of a CA rotation. With `shares_store`, the
@@ -289,12 +300,13 @@ impl ControllerAuthority {
         shares_store: bool,
     ) {
         while !context.shutdown.is_cancelled() {
-            let (bundle, signer) = self.0.borrow_and_update().clone();
+            let CsrSigner { bundle, authority: signer } = self.0.borrow_and_update().clone();
             config.api_servers.ca = shares_store.then(|| bundle.clone().into_bytes());
-            (config.root_ca, config.signer) = (bundle, Some(Reloading::fixed(signer)));
+            config.root_ca = bundle;
+            config.signer = Some(Reloading::fixed(signer));
             let stop = context.shutdown.child_token();
             let tasks = TaskTracker::new();
-            let own = Context { shutdown: stop.clone(), tasks: tasks.clone(), ..context.clone() };
+            let stage_context = Context { shutdown: stop.clone(), tasks: tasks.clone(), ..context.clone() };
             let stopped = stop.clone();
             // In the caller's tracker, so that a leader drains the controllers before it releases its Lease.
             let drained = context.tasks.spawn(async move {
@@ -304,7 +316,7 @@ impl ControllerAuthority {
             });
             let _stops_on_drop = stop.clone().drop_guard();
             tokio::select! {
-                () = controllers::run(own, config.clone()) => return,
+                () = controllers::run(stage_context, config.clone()) => return,
                 Ok(()) = self.0.changed() => stop.cancel(),
             }
             if let Err(error) = drained.await {

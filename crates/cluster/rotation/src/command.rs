@@ -21,17 +21,34 @@ use crate::steps::{self, Kind, Step};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// k3s's names of services, and their certificates in `server/tls` and in a joined node's `agent/pki`.
-const SERVICES: [(&str, &[&str], &[&str]); 9] = [
-    ("admin", &["admin"], &[]),
-    ("api-server", &["server", "kubelet-client"], &[]),
-    ("auth-proxy", &["front-proxy-client"], &[]),
-    ("cloud-controller", &["cloud-controller-manager"], &[]),
-    ("controller-manager", &["controller-manager"], &[]),
-    ("etcd", &["etcd/member", "etcd/kube-apiserver-etcd-client"], &[]),
-    ("kube-proxy", &["kube-proxy"], &["network.pem"]),
-    ("kubelet", &["kubelet", "kubelet-serving"], &["kubelet-client.pem", "kubelet-serving.pem"]),
-    ("scheduler", &["scheduler"], &[]),
+/// The certificates that one value of `--service` selects.
+struct ServiceCertificates {
+    /// As in k3s.
+    name: &'static str,
+    /// Files in `server/tls`, without their extension.
+    server: &'static [&'static str],
+    /// Files in a joined node's `agent/pki`.
+    agent: &'static [&'static str],
+}
+
+const SERVICES: [ServiceCertificates; 9] = [
+    ServiceCertificates { name: "admin", server: &["admin"], agent: &[] },
+    ServiceCertificates { name: "api-server", server: &["server", "kubelet-client"], agent: &[] },
+    ServiceCertificates { name: "auth-proxy", server: &["front-proxy-client"], agent: &[] },
+    ServiceCertificates { name: "cloud-controller", server: &["cloud-controller-manager"], agent: &[] },
+    ServiceCertificates { name: "controller-manager", server: &["controller-manager"], agent: &[] },
+    ServiceCertificates {
+        name: "etcd",
+        server: &["etcd/member", "etcd/kube-apiserver-etcd-client"],
+        agent: &[],
+    },
+    ServiceCertificates { name: "kube-proxy", server: &["kube-proxy"], agent: &["network.pem"] },
+    ServiceCertificates {
+        name: "kubelet",
+        server: &["kubelet", "kubelet-serving"],
+        agent: &["kubelet-client.pem", "kubelet-serving.pem"],
+    },
+    ServiceCertificates { name: "scheduler", server: &["scheduler"], agent: &[] },
 ];
 
 /// Flags of `skiff certificate`.
@@ -51,7 +68,7 @@ enum CertificateCommand {
     /// Reissue this machine's certificates with new keys, without a restart
     Rotate {
         /// Services whose certificates to reissue; all by default
-        #[arg(long, short = 's', value_delimiter = ',', value_parser = SERVICES.map(|(name, ..)| name))]
+        #[arg(long, short = 's', value_delimiter = ',', value_parser = SERVICES.map(|service| service.name))]
         service: Vec<String>,
         /// How long to wait for a joined agent
         #[arg(long, default_value = "1m", value_parser = parse_setting)]
@@ -217,10 +234,9 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
         let rotations: Value = rotations.iter().map(Status::json).collect();
         println!("{}", terminal::json(&json!({"certificates": rows, "rotations": rotations})));
     } else {
-        rotations
-            .iter()
-            .filter(|status| status.stage != Stage::Stable)
-            .for_each(|status| println!("\n{}", status.text()));
+        for status in rotations.iter().filter(|status| status.stage != Stage::Stable) {
+            println!("\n{}", status.text());
+        }
     }
     let unusable = rows.iter().filter(|row| !row.is_usable()).count();
     ensure!(unusable == 0, "certificates that are expired, not valid yet or damaged: {unusable}");
@@ -253,21 +269,18 @@ async fn encryption_status(data_dir: &Path, output: Output) -> Result<()> {
 
 /// `skiff certificate rotate`.
 async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Result<()> {
-    let selected =
-        SERVICES.iter().filter(|(name, ..)| services.is_empty() || services.iter().any(|one| one == name));
+    let selected = SERVICES
+        .iter()
+        .filter(|service| services.is_empty() || services.iter().any(|name| name == service.name));
     if !data_dir.join(CA).exists() {
-        return reissue_on_agent(
-            data_dir,
-            selected.flat_map(|(.., files)| *files).copied().collect(),
-            timeout,
-        )
-        .await;
+        let files = selected.flat_map(|service| service.agent).copied().collect();
+        return reissue_on_agent(data_dir, files, timeout).await;
     }
     let session = Session::open(data_dir)?;
     let now = Clock::system().now();
     let entropy = Entropy::from_os();
     let mut count = 0;
-    for name in selected.flat_map(|(_, files, _)| *files) {
+    for name in selected.flat_map(|service| service.server) {
         let (directory, file) = name.split_once('/').unwrap_or(("", name));
         let authority = if file == "front-proxy-client" { "front-proxy-ca" } else { "ca" };
         if pki::rotation::reissue(
@@ -324,12 +337,13 @@ async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) 
 
 /// Takes the given step, or by default all that are left. Only an encryption key is dropped by default.
 async fn rotate(data_dir: &Path, kind: Kind, flags: StageFlags) -> Result<()> {
+    // Fails unless this is a server's directory, before the session creates anything in it.
     steps::read(data_dir)?;
     let session = Session::open(data_dir)?;
     let next = Step::after(kind.main_file(&steps::read(data_dir)?).stage);
-    let all = [Step::Prepare, Step::Switch, Step::Finish].into_iter().skip_while(|step| *step != next);
-    let all = all.filter(|step| *step != Step::Finish || kind == Kind::Encryption).collect();
-    for step in flags.stage.map_or(all, |step| vec![step]) {
+    let remaining = [Step::Prepare, Step::Switch, Step::Finish].into_iter().skip_while(|step| *step != next);
+    let remaining = remaining.filter(|step| *step != Step::Finish || kind == Kind::Encryption).collect();
+    for step in flags.stage.map_or(remaining, |step| vec![step]) {
         let was_pending = step.is_pending(kind, &steps::read(data_dir)?)?;
         if session.is_running() {
             take_online(&session, kind, step, flags.wait).await?;

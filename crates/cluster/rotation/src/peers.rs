@@ -79,8 +79,8 @@ impl Peers {
     /// Publishes the files that are newer here, and returns those that are newer in etcd.
     pub async fn exchange(&mut self, own: &KeyFiles) -> Result<KeyFiles> {
         let listed = self.store.list(&file_key(""), ListOptions::default()).await?.items;
-        let mut theirs = KeyFiles::new();
-        let mut ours = KeyFiles::new();
+        let mut newer_in_etcd = KeyFiles::new();
+        let mut newer_here = KeyFiles::new();
         self.revisions.clear();
         for (name, file) in own {
             let mut published = KeyFile::default();
@@ -91,22 +91,24 @@ impl Peers {
                 self.revisions.insert(name, item.mod_revision);
             }
             if published.generation > file.generation {
-                theirs.insert(name, published);
+                newer_in_etcd.insert(name, published);
             } else if published.generation < file.generation {
-                ours.insert(name, file.clone());
+                newer_here.insert(name, file.clone());
             }
         }
-        if let Some(new) = theirs.get(ENCRYPTION_KEYS) {
-            let used = steps::encryption_keys(&own[ENCRYPTION_KEYS])?.swap_remove(0);
+        if let Some(new) = newer_in_etcd.get(ENCRYPTION_KEYS) {
+            let active_key = steps::encryption_keys(&own[ENCRYPTION_KEYS])?.swap_remove(0);
             ensure!(
-                steps::encryption_keys(new)?.iter().any(|key| (key.id, key.secret) == (used.id, used.secret)),
+                steps::encryption_keys(new)?
+                    .iter()
+                    .any(|key| (key.id, key.secret) == (active_key.id, active_key.secret)),
                 "the cluster's encryption keys lack key {}, which this server encrypts with; give all servers the same \
                  {ENCRYPTION_KEYS}",
-                used.id
+                active_key.id
             );
         }
-        self.publish(&ours).await?;
-        Ok(theirs)
+        self.publish(&newer_here).await?;
+        Ok(newer_in_etcd)
     }
 
     /// Publishes files, unless another server has done so since the last exchange.

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use api_machinery::clock::rfc3339;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use controllers::certificates::NODE_NETWORK;
@@ -39,14 +40,6 @@ fn about(names: Vec<String>, problem: &str, is_transient: bool) -> Option<Blocke
     (!names.is_empty()).then_some(Blocker { message, is_transient })
 }
 
-fn items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    value[field].as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 impl Cluster<'_> {
     /// The reasons not to take a step now.
     pub async fn blockers(&self, kind: Kind, step: Step) -> Result<Vec<Blocker>> {
@@ -77,9 +70,11 @@ impl Cluster<'_> {
         // A server of an older version, or a standalone one, does not report.
         let path = "/api/v1/namespaces/default/endpoints?fieldSelector=metadata.name%3Dkubernetes";
         let endpoints = self.get(path, "application/json").await?;
-        let subsets = items(&endpoints, "items").flat_map(|endpoints| items(endpoints, "subsets"));
-        for address in
-            subsets.flat_map(|subset| items(subset, "addresses")).map(|address| text(&address["ip"]))
+        let subsets =
+            endpoints.array_field("items").iter().flat_map(|endpoints| endpoints.array_field("subsets"));
+        for address in subsets
+            .flat_map(|subset| subset.array_field("addresses"))
+            .map(|address| address["ip"].str_or_empty())
         {
             if !self.servers.iter().any(|state| address.parse() == Ok(state.server.address.ip())) {
                 names.push(address.to_owned());
@@ -106,10 +101,11 @@ impl Cluster<'_> {
             let mut servers = self.servers.iter().map(|state| &state.server).chain([self.own]);
             servers.any(|server| server.has_node && server.name == name)
         };
-        let waiting = items(&nodes, "items").map(|node| &node["metadata"]).filter(|node| {
-            text(&node["annotations"][ISSUER_ANNOTATION]) != wanted && !is_server(text(&node["name"]))
+        let waiting = nodes.array_field("items").iter().map(|node| &node["metadata"]).filter(|node| {
+            node["annotations"][ISSUER_ANNOTATION].str_or_empty() != wanted
+                && !is_server(node["name"].str_or_empty())
         });
-        let names = waiting.map(|node| text(&node["name"]).to_owned()).collect();
+        let names = waiting.map(|node| node["name"].str_or_empty().to_owned()).collect();
         Ok(about(names, "nodes that have not confirmed certificates of the new CA", true))
     }
 
@@ -140,11 +136,15 @@ impl Cluster<'_> {
         let path = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io%2Fservice-account-token";
         let secrets = self.get(path, "application/json").await?;
         let has_old_token = |secret: &&Value| {
-            let token = STANDARD.decode(text(&secret["data"]["token"])).unwrap_or_default();
+            let token = STANDARD.decode(secret["data"]["token"].str_or_empty()).unwrap_or_default();
             self.certificates.token_keys.is_of_other_key(&String::from_utf8_lossy(&token))
         };
-        let names = items(&secrets, "items").filter(has_old_token).map(|secret| {
-            format!("{}/{}", text(&secret["metadata"]["namespace"]), text(&secret["metadata"]["name"]))
+        let names = secrets.array_field("items").iter().filter(has_old_token).map(|secret| {
+            format!(
+                "{}/{}",
+                secret["metadata"]["namespace"].str_or_empty(),
+                secret["metadata"]["name"].str_or_empty()
+            )
         });
         Ok(about(
             names.collect(),

@@ -170,7 +170,9 @@ pub fn advance(
                 file.retired.splice(..0, old.iter().map(|certificate| certificate.to_vec()));
             }
         }
-        (file.stage, file.generation, file.since) = (after, file.generation + 1, now.as_second());
+        file.stage = after;
+        file.generation += 1;
+        file.since = now.as_second();
         changed.insert(name, file);
     }
     Ok(changed)

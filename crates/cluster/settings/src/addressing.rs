@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::range::{Range, check_no_overlap};
 use clap::Args;
 use host::ip_family::IpFamily;
@@ -196,8 +196,8 @@ impl AddressingFlags {
     }
 }
 
-fn cidr(flag: &'static str) -> impl Fn(&str) -> Result<Range, String> + Clone + Send + Sync + 'static {
-    move |text| text.trim().parse().map_err(|error| format!("{flag}: {error}"))
+fn cidr(flag: &'static str) -> impl Fn(&str) -> Result<Range> + Clone + Send + Sync + 'static {
+    move |text| text.trim().parse().map_err(|error| anyhow!("{flag}: {error}"))
 }
 
 fn one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {

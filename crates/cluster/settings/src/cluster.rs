@@ -46,10 +46,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 /// Parses `--cluster-domain`.
-pub fn domain(text: &str) -> Result<String, String> {
+pub fn domain(text: &str) -> Result<String> {
     let name = text.trim_matches('.').to_ascii_lowercase();
     if !name.is_empty() && !api_machinery::names::is_dns1123_subdomain(&name).is_empty() {
-        return Err("must be a DNS name such as cluster.local".to_owned());
+        bail!("must be a DNS name such as cluster.local");
     }
     Ok(text.to_owned())
 }
@@ -83,7 +83,8 @@ impl ClusterSettings {
     /// The flags of a server, completed by the settings of the cluster that it joined.
     pub fn adopt<T: Args>(own: &Recorded<T>, mut values: BTreeMap<String, String>) -> Result<Recorded<T>> {
         values.retain(|_, value| !value.is_empty());
-        own.with(Self(values).missing_from(own).0).context("this version cannot use the cluster's settings")
+        own.with(Self(values).missing_from(own).arguments)
+            .context("this version cannot use the cluster's settings")
     }
 
     /// The value of a flag.
@@ -204,23 +205,23 @@ impl ClusterSettings {
         api.replace(NAME, &PostParams::default(), &map).await.map(drop)
     }
 
-    /// The arguments that give `own` these settings, and a warning for each flag that contradicts them.
-    fn missing_from<T>(&self, own: &Recorded<T>) -> (Vec<OsString>, Vec<String>) {
+    /// Compares a node's own flags with these settings.
+    fn missing_from<T>(&self, own: &Recorded<T>) -> FlagDifferences {
         let mut arguments = Vec::new();
         let mut conflicts = Vec::new();
         for group in SHARED {
             let is_given = group.iter().any(|name| own.is_given(name));
             for name in group.iter().copied() {
-                let theirs = self.get(name);
-                if theirs == own.value(name) {
+                let server_value = self.get(name);
+                if server_value == own.value(name) {
                     continue;
                 }
-                match theirs {
+                match server_value {
                     _ if is_given && name == STORAGE_PATH => {}
                     _ if own.is_given(name) => conflicts.push(format!(
                         "--{name} is {} on this node, but {} on the server; remove the flag to use the server's setting",
                         own.value(name).unwrap_or_default(),
-                        theirs.unwrap_or("not set").escape_debug(),
+                        server_value.unwrap_or("not set").escape_debug(),
                     )),
                     Some("true") if !is_given && own.value(name) == Some("false") => arguments.push(format!("--{name}").into()),
                     Some(value) if !is_given => arguments.push(format!("--{name}={value}").into()),
@@ -228,8 +229,16 @@ impl ClusterSettings {
                 }
             }
         }
-        (arguments, conflicts)
+        FlagDifferences { arguments, conflicts }
     }
+}
+
+/// How a node's flags differ from the cluster's settings.
+struct FlagDifferences {
+    /// The arguments that give the node the settings that it lacks.
+    arguments: Vec<OsString>,
+    /// A warning for each flag that contradicts a setting.
+    conflicts: Vec<String>,
 }
 
 /// An agent's own flags, and what it knows of the cluster's settings.
@@ -261,7 +270,7 @@ impl<T: Args + Clone> Adoption<T> {
     pub fn flags(&self) -> Result<Recorded<T>> {
         let Some(known) = &self.known else { return Ok(self.own.clone()) };
         self.own
-            .with(known.missing_from(&self.own).0)
+            .with(known.missing_from(&self.own).arguments)
             .context("this version cannot use the server's settings")
     }
 
@@ -272,7 +281,7 @@ impl<T: Args + Clone> Adoption<T> {
             Ok(found) => self.accept(found)?,
             Err(error) => tracing::warn!("{error:#}; starting with the last known ones"),
         }
-        for conflict in self.known.iter().flat_map(|known| known.missing_from(&self.own).1) {
+        for conflict in self.known.iter().flat_map(|known| known.missing_from(&self.own).conflicts) {
             tracing::warn!("{conflict}");
         }
         Ok(())
@@ -282,7 +291,7 @@ impl<T: Args + Clone> Adoption<T> {
         self.is_current = true;
         if let Some(found) = found.filter(|found| Some(found) != self.known.as_ref()) {
             self.own
-                .with(found.missing_from(&self.own).0)
+                .with(found.missing_from(&self.own).arguments)
                 .context("this version cannot use the server's settings")?;
             found.save(&self.data_dir.join(COPY))?;
             self.known = Some(found);
@@ -296,7 +305,8 @@ impl<T: Args + Clone> Adoption<T> {
     }
 
     async fn poll(mut self, client: &kube::Client) -> anyhow::Error {
-        let running = self.known.as_ref().map(|known| known.missing_from(&self.own).0).unwrap_or_default();
+        let running =
+            self.known.as_ref().map(|known| known.missing_from(&self.own).arguments).unwrap_or_default();
         let mut backoff = RETRY;
         loop {
             tokio::time::sleep(if self.is_current { POLL_INTERVAL } else { backoff.next_delay() }).await;
@@ -304,7 +314,11 @@ impl<T: Args + Clone> Adoption<T> {
             let Ok(found) = fetch_within(client, FIRST_TIMEOUT).await else { continue };
             if let Err(error) = self.accept(found) {
                 tracing::warn!("{error:#}");
-            } else if self.known.as_ref().is_some_and(|known| known.missing_from(&self.own).0 != running) {
+            } else if self
+                .known
+                .as_ref()
+                .is_some_and(|known| known.missing_from(&self.own).arguments != running)
+            {
                 tracing::info!("the cluster's settings changed; restarting");
                 return restart();
             }
@@ -368,7 +382,7 @@ mod tests {
         assert_eq!(adopted.addressing.cluster_dns()[0].to_string(), "10.61.0.10");
         assert_eq!((adopted.cluster_domain.as_str(), adopted.disable_kube_proxy), ("own.test", true));
         assert_eq!(adopted.node_name, None);
-        let conflicts = settings.missing_from(&own).1;
+        let conflicts = settings.missing_from(&own).conflicts;
         assert_eq!(conflicts.len(), 1, "{conflicts:?}");
         assert!(
             conflicts[0]

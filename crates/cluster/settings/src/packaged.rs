@@ -1,5 +1,6 @@
 //! `--disable`, which names packaged components and manifests as in k3s.
 
+use anyhow::{Result, bail};
 use clap::Args;
 
 /// The names of the packaged components. Any other name is that of a manifest.
@@ -21,10 +22,10 @@ impl PackagedFlags {
     }
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn name(text: &str) -> Result<String> {
     let name = text.trim();
     if name.is_empty() || name.len() > 253 || name.contains(char::is_control) {
-        return Err(format!("must be the name of a manifest, or one of {}", COMPONENTS.join(", ")));
+        bail!("must be the name of a manifest, or one of {}", COMPONENTS.join(", "));
     }
     Ok(name.to_owned())
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use anyhow::{Context as _, Result, bail};
 use api_client::informer::{Change, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::names::{is_qualified_name, is_valid_label_value};
@@ -44,16 +45,16 @@ pub struct RegistrationFlags {
     pub node_external_ip: Vec<IpAddr>,
 }
 
-fn check_pair(key: &str, value: &str) -> Result<(), String> {
+fn check_pair(key: &str, value: &str) -> Result<()> {
     match (is_qualified_name(key).first(), is_valid_label_value(value).first()) {
-        (Some(problem), _) => Err(format!("invalid key {key:?}: {problem}")),
-        (_, Some(problem)) => Err(format!("invalid value {value:?}: {problem}")),
+        (Some(problem), _) => bail!("invalid key {key:?}: {problem}"),
+        (_, Some(problem)) => bail!("invalid value {value:?}: {problem}"),
         _ => Ok(()),
     }
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.trim().split_once('=').ok_or("must be of the form KEY=VALUE")?;
+fn label(text: &str) -> Result<(String, String)> {
+    let (key, value) = text.trim().split_once('=').context("must be of the form KEY=VALUE")?;
     check_pair(key, value)?;
     let domain = format!(".{}", key.split_once('/').map_or("", |(domain, _)| domain));
     let within = |parents: [&str; 2]| parents.iter().any(|parent| domain.ends_with(parent));
@@ -61,17 +62,17 @@ fn label(text: &str) -> Result<(String, String), String> {
         && !within([".node.kubernetes.io", ".kubelet.kubernetes.io"])
         && !KUBELET_LABELS.contains(&key)
     {
-        return Err(format!("a node may not give itself the label {key}; use `kubectl label node`"));
+        bail!("a node may not give itself the label {key}; use `kubectl label node`");
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn taint(text: &str) -> Result<Taint, String> {
-    let (pair, effect) = text.trim().rsplit_once(':').ok_or("must be of the form KEY=VALUE:EFFECT")?;
+fn taint(text: &str) -> Result<Taint> {
+    let (pair, effect) = text.trim().rsplit_once(':').context("must be of the form KEY=VALUE:EFFECT")?;
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     check_pair(key, value)?;
     if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
-        return Err("the effect must be NoSchedule, PreferNoSchedule or NoExecute".to_owned());
+        bail!("the effect must be NoSchedule, PreferNoSchedule or NoExecute");
     }
     let value = (!value.is_empty()).then(|| value.to_owned());
     Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
@@ -114,7 +115,9 @@ impl RegistrationFlags {
     /// Adds the labels and taints to those that a kubelet registers with.
     pub fn add_to(&self, labels: &mut BTreeMap<String, String>, taints: &mut Vec<Taint>) {
         labels.extend(self.node_label.iter().cloned());
-        self.node_taint.iter().for_each(|taint| put(taints, taint));
+        for taint in &self.node_taint {
+            put(taints, taint);
+        }
     }
 
     fn update(&self, node: &Node, writer: Writer) -> Update {
@@ -123,10 +126,10 @@ impl RegistrationFlags {
         let or_null = |text: String| Some(text).filter(|text| !text.is_empty());
         let wanted: Vec<String> =
             self.node_label.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let has = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        let label_value = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
         if applied(node, APPLIED_LABELS) != wanted.join(",") {
             for (key, value) in applied(node, APPLIED_LABELS).split(',').filter_map(|text| label(text).ok()) {
-                if has(&key) == Some(&value) {
+                if label_value(&key) == Some(&value) {
                     patch["metadata"]["labels"][key] = Value::Null;
                 }
             }
@@ -135,7 +138,7 @@ impl RegistrationFlags {
             }
             patch["metadata"]["annotations"][APPLIED_LABELS] = json!(or_null(wanted.join(",")));
         }
-        if writer == Writer::Server && has(CONTROL_PLANE).is_none() {
+        if writer == Writer::Server && label_value(CONTROL_PLANE).is_none() {
             patch["metadata"]["labels"][CONTROL_PLANE] = json!("true");
         }
         let wanted: Vec<String> = self.node_taint.iter().map(taint_text).collect();
@@ -146,7 +149,9 @@ impl RegistrationFlags {
                 !wanted.contains(&text) && applied(node, APPLIED_TAINTS).split(',').any(|old| old == text)
             };
             let mut taints: Vec<Taint> = current.iter().filter(|taint| !is_dropped(taint)).cloned().collect();
-            self.node_taint.iter().for_each(|taint| put(&mut taints, taint));
+            for taint in &self.node_taint {
+                put(&mut taints, taint);
+            }
             if taints != current && writer == Writer::Agent {
                 let is_gone = |old: &&Taint| {
                     !taints.iter().any(|new| (&old.key, &old.effect) == (&new.key, &new.effect))
@@ -165,20 +170,23 @@ impl RegistrationFlags {
     }
 
     /// Keeps the Node in line with the flags, until shutdown.
-    pub async fn apply(self, context: Context, name: String, writer: Writer) -> anyhow::Result<()> {
+    pub async fn apply(self, context: Context, name: String, writer: Writer) -> Result<()> {
         let api = Api::<Node>::all(context.client.clone());
         let selection = Selection { fields: Some(format!("metadata.name={name}")), labels: None };
-        let own = Informer::start(&context.tasks, context.shutdown.clone(), api.clone(), selection);
+        let own_node = Informer::start(&context.tasks, context.shutdown.clone(), api.clone(), selection);
         let (sender, mut changed) = watch::channel(());
-        own.on_change(move |_: Change<'_, Node>| sender.send_replace(()));
+        own_node.on_change(move |_: Change<'_, Node>| sender.send_replace(()));
         let follow = async {
             let mut backoff = RETRY;
             let mut advised = false;
             loop {
                 changed.mark_unchanged();
-                let node = own.get(&ObjectKey::new("", &name));
+                let node = own_node.get(&ObjectKey::new("", &name));
                 let update = node.as_ref().map(|node| self.update(node, writer)).unwrap_or_default();
-                if let Some(taints) = update.advice.filter(|_| !std::mem::replace(&mut advised, true)) {
+                if let Some(taints) = update.advice
+                    && !advised
+                {
+                    advised = true;
                     tracing::warn!(
                         "--node-taint changed, but a registered node may not change its own taints; run: kubectl taint \
                          node {name} --overwrite {taints}"

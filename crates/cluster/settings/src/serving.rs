@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::names::is_dns1123_subdomain;
 use clap::Args;
 
@@ -80,49 +81,49 @@ impl ServingFlags {
     }
 }
 
-fn advertised(text: &str) -> Result<IpAddr, String> {
-    let address: IpAddr = text.parse().map_err(|_| "must be an IP address")?;
+fn advertised(text: &str) -> Result<IpAddr> {
+    let address: IpAddr = text.parse().ok().context("must be an IP address")?;
     if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
-        return Err("must be an address that pods and other nodes can connect to".to_owned());
+        bail!("must be an address that pods and other nodes can connect to");
     }
     Ok(address)
 }
 
-fn subject_name(text: &str) -> Result<String, String> {
+fn subject_name(text: &str) -> Result<String> {
     let text = text.trim();
     if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(address.to_string());
     }
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     if !is_dns1123_subdomain(name.strip_prefix("*.").unwrap_or(&name)).is_empty() {
-        return Err("must be an IP address or a host name, without a scheme or port".to_owned());
+        bail!("must be an IP address or a host name, without a scheme or port");
     }
     Ok(name)
 }
 
-fn file_mode(text: &str) -> Result<u32, String> {
+fn file_mode(text: &str) -> Result<u32> {
     let mode =
         u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok().filter(|mode| *mode <= 0o777);
-    mode.ok_or_else(|| "must be an octal mode such as 0644".to_owned())
+    mode.context("must be an octal mode such as 0644")
 }
 
 /// Reads the file itself, because a static program cannot load the plugins for other group databases.
-fn group_id(text: &str) -> anyhow::Result<u32> {
+fn group_id(text: &str) -> Result<u32> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let groups = std::fs::read_to_string("/etc/group")
-        .map_err(|error| anyhow::anyhow!("cannot read /etc/group: {error}"))?;
+    let groups =
+        std::fs::read_to_string("/etc/group").map_err(|error| anyhow!("cannot read /etc/group: {error}"))?;
     let id = groups.lines().find_map(|line| {
         let mut fields = line.split(':');
         fields.next().filter(|name| *name == text)?;
         fields.nth(1)?.parse().ok()
     });
-    id.ok_or_else(|| anyhow::anyhow!("/etc/group has no group {text:?}; create it, or give its number"))
+    id.ok_or_else(|| anyhow!("/etc/group has no group {text:?}; create it, or give its number"))
 }
 
 /// `FIRST-LAST`, or `FIRST+COUNT` as upstream.
-fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
     let numbers = |sign: char| {
         let (first, second) = text.split_once(sign)?;
         first.trim().parse::<u16>().ok().zip(second.trim().parse::<u16>().ok())
@@ -130,7 +131,7 @@ fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let ends = numbers('-')
         .or_else(|| numbers('+').and_then(|(first, more)| Some((first, first.checked_add(more)?))));
     let ends = ends.filter(|(first, last)| 0 < *first && first <= last);
-    ends.map(|(first, last)| first..=last).ok_or_else(|| "must be a range such as 30000-32767".to_owned())
+    ends.map(|(first, last)| first..=last).context("must be a range such as 30000-32767")
 }
 
 #[cfg(test)]

@@ -54,7 +54,9 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
     let binary =
         program.metadata().ok().map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
     hash.add(format!("{binary:?}"));
-    derived.iter().for_each(|value| hash.add(value));
+    for value in derived {
+        hash.add(value);
+    }
     for argument in arguments {
         hash.add(argument);
         let text = argument.to_string_lossy();
@@ -65,7 +67,9 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
             hash.add_files(Path::new(&path), if is_config { MAX_DEPTH } else { 0 });
         }
     }
-    IMPLICIT_FILES.iter().for_each(|path| hash.add_files(Path::new(path), MAX_DEPTH));
+    for path in IMPLICIT_FILES {
+        hash.add_files(Path::new(path), MAX_DEPTH);
+    }
     hash.add_files(&data_dir.join("agent/etc"), MAX_DEPTH + 1);
     let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     variables.stable_sort();
@@ -117,7 +121,9 @@ impl Fingerprint {
             paths.stable_sort();
             // A kubeconfig is what the server writes here, and renews.
             paths.retain(|path| !is_kubeconfig(path));
-            paths.iter().for_each(|path| self.add_files(path, depth - 1));
+            for path in &paths {
+                self.add_files(path, depth - 1);
+            }
         }
     }
 }

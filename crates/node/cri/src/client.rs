@@ -142,11 +142,11 @@ fn with_standard_code(error: Error) -> Error {
 
 /// Defines unary calls from a name, request, response, path and timeout.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($question:ty) -> $reply:ty, $path:literal, $deadline:expr;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $path:literal, $deadline:expr;)*) => {
         impl Client {
             $(
                 $(#[$doc])*
-                pub async fn $name(&self, request: $question) -> Result<$reply, Error> {
+                pub async fn $name(&self, request: $request) -> Result<$response, Error> {
                     self.call($path, request, self.timeout($deadline)).await
                 }
             )*

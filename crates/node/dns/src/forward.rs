@@ -127,7 +127,7 @@ impl Forwarder {
         transport: Transport,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
-        let (id, rest) = query.split_first_chunk::<2>()?;
+        let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
         let stub = lock(&self.stub_domains).servers_for(&queried_name(original)?).map(<[_]>::to_vec);
         let servers =
@@ -152,7 +152,7 @@ impl Forwarder {
             last = Some(response);
         }
         let mut response = last?;
-        response[..2].copy_from_slice(id);
+        response[..2].copy_from_slice(client_id);
         match transport {
             // Some servers ignore the client's size, and Go's resolver then fails instead of retrying over TCP.
             Transport::Udp => fit_datagram(query, response),
@@ -222,8 +222,9 @@ impl Forwarder {
 
     /// Sends a server that is down a copy of the query, unless an earlier copy is still in flight.
     fn check(self: &Arc<Self>, upstream: Upstream, query: &[u8], tasks: &TaskTracker) {
-        if lock(&self.down).get_mut(&upstream).is_none_or(|is_checked| std::mem::replace(is_checked, true)) {
-            return;
+        match lock(&self.down).get_mut(&upstream) {
+            Some(is_checked) if !*is_checked => *is_checked = true,
+            _ => return,
         }
         let this = self.clone();
         let query = query.to_vec();
@@ -238,7 +239,8 @@ impl Forwarder {
     }
 
     /// Many servers truncate a response to nothing. Clients that never retry over TCP need the records that fit.
-    async fn completed(&self, (server, transport): Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
+    async fn completed(&self, upstream: Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
+        let (server, transport) = upstream;
         let over_tcp = (server, Transport::Tcp);
         if transport == Transport::Tcp
             || !wire::is_truncated_and_empty(&response)
@@ -264,13 +266,13 @@ async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let socket = UdpSocket::bind(any).await?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
-    let mut answer = Vec::with_capacity(MAX_RESPONSE_BYTES);
+    let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
     loop {
-        answer.clear();
-        let length = socket.recv_buf(&mut answer).await?;
+        response.clear();
+        socket.recv_buf(&mut response).await?;
         // Other datagrams are ignored; the real response may still arrive.
-        if length >= 12 && answer[..2] == query[..2] && answer[2] & 0x80 != 0 {
-            return Ok(answer);
+        if wire::has_id_of(&response, query) && wire::is_response(&response) {
+            return Ok(response);
         }
     }
 }
@@ -278,14 +280,14 @@ async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
 async fn tcp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(upstream).await?;
     write_frame(&mut stream, query).await?;
-    let answer = read_frame(&mut stream).await?;
-    if answer.len() < 12 || answer[..2] != query[..2] {
+    let response = read_frame(&mut stream).await?;
+    if !wire::has_id_of(&response, query) {
         return Err(std::io::Error::new(
             std::io::ErrorKind::InvalidData,
             "the response does not match the query",
         ));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Writes a length-prefixed message (RFC 1035, 4.2.2).

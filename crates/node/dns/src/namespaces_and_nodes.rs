@@ -70,7 +70,8 @@ async fn follow<K>(
     let one_object = ListParams::default().limit(1);
     let mut has_warned = false;
     while matches!(api.list(&one_object).await, Err(kube::Error::Api(status)) if status.code == 403) {
-        if !std::mem::replace(&mut has_warned, true) {
+        if !has_warned {
+            has_warned = true;
             tracing::warn!("not allowed to list {}; their DNS names are not served", K::plural(&()));
         }
         tokio::time::sleep(PERMISSION_INTERVAL).await;

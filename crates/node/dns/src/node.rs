@@ -83,9 +83,10 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
     let stubs =
         config_maps::follow(context.clone(), config.domain.clone(), config.addresses.clone(), forwarder);
     let changed = Arc::new(Notify::new());
-    let others = NamespacesAndNodes::default();
-    let keep_zone = follow_services(&context, &config, &zone, &roles, &others, &changed);
-    let work = async { tokio::join!(keep_zone, others.start(&context, &changed), keep_rules, stubs) };
+    let namespaces_and_nodes = NamespacesAndNodes::default();
+    let keep_zone = follow_services(&context, &config, &zone, &roles, &namespaces_and_nodes, &changed);
+    let work =
+        async { tokio::join!(keep_zone, namespaces_and_nodes.start(&context, &changed), keep_rules, stubs) };
     context.shutdown.run_until_cancelled(work).await;
     if has_rules && let Err(error) = rules.release().await {
         tracing::warn!(%error, "failed to release the DNS packet rules");
@@ -173,7 +174,7 @@ async fn follow_services(
     config: &NodeConfig,
     zone: &SharedZone,
     roles: &watch::Sender<Option<Vec<Role>>>,
-    others: &NamespacesAndNodes,
+    namespaces_and_nodes: &NamespacesAndNodes,
     changed: &Arc<Notify>,
 ) {
     let services: Informer<Service> = start(context, changed);
@@ -188,8 +189,8 @@ async fn follow_services(
         let services = services.list();
         let slices = slices.list();
         let new = Zone::build(&config.domain, &services, &slices)
-            .with_namespaces(others.namespace_names())
-            .with_nodes(others.node_addresses())
+            .with_namespaces(namespaces_and_nodes.namespace_names())
+            .with_nodes(namespaces_and_nodes.node_addresses())
             .with_name_server(config.addresses.clone());
         *zone.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
         let role_of = |address: &IpAddr| {

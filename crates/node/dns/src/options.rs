@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow};
 use clap::Args;
 use host::resolv_conf::ResolvConf;
 
@@ -14,8 +15,8 @@ pub struct ResolverFlags {
 }
 
 /// The path is made absolute but not canonical, so that a symbolic link is followed on each read.
-fn readable_file(text: &str) -> Result<PathBuf, String> {
-    let path = std::path::absolute(text).map_err(|error| error.to_string())?;
-    ResolvConf::read(&path).map_err(|error| format!("cannot read the file: {error}"))?;
+fn readable_file(text: &str) -> Result<PathBuf> {
+    let path = std::path::absolute(text)?;
+    ResolvConf::read(&path).map_err(|error| anyhow!("cannot read the file: {error}"))?;
     Ok(path)
 }

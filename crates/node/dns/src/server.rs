@@ -59,7 +59,7 @@ struct Shared {
     zone: SharedZone,
     forwarder: Arc<Forwarder>,
     entropy: Entropy,
-    forwards: Arc<Semaphore>,
+    forward_permits: Arc<Semaphore>,
 }
 
 /// How far a query can be resolved without an upstream server.
@@ -86,7 +86,8 @@ impl Server {
         let failed = |error| Error::Listen { address, error };
         let tcp = TcpListener::bind(address).await.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        let shared = Shared { zone, forwarder, entropy, forwards: Arc::new(Semaphore::new(MAX_FORWARDS)) };
+        let shared =
+            Shared { zone, forwarder, entropy, forward_permits: Arc::new(Semaphore::new(MAX_FORWARDS)) };
         Ok(Self { udp, tcp, shared })
     }
 
@@ -244,7 +245,7 @@ impl Shared {
         transport: Transport,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
-        let _permit = self.forwards.try_acquire().ok()?;
+        let _permit = self.forward_permits.try_acquire().ok()?;
         self.forwarder.forward_as(original, query, transport, tasks).await
     }
 }

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail};
+
 use crate::answer::refusal;
 use crate::corefile::{self, Directive};
 use crate::message::{Query, Transport};
@@ -86,10 +88,8 @@ impl<'a> Parser<'a> {
         for (key, text) in data.iter().filter(|(_, text)| !text.trim().is_empty()) {
             let result = match (name, key.as_str()) {
                 (KUBE_DNS, "stubDomains") => self.add_stub_domains(text),
-                (KUBE_DNS, "upstreamNameservers") => serde_json::from_str::<Vec<String>>(text)
-                    .map_err(|error| format!("must be a JSON list of addresses: {error}"))
-                    .and_then(|servers| if servers.is_empty() { Ok(()) } else { self.insert(".", &servers) }),
-                (KUBE_DNS, _) => Err("only stubDomains and upstreamNameservers are supported".to_owned()),
+                (KUBE_DNS, "upstreamNameservers") => self.add_upstream_name_servers(text),
+                (KUBE_DNS, _) => Err(anyhow!("only stubDomains and upstreamNameservers are supported")),
                 _ if key.ends_with(".server") || key.ends_with(".override") => {
                     let skipped = self.add_corefile(text, key.ends_with(".override"), data);
                     problems.extend(skipped.into_iter().map(|problem| format!("{key}: {problem}")));
@@ -97,7 +97,7 @@ impl<'a> Parser<'a> {
                 }
                 // A file that a plugin names.
                 _ if data.values().any(|other| other.contains(&format!("/custom/{key}"))) => continue,
-                _ => Err("only keys that end in .server or .override are supported".to_owned()),
+                _ => Err(anyhow!("only keys that end in .server or .override are supported")),
             };
             problems.extend(result.err().map(|problem| format!("{key}: {problem}")));
         }
@@ -109,10 +109,20 @@ impl<'a> Parser<'a> {
         self.domains
     }
 
-    fn add_stub_domains(&mut self, text: &str) -> Result<(), String> {
+    fn add_upstream_name_servers(&mut self, text: &str) -> Result<()> {
+        let servers: Vec<String> = serde_json::from_str(text)
+            .map_err(|error| anyhow!("must be a JSON list of addresses: {error}"))?;
+        if servers.is_empty() {
+            return Ok(());
+        }
+        self.insert(".", &servers)
+    }
+
+    fn add_stub_domains(&mut self, text: &str) -> Result<()> {
         let domains: BTreeMap<String, Vec<String>> = serde_json::from_str(text)
-            .map_err(|error| format!("must be a JSON object of domains and lists of addresses: {error}"))?;
+            .map_err(|error| anyhow!("must be a JSON object of domains and lists of addresses: {error}"))?;
         let mut outcome = Ok(());
+        // The domains after an invalid one still apply. Only the first error is reported.
         for (domain, servers) in &domains {
             outcome = outcome.and(self.insert(domain, servers));
         }
@@ -132,41 +142,30 @@ impl<'a> Parser<'a> {
         };
         let mut problems = Vec::new();
         for entry in &entries {
-            let problem = if is_override {
-                self.domains
-                    .main
-                    .add(entry, true, files)
-                    .err()
-                    .map(|error| format!("line {}: {error}", entry.line))
-            } else {
-                self.add_server_block(entry, files)
-                    .err()
-                    .map(|error| format!("block at line {}: {error}", entry.line))
-            };
-            problems.extend(problem);
+            if is_override {
+                if let Err(error) = self.domains.main.add(entry, true, files) {
+                    problems.push(format!("line {}: {error}", entry.line));
+                }
+            } else if let Err(error) = self.add_server_block(entry, files) {
+                problems.push(format!("block at line {}: {error}", entry.line));
+            }
         }
         problems
     }
 
-    fn add_server_block(
-        &mut self,
-        block: &Directive<'_>,
-        files: &BTreeMap<String, String>,
-    ) -> Result<(), String> {
+    fn add_server_block(&mut self, block: &Directive<'_>, files: &BTreeMap<String, String>) -> Result<()> {
         let mut plugins = Plugins::default();
         for directive in &block.body {
             if directive.words[0] != "forward" && !IGNORED_PLUGINS.contains(&directive.words[0]) {
-                plugins.add(directive, false, files).map_err(|error| error.to_string())?;
+                plugins.add(directive, false, files)?;
             }
         }
-        let servers = forwarded_to(block).map_err(|error| error.to_string())?;
+        let servers = forwarded_to(block)?;
         if plugins.is_empty() && servers.is_none() {
-            return Err("there is no `forward`, `hosts` or `rewrite`".to_owned());
+            bail!("there is no `forward`, `hosts` or `rewrite`");
         }
         if !plugins.is_empty() && zones(block).any(|zone| zone == ".") {
-            return Err(
-                "`hosts` and `rewrite` for all names belong in a key that ends in .override".to_owned()
-            );
+            bail!("`hosts` and `rewrite` for all names belong in a key that ends in .override");
         }
         let plugins = Arc::new(plugins);
         let mut outcome = Ok(());
@@ -176,36 +175,31 @@ impl<'a> Parser<'a> {
         outcome
     }
 
-    fn insert(&mut self, given: &str, servers: &[String]) -> Result<(), String> {
+    fn insert(&mut self, given: &str, servers: &[String]) -> Result<()> {
         let servers: Vec<&str> = servers.iter().map(String::as_str).collect();
         self.insert_block(given, Some(&servers), Arc::default())
     }
 
-    fn insert_block(
-        &mut self,
-        given: &str,
-        servers: Option<&[&str]>,
-        plugins: Arc<Plugins>,
-    ) -> Result<(), String> {
+    fn insert_block(&mut self, given: &str, servers: Option<&[&str]>, plugins: Arc<Plugins>) -> Result<()> {
         let domain = given.strip_suffix('.').unwrap_or(given).to_ascii_lowercase();
         let is_label = |label: &str| {
             (1..64).contains(&label.len())
                 && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
         if given != "." && (domain.len() > 253 || !domain.split('.').all(is_label)) {
-            return Err(format!("{given:?} is not a domain name"));
+            bail!("{given:?} is not a domain name");
         }
         if format!(".{domain}").ends_with(&format!(".{}", self.cluster_domain)) {
-            return Err(format!("{given:?} is in the cluster's own domain"));
+            bail!("{given:?} is in the cluster's own domain");
         }
         if servers.is_some_and(|servers| !(1..=MAX_SERVERS).contains(&servers.len())) {
-            return Err(format!("{given:?} must have between 1 and {MAX_SERVERS} name servers"));
+            bail!("{given:?} must have between 1 and {MAX_SERVERS} name servers");
         }
         if self.domains.domains.contains_key(&domain) {
-            return Err(format!("{given:?} is configured more than once"));
+            bail!("{given:?} is configured more than once");
         }
         if self.domains.domains.len() == MAX_DOMAINS {
-            return Err(format!("there are more than {MAX_DOMAINS} domains"));
+            bail!("there are more than {MAX_DOMAINS} domains");
         }
         let servers =
             servers.unwrap_or_default().iter().map(|server| self.server(server)).collect::<Result<_, _>>()?;
@@ -213,15 +207,15 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn server(&self, text: &str) -> Result<SocketAddr, String> {
+    fn server(&self, text: &str) -> Result<SocketAddr> {
         let plain = text.trim_start_matches("dns://");
         let server = plain.parse().or_else(|_| plain.parse().map(|address| SocketAddr::new(address, 53)));
         match server {
             Ok(server) if self.own_addresses.contains(&server.ip()) => {
-                Err(format!("{text:?} is the cluster DNS itself"))
+                bail!("{text:?} is the cluster DNS itself")
             }
             Ok(server) if server.port() != 0 => Ok(server),
-            _ => Err(format!("{text:?} is not an IP address with an optional port")),
+            _ => bail!("{text:?} is not an IP address with an optional port"),
         }
     }
 }

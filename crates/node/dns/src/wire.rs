@@ -1,6 +1,11 @@
 //! Operations on encoded DNS messages (RFC 1035, 4.1) that leave their records as they are. Pure.
 
 const HEADER_BYTES: usize = 12;
+/// Offsets of the counts in the header.
+const QUESTION_COUNT: usize = 4;
+const ANSWER_COUNT: usize = 6;
+/// Flags in the third byte of the header.
+const RESPONSE: u8 = 0x80;
 const TRUNCATED: u8 = 0x02;
 /// SERVFAIL, NOTIMP and REFUSED.
 const SERVER_ERRORS: [u8; 3] = [2, 4, 5];
@@ -10,31 +15,43 @@ const SERVER_ERRORS: [u8; 3] = [2, 4, 5];
 pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>> {
     let limit = limit.checked_sub(option.len())?;
     let mut end = HEADER_BYTES;
-    for _ in 0..number(response, 4)? {
+    for _ in 0..number(response, QUESTION_COUNT)? {
         end = skip_name(response, end)? + 4;
     }
     let mut kept: u16 = 0;
-    for _ in 0..number(response, 6)? {
+    for _ in 0..number(response, ANSWER_COUNT)? {
         // The name is followed by type, class, TTL and the length of the data.
         let length_at = skip_name(response, end)? + 8;
         let next = length_at + 2 + usize::from(number(response, length_at)?);
         if next > limit {
             break;
         }
-        (end, kept) = (next, kept + 1);
+        end = next;
+        kept += 1;
     }
     // Compression pointers point backwards, so a prefix of the message stays valid.
     let mut cut = response.get(..end).filter(|_| end <= limit)?.to_vec();
     cut[2] |= TRUNCATED;
     cut[6..8].copy_from_slice(&kept.to_be_bytes());
+    // No authority records, and no additional one but the OPT record.
     cut[8..HEADER_BYTES].copy_from_slice(&[0, 0, 0, u8::from(!option.is_empty())]);
     cut.extend_from_slice(option);
     Some(cut)
 }
 
+/// Whether a message has a whole header, with the ID of `query`.
+pub fn has_id_of(message: &[u8], query: &[u8]) -> bool {
+    message.len() >= HEADER_BYTES && message[..2] == query[..2]
+}
+
+/// Whether the QR flag is set.
+pub fn is_response(message: &[u8]) -> bool {
+    message.get(2).is_some_and(|flags| flags & RESPONSE != 0)
+}
+
 /// Whether a response is truncated and has no answer record.
 pub fn is_truncated_and_empty(response: &[u8]) -> bool {
-    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, 6) == Some(0)
+    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, ANSWER_COUNT) == Some(0)
 }
 
 /// Whether a response reports a server failure, so that another server should be tried.

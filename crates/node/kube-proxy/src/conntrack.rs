@@ -67,14 +67,15 @@ pub struct Flow {
 /// Flows in a listing of `conntrack -L -p udp`.
 pub fn read(listing: &str) -> Vec<Flow> {
     let flow = |line: &str| {
-        let value = |name: &'static str, place: usize| {
-            line.split_whitespace().filter_map(|word| word.strip_prefix(name)).nth(place)
+        // A line has each field twice: for the original direction, and then for replies.
+        let value = |name: &'static str, occurrence: usize| {
+            line.split_whitespace().filter_map(|word| word.strip_prefix(name)).nth(occurrence)
         };
-        let by = value("src=", 1)?;
-        let by_port = value("sport=", 1)?;
+        let reply_address = value("src=", 1)?;
+        let reply_port = value("sport=", 1)?;
         Some(Flow {
             to: (value("dst=", 0)?.parse().ok()?, value("dport=", 0)?.parse().ok()?),
-            reply_source: (by.parse().ok()?, by_port.parse().ok()?),
+            reply_source: (reply_address.parse().ok()?, reply_port.parse().ok()?),
         })
     };
     listing.lines().filter_map(flow).collect()
@@ -153,7 +154,7 @@ mod tests {
     }
 
     fn port(protocol: Protocol, pods: &[u8]) -> PortPlan {
-        let access = |reach| Access { reach, local_only: false, sources: Vec::new() };
+        let access = |frontend_type| Access { frontend_type, local_only: false, sources: Vec::new() };
         PortPlan {
             frontends: BTreeMap::from([
                 (Frontend::Address(ADDRESS, protocol, 53), access(FrontendType::ClusterIp)),

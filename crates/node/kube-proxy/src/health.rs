@@ -21,7 +21,7 @@ struct HealthStatus {
 }
 
 struct Port {
-    reply: watch::Sender<HealthStatus>,
+    status: watch::Sender<HealthStatus>,
     stop: CancellationToken,
 }
 
@@ -61,19 +61,19 @@ impl Server {
             }
             keep
         });
-        for (number, reply) in wanted {
+        for (number, status) in wanted {
             if let Some(port) = self.ports.get(&number) {
-                port.reply.send_replace(reply);
+                port.status.send_replace(status);
                 continue;
             }
-            let (reply, statuses) = watch::channel(reply);
+            let (status, statuses) = watch::channel(status);
             let stop = self.shutdown.child_token();
             let listener = http::bind(SocketAddr::from((self.address, number)));
             let proxy = self.proxy.clone();
             http::serve(listener, &self.tasks, &stop, move |_| {
                 response(&statuses.borrow(), proxy.is_healthy())
             });
-            self.ports.insert(number, Port { reply, stop });
+            self.ports.insert(number, Port { status, stop });
         }
     }
 }

@@ -32,8 +32,9 @@ pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
-            Err(_) if std::mem::replace(&mut logged, true) => {}
+            Err(_) if logged => {}
             Err(error) => {
+                logged = true;
                 tracing::warn!(%error, %address, "failed to listen for health checks or metrics; retrying")
             }
         }

@@ -14,7 +14,7 @@ use host::tunables::sysctl;
 use small_code::CollectBTree;
 use tokio::sync::mpsc;
 
-pub use layout::{Part, Shared, Table, fixed, jumps, part};
+pub use layout::{Jump, Part, Shared, Table, fixed, jumps, part};
 
 use crate::plan::{Changes, Plan, PortName, Ranges};
 use crate::proxier::{ApplyError, Proxier};
@@ -121,13 +121,13 @@ impl Proxier for Iptables {
         self.is_written = false;
     }
 
-    async fn establish(&mut self) -> Result<(), ApplyError> {
-        let have = read(&host::iptables::save().await?);
-        if have.chains.keys().any(|(_, name)| ours(name)) {
+    async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
+        let saved = read(&host::iptables::save().await?);
+        if saved.chains.keys().any(|(_, name)| ours(name)) {
             return Ok(());
         }
-        let nothing = Self::new(self.nft.clone(), self.ranges.clone());
-        self.restore(&repair(&have, &nothing.wanted())).await
+        let without_services = Self::new(self.nft.clone(), self.ranges.clone());
+        self.restore(&repair(&saved, &without_services.wanted())).await
     }
 
     async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
@@ -167,8 +167,8 @@ impl Edit {
         for (name, rules) in new.own.iter().filter(|(name, rules)| old.own.get(*name) != Some(rules)) {
             self.written.insert((Table::Nat, name.clone()), rules.clone());
         }
-        let gone = old.own.keys().filter(|name| !new.own.contains_key(*name));
-        self.deleted.extend(gone.map(|name| (Table::Nat, name.clone())));
+        let stale = old.own.keys().filter(|name| !new.own.contains_key(*name));
+        self.deleted.extend(stale.map(|name| (Table::Nat, name.clone())));
         self.shared.extend(
             Shared::ALL.into_iter().filter(|shared| old.shared.get(shared) != new.shared.get(shared)),
         );
@@ -219,7 +219,7 @@ struct SavedRules {
 }
 
 fn read(listing: &str) -> SavedRules {
-    let mut held = SavedRules::default();
+    let mut saved = SavedRules::default();
     let mut table = None;
     for line in listing.lines() {
         if let Some(name) = line.strip_prefix('*') {
@@ -228,31 +228,32 @@ fn read(listing: &str) -> SavedRules {
         let Some(table) = table else { continue };
         if let Some(chain) = line.strip_prefix(':') {
             let name = chain.split_whitespace().next().unwrap_or_default();
-            held.chains.entry((table, name.to_owned())).or_default();
+            saved.chains.entry((table, name.to_owned())).or_default();
         } else if let Some(rule) = line.strip_prefix("-A ") {
             let name = rule.split_whitespace().next().unwrap_or_default();
-            *held.chains.entry((table, name.to_owned())).or_default() += 1;
+            *saved.chains.entry((table, name.to_owned())).or_default() += 1;
             if let Some((_, target)) = rule.rsplit_once(" -j ") {
-                held.jumps.insert((table, name.to_owned(), target.trim().to_owned()));
+                saved.jumps.insert((table, name.to_owned(), target.trim().to_owned()));
             }
         }
     }
-    held
+    saved
 }
 
 /// The script that repairs chains with a wrong rule count, missing jumps, and stale chains of an earlier run. Empty if
 /// all is in order.
-fn repair(held: &SavedRules, wanted: &Chains) -> String {
+fn repair(saved: &SavedRules, wanted: &Chains) -> String {
     let mut edit = Edit::default();
-    for (table, chain, to, matches) in jumps() {
-        if !held.jumps.contains(&(table, chain.to_owned(), to.to_owned())) {
-            edit.jumps.push((table, format!("{chain} {matches} -j {to}")));
+    for Jump { table, chain, target, matches } in jumps() {
+        if !saved.jumps.contains(&(table, chain.to_owned(), target.to_owned())) {
+            edit.jumps.push((table, format!("{chain} {matches} -j {target}")));
         }
     }
-    let gone = held.chains.keys().filter(|(_, name)| ours(name)).filter(|chain| !wanted.contains_key(*chain));
-    edit.deleted = gone.cloned().collect_btree();
-    let same = wanted.iter().all(|(chain, rules)| held.chains.get(chain) == Some(&rules.len()));
-    if held.may_be_outdated || !same || !edit.deleted.is_empty() {
+    let stale =
+        saved.chains.keys().filter(|(_, name)| ours(name)).filter(|chain| !wanted.contains_key(*chain));
+    edit.deleted = stale.cloned().collect_btree();
+    let counts_match = wanted.iter().all(|(chain, rules)| saved.chains.get(chain) == Some(&rules.len()));
+    if saved.may_be_outdated || !counts_match || !edit.deleted.is_empty() {
         edit.written = wanted.clone();
     }
     edit.script()

@@ -68,7 +68,7 @@ pub struct Ipvs {
     addresses: Addresses,
     /// Whether the kernel is known to match the cache.
     in_sync: bool,
-    looked: Option<Instant>,
+    last_read: Option<Instant>,
 }
 
 /// Virtual services and addresses to delete once nftables no longer refers to them.
@@ -102,7 +102,7 @@ impl Ipvs {
             services,
             addresses,
             in_sync: false,
-            looked: None,
+            last_read: None,
         }
     }
 
@@ -117,10 +117,10 @@ impl Ipvs {
         services.retain(|service, _| self.ours(service));
         self.services = services;
         let addresses = self.kernel.addresses().await?;
-        let moved = addresses.own != self.addresses.own;
+        let addresses_changed = addresses.own != self.addresses.own;
         self.addresses = addresses;
-        self.looked = Some(Instant::now());
-        Ok(moved)
+        self.last_read = Some(Instant::now());
+        Ok(addresses_changed)
     }
 
     /// Applies the additions for some frontends, and returns the pending deletions.
@@ -134,6 +134,7 @@ impl Ipvs {
         let own: &BTreeSet<Ipv4Addr> =
             &self.addresses.own.iter().copied().filter(serves_node_ports).collect_btree();
         let services = table::services(frontends, own);
+        // Whether a destination is removed or drained depends on its connections, and the cached counts are old.
         let losing = services.iter().filter(|service| {
             let held = self.services.get(*service);
             held.is_some_and(|held| table::loses(held, self.table.wanted(service, own)))
@@ -146,27 +147,42 @@ impl Ipvs {
                 }
             }
         }
-        let mut come = Vec::new();
-        let mut gone = PendingRemovals::default();
+        let mut additions = Vec::new();
+        let mut removals = PendingRemovals::default();
         for service in services.into_iter().filter(|service| self.ours(service)) {
             let want = self.table.wanted(&service, own);
             let changes = table::difference(service, self.services.get(&service), want);
-            if want.is_some() { come.extend(changes) } else { gone.services.extend(changes) }
+            if want.is_some() { additions.extend(changes) } else { removals.services.extend(changes) }
         }
-        self.change(come).await?;
+        self.change(additions).await?;
         let mut addresses = Vec::new();
         for address in frontends.iter().filter_map(address) {
             match (self.table.has(address), self.addresses.held.contains(&address)) {
                 (true, false) if !self.addresses.own.contains(&address) => addresses.push(address),
-                (false, true) => gone.addresses.push(address),
+                (false, true) => removals.addresses.push(address),
                 _ => {}
             }
         }
         addresses.dedup();
-        gone.addresses.dedup();
+        removals.addresses.dedup();
         self.kernel.hold(addresses.clone(), Vec::new()).await?;
         self.addresses.held.extend(addresses);
-        Ok(gone)
+        Ok(removals)
+    }
+
+    /// Applies the additions on the basis of the cache. `None` if the kernel must be read first.
+    async fn try_incremental_sync(&mut self, frontends: &BTreeSet<Frontend>) -> Option<PendingRemovals> {
+        // It stays false until the whole sync has succeeded.
+        if !std::mem::take(&mut self.in_sync) {
+            return None;
+        }
+        match self.advance(frontends).await {
+            Ok(removals) => Some(removals),
+            Err(error) => {
+                tracing::debug!(%error, "incremental IPVS sync failed; falling back to a full sync");
+                None
+            }
+        }
     }
 
     /// All frontends, desired or existing.
@@ -193,20 +209,20 @@ impl Ipvs {
     }
 
     /// Addresses are deleted first: packets to an address without a virtual service would reach the node itself.
-    async fn retire(&mut self, gone: PendingRemovals) -> Result<(), ApplyError> {
-        for address in &gone.addresses {
+    async fn retire(&mut self, removals: PendingRemovals) -> Result<(), ApplyError> {
+        for address in &removals.addresses {
             self.addresses.held.remove(address);
         }
-        self.kernel.hold(Vec::new(), gone.addresses).await?;
-        self.change(gone.services).await
+        self.kernel.hold(Vec::new(), removals.addresses).await?;
+        self.change(removals.services).await
     }
 
     /// Rebuilds the nftables part for the node's current addresses.
     fn renew_filter(&mut self, plan: &Plan) -> Changes {
         let translator = Translator::VirtualServer(self.addresses.own.clone());
         self.filter = Nftables::with(self.nft.clone(), translator, &self.ranges);
-        let anew = |port: &crate::plan::PortPlan| PortChange { old: None, new: Some(port.clone()) };
-        plan.ports.iter().map(|(name, port)| (name.clone(), anew(port))).collect_btree()
+        let as_addition = |port: &crate::plan::PortPlan| PortChange { old: None, new: Some(port.clone()) };
+        plan.ports.iter().map(|(name, port)| (name.clone(), as_addition(port))).collect_btree()
     }
 }
 
@@ -225,14 +241,14 @@ impl Proxier for Ipvs {
         let (sender, receiver) = mpsc::channel(1);
         self.tasks.spawn_boxed(async move {
             loop {
-                let news = tokio::select! {
-                    news = rules.recv() => news,
-                    news = addresses.recv() => news,
+                let signal = tokio::select! {
+                    signal = rules.recv() => signal,
+                    signal = addresses.recv() => signal,
                     () = sender.closed() => None,
                 };
                 // A full channel already has a pending signal.
                 let closed = matches!(sender.try_send(()), Err(mpsc::error::TrySendError::Closed(())));
-                if news.is_none() || closed {
+                if signal.is_none() || closed {
                     break;
                 }
             }
@@ -251,31 +267,24 @@ impl Proxier for Ipvs {
     }
 
     fn next_resync(&self) -> Option<Instant> {
-        self.looked.map(|looked| looked + self.settings.sync_period)
+        self.last_read.map(|last_read| last_read + self.settings.sync_period)
     }
 
-    async fn establish(&mut self) -> Result<(), ApplyError> {
+    async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
         self.kernel.prepare(self.settings.strict_arp).await?;
-        self.filter.establish().await
+        self.filter.install_base_rules().await
     }
 
     async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
         let touched = self.table.take(changes);
-        let mut come = None;
-        if std::mem::take(&mut self.in_sync) {
-            match self.advance(&touched).await {
-                Ok(gone) => come = Some(Ok(gone)),
-                Err(error) => {
-                    tracing::debug!(%error, "incremental IPVS sync failed; falling back to a full sync")
-                }
-            }
-        }
-        let mut renewed = None;
-        let come = match come {
-            Some(come) => come,
+        let mut full_filter_changes = None;
+        let removals = match self.try_incremental_sync(&touched).await {
+            Some(removals) => Ok(removals),
             None => match self.look().await {
-                Ok(moved) => {
-                    renewed = moved.then(|| self.renew_filter(plan));
+                Ok(addresses_changed) => {
+                    if addresses_changed {
+                        full_filter_changes = Some(self.renew_filter(plan));
+                    }
                     let all = self.all();
                     self.advance(&all).await
                 }
@@ -283,10 +292,11 @@ impl Proxier for Ipvs {
             },
         };
         // The changes are recorded even if IPVS fails.
-        let filtered = self.filter.reconcile(plan, renewed.as_ref().unwrap_or(changes)).await;
-        let gone = come?;
-        filtered?;
-        self.retire(gone).await?;
+        let filter_result =
+            self.filter.reconcile(plan, full_filter_changes.as_ref().unwrap_or(changes)).await;
+        let removals = removals?;
+        filter_result?;
+        self.retire(removals).await?;
         self.in_sync = true;
         Ok(())
     }

@@ -46,7 +46,7 @@ use transport::retry::Backoff;
 use change_tracker::{ChangeTracker, MAX_TRIGGERS};
 use conntrack::StaleFlow;
 pub use egress_only::run_without_services;
-use plan::{Changes, Node, Plan, Ranges, ServicePlan};
+use plan::{Changes, Node, Plan, Ranges, RangesError, ServicePlan};
 pub use proxier::ProxyMode;
 use proxier::{ApplyError, Proxier};
 
@@ -95,7 +95,7 @@ pub enum Error {
     Ipvs(IpvsError),
     /// The pod and Service CIDRs are unusable.
     #[error("{0}")]
-    Ranges(String),
+    Ranges(RangesError),
     /// The monitor stopped.
     #[error("the monitor of the proxy rules stopped")]
     MonitorEnded,
@@ -105,9 +105,9 @@ pub enum Error {
 pub fn served_ranges(ranges: &Ranges, mode: ProxyMode) -> Result<Vec<Ranges>, Error> {
     let all = ranges.per_family().map_err(Error::Ranges)?;
     match all.iter().find(|ranges| ranges.family() == IpFamily::V6) {
-        Some(Ranges { pods, .. }) if mode != ProxyMode::Nftables => Err(Error::Ranges(format!(
-            "pod CIDR {pods}: the iptables and ipvs proxy modes serve only IPv4; use --proxy-mode nftables"
-        ))),
+        Some(Ranges { pods, .. }) if mode != ProxyMode::Nftables => {
+            Err(Error::Ranges(RangesError::UnsupportedIpv6(pods.clone())))
+        }
         _ => Ok(all),
     }
 }
@@ -132,7 +132,7 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
     let mut stacks = Vec::new();
     for ranges in served_ranges(&config.ranges, config.mode)? {
         let nft = nft.clone();
-        let mode: Box<dyn Proxier> = match config.mode {
+        let proxier: Box<dyn Proxier> = match config.mode {
             ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
             ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges.clone())),
             ProxyMode::Ipvs => {
@@ -144,7 +144,7 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
                 Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges.clone(), settings))
             }
         };
-        stacks.push(Stack::new(ranges, mode));
+        stacks.push(Stack::new(ranges, proxier));
     }
     let keep_localnet = async {
         match localnet_monitor {
@@ -160,8 +160,8 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
 }
 
 /// Like [`run`] for one IP family, with a given mode implementation.
-pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) -> Result<(), Error> {
-    let stack = Stack::new(config.ranges.clone(), mode);
+pub async fn run_with(context: Context, config: Config, proxier: Box<dyn Proxier>) -> Result<(), Error> {
+    let stack = Stack::new(config.ranges.clone(), proxier);
     run_stacks(context, config, vec![stack]).await
 }
 
@@ -169,22 +169,22 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) 
 async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Result<(), Error> {
     let services: Informer<Service> = start(&context, Selection::default());
     let slices: Informer<EndpointSlice> = start(&context, Selection::default());
-    let inputs = ChangeTracker::default();
-    inputs.follow(&services, &slices);
+    let tracker = ChangeTracker::default();
+    tracker.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(format!("metadata.name={}", config.node_name));
     let own_node = start(&context, Selection { fields, ..Selection::default() });
-    inputs.follow_zone(&own_node);
-    inputs.follow_addresses(&own_node, config.mode);
+    tracker.follow_zone(&own_node);
+    tracker.follow_addresses(&own_node, config.mode);
     let service_cidrs = start(&context, Selection::default());
-    inputs.follow_service_cidrs(&service_cidrs);
+    tracker.follow_service_cidrs(&service_cidrs);
     let configured_networks: Vec<IpNet> =
         stacks.iter().flat_map(|stack| stack.ranges.service_networks()).collect();
     let status = config.health.clone();
     own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
     // The tables of both families have one name, so one monitor covers them.
-    let mut monitor = stacks[0].mode.monitor().map_err(Error::Monitor)?;
+    let mut monitor = stacks[0].proxier.monitor().map_err(Error::Monitor)?;
     let mut health =
         health::Server::new(context.tasks.clone(), context.shutdown.clone(), config.health.clone());
     if stacks.iter().any(|stack| stack.family == IpFamily::V6) {
@@ -198,13 +198,13 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
         synced: false,
         conntrack: config.conntrack,
         conntrack_checked: false,
-        others: Some(config.mode),
+        pending_cleanup: Some(config.mode),
         health,
         status: config.health,
         clock: context.clock.clone(),
         started: context.clock.now(),
     };
-    let mut retry = proxy.reconcile(&inputs).await;
+    let mut retry = proxy.reconcile(&tracker).await;
     let synced = async {
         synced(&services, &slices, &own_node).await;
         wait_for_service_cidrs(&services, &service_cidrs, &configured_networks).await;
@@ -215,14 +215,14 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
             () = context.shutdown.cancelled() => return Ok(()),
             () = &mut synced, if !proxy.synced => proxy.synced = true,
             // Changes that arrive during a sync are batched into the next.
-            () = inputs.changed(), if proxy.synced => {}
+            () = tracker.changed(), if proxy.synced => {}
             touched = monitor.recv() => match touched {
                 Some(()) => { proxy.invalidate(); drain(&mut monitor); }
                 None => return Err(Error::MonitorEnded),
             },
             () = until(retry) => proxy.invalidate(),
         }
-        retry = proxy.reconcile(&inputs).await;
+        retry = proxy.reconcile(&tracker).await;
     }
 }
 
@@ -265,7 +265,7 @@ async fn wait_for_service_cidrs(
 struct Stack {
     family: IpFamily,
     ranges: Ranges,
-    mode: Box<dyn Proxier>,
+    proxier: Box<dyn Proxier>,
     plan: Plan,
     /// Changes of the plan that the mode has not seen yet.
     pending: Changes,
@@ -276,11 +276,11 @@ struct Stack {
 }
 
 impl Stack {
-    fn new(ranges: Ranges, mode: Box<dyn Proxier>) -> Self {
+    fn new(ranges: Ranges, proxier: Box<dyn Proxier>) -> Self {
         Self {
             family: ranges.family(),
             ranges,
-            mode,
+            proxier,
             plan: Plan::default(),
             pending: Changes::new(),
             stale: BTreeSet::new(),
@@ -292,7 +292,7 @@ impl Stack {
         let before = self.ranges.service_networks();
         self.ranges.added_services = cidrs;
         if self.ranges.service_networks() != before {
-            self.mode.set_ranges(&self.ranges);
+            self.proxier.set_ranges(&self.ranges);
         }
     }
 
@@ -300,11 +300,11 @@ impl Stack {
         let changes = std::mem::take(&mut self.pending);
         self.stale.extend(conntrack::stale(&changes));
         let started = Instant::now();
-        let result = self.mode.reconcile(&self.plan, &changes).await;
+        let result = self.proxier.reconcile(&self.plan, &changes).await;
         metrics::record_sync(self.family, started.elapsed());
-        result.map(|()| {
-            metrics::record_programmed(self.family, &std::mem::take(&mut self.triggers), clock.now())
-        })
+        result?;
+        metrics::record_programmed(self.family, &std::mem::take(&mut self.triggers), clock.now());
+        Ok(())
     }
 
     async fn clear_conntrack(&mut self) {
@@ -326,7 +326,7 @@ struct Proxy {
     /// Conntrack entries from before startup have been checked.
     conntrack_checked: bool,
     /// The current mode, until the rules of other modes are removed.
-    others: Option<ProxyMode>,
+    pending_cleanup: Option<ProxyMode>,
     health: health::Server,
     status: status::ProxyHealth,
     clock: api_machinery::clock::Clock,
@@ -336,71 +336,78 @@ struct Proxy {
 
 impl Proxy {
     /// Syncs the kernel, logging any failure, and returns when to sync again.
-    async fn reconcile(&mut self, inputs: &ChangeTracker) -> Option<Instant> {
+    async fn reconcile(&mut self, tracker: &ChangeTracker) -> Option<Instant> {
         self.status.sync_started();
         if self.synced {
-            self.take(inputs);
-            if !std::mem::replace(&mut self.conntrack_checked, true) {
+            self.take(tracker);
+            if !self.conntrack_checked {
+                self.conntrack_checked = true;
                 self.prepare_conntrack().await;
             }
         }
         // A failure in one family does not hold up the other.
         let mut outcome = Ok(());
         for stack in &mut self.stacks {
-            outcome = outcome.and(if self.synced {
+            let result = if self.synced {
                 stack.sync(&self.clock).await
             } else {
-                stack.mode.establish().await
-            });
+                stack.proxier.install_base_rules().await
+            };
+            outcome = outcome.and(result);
         }
         if let Err(error) = outcome {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
             return Some(Instant::now() + self.backoff.next_delay());
         }
         self.status.sync_succeeded(self.clock.now());
+        // Only after the sync: under the old rules, the next packet would create the same stale entry again.
         for stack in &mut self.stacks {
             stack.clear_conntrack().await;
         }
-        if let Some(mode) = self.others.filter(|_| self.synced) {
+        if let Some(mode) = self.pending_cleanup.filter(|_| self.synced) {
             let families: Vec<_> = self.stacks.iter().map(|stack| stack.family).collect();
             match cleanup::others(mode).await.and(cleanup::unused_families(&families).await) {
-                Ok(()) => self.others = None,
+                Ok(()) => self.pending_cleanup = None,
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying")
                 }
             }
         }
-        self.stacks.iter().filter_map(|stack| stack.mode.next_resync()).min()
+        self.stacks.iter().filter_map(|stack| stack.proxier.next_resync()).min()
     }
 
     fn invalidate(&mut self) {
-        self.stacks.iter_mut().for_each(|stack| stack.mode.invalidate());
+        for stack in &mut self.stacks {
+            stack.proxier.invalidate();
+        }
     }
 
-    fn take(&mut self, inputs: &ChangeTracker) {
-        let triggers = inputs.take_triggers();
-        let services = inputs.take();
-        self.node.zone = inputs.zone();
-        let own = inputs.addresses();
+    fn take(&mut self, tracker: &ChangeTracker) {
+        let triggers = tracker.take_triggers();
+        let services = tracker.take();
+        self.node.zone = tracker.zone();
+        let own_addresses = tracker.addresses();
         let mut checks = BTreeMap::new();
         for stack in &mut self.stacks {
             self.node.family = stack.family;
-            stack.set_service_cidrs(inputs.service_cidrs());
+            stack.set_service_cidrs(tracker.service_cidrs());
             let recent =
                 triggers.iter().filter(|(family, time)| *family == stack.family && *time >= self.started);
             stack.triggers.extend(recent.map(|(_, time)| *time));
             stack.triggers.truncate(MAX_TRIGGERS);
             for changed in &services {
-                let mut part = match &changed.service {
-                    Some(service) => node_services::plan(service, &changed.slices, &self.node, &own),
+                let mut service_plan = match &changed.service {
+                    Some(service) => {
+                        node_services::plan(service, &changed.slices, &self.node, &own_addresses)
+                    }
                     None => ServicePlan::default(),
                 };
                 if stack.ranges.has_localhost()
                     && let Some(service) = &changed.service
                 {
-                    node_services::add_localhost(service, &mut part);
+                    node_services::add_localhost(service, &mut service_plan);
                 }
-                plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, part));
+                plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
             }
             // A dual-stack pod is an endpoint in each family, and counts once.
             for (service, check) in &stack.plan.health {

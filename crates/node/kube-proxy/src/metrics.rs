@@ -89,7 +89,9 @@ pub(crate) fn record_programmed(family: IpFamily, triggers: &[Timestamp], now: T
     LAST_SYNC.with(label(family)).set(now.as_millisecond() as f64 / 1000.0);
     let durations = PROGRAMMING_DURATION.with(label(family));
     // Another machine's clock may be ahead.
-    triggers.iter().for_each(|time| durations.observe(now.duration_since(*time).as_secs_f64().max(0.0)));
+    for time in triggers {
+        durations.observe(now.duration_since(*time).as_secs_f64().max(0.0));
+    }
 }
 
 #[cfg(test)]

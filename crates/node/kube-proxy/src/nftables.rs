@@ -61,12 +61,15 @@ impl Nftables {
         let transaction = match self.nft.list(self.base.family, TABLE).await? {
             None => rules::difference(None, &wanted),
             Some(listing) => match read(&listing) {
-                Some(have) => rules::difference(Some(&have), &wanted),
+                Some(actual) => rules::difference(Some(&actual), &wanted),
                 // The table has foreign contents: replace it, with all chains in one transaction.
                 None => {
-                    let anew = rules::difference(None, &wanted);
+                    let recreation = rules::difference(None, &wanted);
                     let ip = wanted.family.nft();
-                    Transaction { before: format!("delete table {ip} {TABLE}\n{}", anew.before), ..anew }
+                    Transaction {
+                        before: format!("delete table {ip} {TABLE}\n{}", recreation.before),
+                        ..recreation
+                    }
                 }
             },
         };
@@ -91,7 +94,7 @@ impl Proxier for Nftables {
         self.in_sync = false;
     }
 
-    async fn establish(&mut self) -> Result<(), ApplyError> {
+    async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
         if self.nft.list(self.base.family, TABLE).await?.is_none() {
             self.apply(&rules::difference(None, &self.base)).await?;
         }
@@ -116,17 +119,17 @@ impl Proxier for Nftables {
 }
 
 fn elements(transaction: &Transaction) -> Vec<ElementChange> {
-    let gone = transaction.gone.iter().flat_map(|(map, keys)| {
+    let deleted = transaction.deleted.iter().flat_map(|(map, keys)| {
         keys.iter().map(|key| ElementChange { map: map.clone(), key: key.bytes(), change: Change::Delete })
     });
-    let come = transaction.come.iter().flat_map(|(map, elements)| {
+    let added = transaction.added.iter().flat_map(|(map, elements)| {
         elements.iter().map(|(key, value)| ElementChange {
             map: map.clone(),
             key: key.bytes(),
             change: change(value),
         })
     });
-    gone.chain(come).collect()
+    deleted.chain(added).collect()
 }
 
 fn change(value: &Value) -> Change {

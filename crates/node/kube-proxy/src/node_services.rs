@@ -68,7 +68,7 @@ pub fn plan(
         Some(LoadBalancerStatus { ingress: Some(own.served.iter().map(entry).collect()) });
     let mut planned = plan::plan(&here, slices, node);
     for port in planned.ports.values_mut() {
-        port.frontends.retain(|frontend, access| match (frontend, access.reach) {
+        port.frontends.retain(|frontend, access| match (frontend, access.frontend_type) {
             (Frontend::Address(_, protocol, number), FrontendType::LoadBalancer) => {
                 is_granted(service, &own.all, &protocol.name().to_ascii_uppercase(), i32::from(*number))
             }
@@ -89,7 +89,7 @@ pub(crate) fn add_localhost(service: &Service, planned: &mut ServicePlan) {
     for port in planned.ports.values_mut().filter(|port| !port.cluster.is_empty()) {
         let on_localhost = port.frontends.iter().find_map(|(frontend, access)| match *frontend {
             Frontend::Address(_, protocol, number)
-                if access.reach == FrontendType::LoadBalancer && !is_reserved(number) =>
+                if access.frontend_type == FrontendType::LoadBalancer && !is_reserved(number) =>
             {
                 // Only the node itself can connect, and it may use the cluster IP as well.
                 let access = Access { sources: Vec::new(), ..access.clone() };

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use host::ip_family::IpFamily;
-use host::network::{parse_cidr, parse_cidrs};
+use host::network::{NetworkError, parse_cidr, parse_cidrs};
 use ipnet::IpNet;
 use small_code::CollectBTree;
 
@@ -36,6 +36,28 @@ pub struct Ranges {
     pub masquerade_all: bool,
     /// Node ports and `servicelb` load balancers are served on 127.0.0.1 too. Only for nftables mode.
     pub serves_localhost: bool,
+}
+
+/// Why the pod and Service CIDRs cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum RangesError {
+    /// A CIDR is malformed.
+    #[error("{0}")]
+    Invalid(NetworkError),
+    /// Two of these pod CIDRs are of one family.
+    #[error("pod CIDRs {0}: at most one of each IP family is allowed")]
+    DuplicateFamily(String),
+    /// No family has both kinds of CIDR.
+    #[error("pod CIDR {pods} and Service CIDR {services} share no IP family")]
+    NoCommonFamily {
+        /// The pod CIDRs.
+        pods: String,
+        /// The Service CIDRs.
+        services: String,
+    },
+    /// This pod CIDR is IPv6, which the proxy mode does not serve.
+    #[error("pod CIDR {0}: the iptables and ipvs proxy modes serve only IPv4; use --proxy-mode nftables")]
+    UnsupportedIpv6(String),
 }
 
 impl Ranges {
@@ -75,22 +97,22 @@ impl Ranges {
     }
 
     /// The ranges of each family that has both a pod and a Service CIDR, in the order of the pod CIDRs. Never empty.
-    pub fn per_family(&self) -> Result<Vec<Self>, String> {
-        let parse = |list| parse_cidrs(list).map_err(|error| error.to_string());
+    pub fn per_family(&self) -> Result<Vec<Self>, RangesError> {
+        let parse = |list| parse_cidrs(list).map_err(RangesError::Invalid);
         let pods = parse(&self.pods)?;
         let services = parse(&self.services)?;
         let mut all: Vec<Self> = Vec::new();
         for pods in pods {
             let family = IpFamily::of(pods.addr());
             if all.iter().any(|known| known.family() == family) {
-                return Err(format!("pod CIDRs {}: at most one of each IP family is allowed", self.pods));
+                return Err(RangesError::DuplicateFamily(self.pods.clone()));
             }
             if let Some(services) = services.iter().find(|net| IpFamily::of(net.addr()) == family) {
                 all.push(Self { pods: pods.to_string(), services: services.to_string(), ..self.clone() });
             }
         }
         if all.is_empty() {
-            Err(format!("pod CIDR {} and Service CIDR {} share no IP family", self.pods, self.services))
+            Err(RangesError::NoCommonFamily { pods: self.pods.clone(), services: self.services.clone() })
         } else {
             Ok(all)
         }
@@ -258,7 +280,7 @@ impl fmt::Display for Network {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
     /// The frontend's type.
-    pub reach: FrontendType,
+    pub frontend_type: FrontendType,
     /// Traffic policy Local: only backends on this node are used. Except for ClusterIPs this applies only to external
     /// clients; pods and the node itself reach every backend.
     pub local_only: bool,
@@ -336,6 +358,7 @@ pub struct Plan {
 impl Plan {
     /// Replaces one Service's part and returns the ports that changed.
     pub fn replace(&mut self, (namespace, service): &ServiceName, part: ServicePlan) -> Changes {
+        // The least name that a port of this Service can have, so that the range starts at its first port.
         let first = PortName {
             namespace: namespace.clone(),
             service: service.clone(),

@@ -1,6 +1,7 @@
 //! The interface of the proxy modes, which apply only the difference to a plan. A mode caches the kernel's state, and
 //! reads it again at startup, after a failure, and after an external change.
 
+use anyhow::{Result, bail};
 use async_trait::async_trait;
 use host::ipvs::IpvsError;
 use host::nft::NftError;
@@ -23,14 +24,14 @@ pub enum ProxyMode {
 }
 
 impl std::str::FromStr for ProxyMode {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         match text {
             "nftables" | "" => Ok(Self::Nftables),
             "iptables" => Ok(Self::Iptables),
             "ipvs" => Ok(Self::Ipvs),
-            other => Err(format!("unknown proxy mode {other:?}: must be nftables, iptables or ipvs")),
+            other => bail!("unknown proxy mode {other:?}: must be nftables, iptables or ipvs"),
         }
     }
 }
@@ -68,7 +69,7 @@ pub trait Proxier: Send {
 
     /// Installs the base rules before Services are synced, so that packets to unknown ClusterIPs are rejected. Rules of
     /// an earlier run are kept, so that Services keep working meanwhile.
-    async fn establish(&mut self) -> Result<(), ApplyError>;
+    async fn install_base_rules(&mut self) -> Result<(), ApplyError>;
 
     /// Records `changes`, which led to `plan`, and syncs the kernel. After a failure the changes stay recorded and the
     /// cached kernel state is invalid.

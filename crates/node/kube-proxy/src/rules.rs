@@ -148,9 +148,9 @@ pub struct Transaction {
     /// Script that adds maps and chains and rewrites rules; may be empty.
     pub before: String,
     /// Elements to delete, by map.
-    pub gone: BTreeMap<String, Vec<Key>>,
+    pub deleted: BTreeMap<String, Vec<Key>>,
     /// Elements to add, by map. A changed value is deleted and added, since the kernel does not overwrite.
-    pub come: BTreeMap<String, Vec<(Key, Value)>>,
+    pub added: BTreeMap<String, Vec<(Key, Value)>>,
     /// Script that deletes chains and maps; may be empty.
     pub after: String,
 }
@@ -167,8 +167,8 @@ impl Transaction {
 
     fn add_map(&mut self, name: &str, kind: &str) {
         let ip = self.family.nft();
-        let what = if kind.contains(" : ") { "map" } else { "set" };
-        line(&mut self.before, format_args!("add {what} {ip} {TABLE} {name} {{ type {kind}; }}"));
+        let object_type = if kind.contains(" : ") { "map" } else { "set" };
+        line(&mut self.before, format_args!("add {object_type} {ip} {TABLE} {name} {{ type {kind}; }}"));
     }
 
     fn add_chain(&mut self, name: &str, hook: &str) {
@@ -204,8 +204,8 @@ impl Transaction {
         for map in maps {
             let is_set =
                 map.starts_with(AFFINITY_SET_PREFIX) || SETS.iter().any(|set| set.to_string() == map);
-            let what = if is_set { "set" } else { "map" };
-            line(&mut self.after, format_args!("delete {what} {ip} {TABLE} {map}"));
+            let object_type = if is_set { "set" } else { "map" };
+            line(&mut self.after, format_args!("delete {object_type} {ip} {TABLE} {map}"));
         }
     }
 
@@ -214,36 +214,36 @@ impl Transaction {
             return;
         }
         if old.is_some() {
-            self.gone.entry(map.to_owned()).or_default().push(key);
+            self.deleted.entry(map.to_owned()).or_default().push(key);
         }
         if let Some(new) = new {
-            self.come.entry(map.to_owned()).or_default().push((key, new));
+            self.added.entry(map.to_owned()).or_default().push((key, new));
         }
     }
 }
 
-/// The transaction that turns `have` into `want`; `None` means that there is no table. Objects are added before
+/// The transaction that turns `actual` into `desired`; `None` means that there is no table. Objects are added before
 /// references to them (maps, chains, rules, elements) and deleted in reverse order.
-pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
+pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
     let empty = Ruleset::default();
     let none = Map::default();
-    let mut transaction = Transaction::new(want.family);
-    let ip = want.family.nft();
-    if have.is_none() {
+    let mut transaction = Transaction::new(desired.family);
+    let ip = desired.family.nft();
+    if actual.is_none() {
         line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
     }
-    let have = have.unwrap_or(&empty);
-    for (name, map) in want.maps.iter().filter(|(name, _)| !have.maps.contains_key(*name)) {
+    let actual = actual.unwrap_or(&empty);
+    for (name, map) in desired.maps.iter().filter(|(name, _)| !actual.maps.contains_key(*name)) {
         transaction.add_map(name, &map.kind);
     }
-    for (name, chain) in want.chains.iter().filter(|(name, _)| !have.chains.contains_key(*name)) {
+    for (name, chain) in desired.chains.iter().filter(|(name, _)| !actual.chains.contains_key(*name)) {
         transaction.add_chain(name, &chain.hook);
     }
-    for (name, chain) in &want.chains {
-        transaction.rewrite(name, have.chains.get(name), chain);
+    for (name, chain) in &desired.chains {
+        transaction.rewrite(name, actual.chains.get(name), chain);
     }
-    for (name, map) in &want.maps {
-        let old = &have.maps.get(name).unwrap_or(&none).elements;
+    for (name, map) in &desired.maps {
+        let old = &actual.maps.get(name).unwrap_or(&none).elements;
         for (key, value) in old {
             transaction.element(name, *key, Some(value.clone()), map.elements.get(key).cloned());
         }
@@ -252,14 +252,14 @@ pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
         }
     }
     // Deleting a map deletes its elements, but a chain can be deleted only once no element refers to it.
-    for (name, map) in have.maps.iter().filter(|(name, _)| !want.maps.contains_key(*name)) {
+    for (name, map) in actual.maps.iter().filter(|(name, _)| !desired.maps.contains_key(*name)) {
         for (key, value) in &map.elements {
             transaction.element(name, *key, Some(value.clone()), None);
         }
     }
     let chains: Vec<&str> =
-        have.chains.keys().filter(|name| !want.chains.contains_key(*name)).map(String::as_str).collect();
-    let maps = have.maps.keys().filter(|name| !want.maps.contains_key(*name));
+        actual.chains.keys().filter(|name| !desired.chains.contains_key(*name)).map(String::as_str).collect();
+    let maps = actual.maps.keys().filter(|name| !desired.maps.contains_key(*name));
     transaction.delete(&chains, maps.map(String::as_str));
     transaction
 }

@@ -47,7 +47,8 @@ impl ProxyHealth {
 
     pub(crate) fn sync_succeeded(&self, now: Timestamp) {
         let mut state = self.state();
-        (state.last_updated, state.pending_since) = (now, None);
+        state.last_updated = now;
+        state.pending_since = None;
     }
 
     /// A node that is missing or about to be deleted is not eligible for load balancer traffic.

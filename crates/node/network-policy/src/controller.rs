@@ -95,7 +95,8 @@ impl Controller {
 
     /// Removes all rules and the marker file.
     pub async fn remove_rules(&mut self) -> Result<(), Error> {
-        (self.peers, self.plan) = (None, None);
+        self.peers = None;
+        self.plan = None;
         self.table.remove().await?;
         self.monitor = None;
         self.set_marker(false)
@@ -145,8 +146,9 @@ impl Controller {
             self.publish(revision);
             return Ok(());
         }
+        // Closes the gate for new pods as soon as there is a policy, before any rule is applied.
         self.status.send_modify(|status| status.owners = Some(status.owners.take().unwrap_or_default()));
-        // Nor must a full disk.
+        // A full disk must not keep the rules from being applied.
         if let Err(error) = self.set_marker(true) {
             self.warn(format!("after a reboot, pods may start before their NetworkPolicy rules: {error}"));
         }

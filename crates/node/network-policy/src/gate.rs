@@ -27,6 +27,23 @@ pub(crate) struct EnforcementStatus {
     pub error: Option<String>,
 }
 
+/// A pod's containers may not start yet.
+#[derive(Debug, thiserror::Error)]
+#[error("NetworkPolicy rules for the pod are not in force yet: {0}")]
+pub struct RulesPending(PendingCause);
+
+#[derive(Debug, thiserror::Error)]
+enum PendingCause {
+    #[error("{0}")]
+    TableUnreadable(kernel::Error),
+    #[error("skiff pod-network has not updated the nftables table {TABLE}")]
+    TableOutdated,
+    #[error("{message}")]
+    ControllerFailed { message: String },
+    #[error("waiting for policies and the pod's address from the API server")]
+    ControllerBehind,
+}
+
 /// Tells the kubelet when a pod's containers may start.
 #[derive(Clone)]
 pub struct StartGate {
@@ -49,7 +66,7 @@ impl StartGate {
     ///
     /// # Errors
     /// They are not within `limit`. The message is meant for the container's status.
-    pub async fn wait(&self, pod: &Pod, addresses: &[String], limit: Duration) -> Result<(), String> {
+    pub async fn wait(&self, pod: &Pod, addresses: &[String], limit: Duration) -> Result<(), RulesPending> {
         if pod::is_host_network(pod) {
             return Ok(());
         }
@@ -60,14 +77,12 @@ impl StartGate {
                 |owners: &AddressOwners| addresses.iter().all(|one| owners.get(one) == Some(&identity));
             owners.as_ref().is_none_or(is_owner)
         };
-        let failure = |cause: &str| format!("NetworkPolicy rules for the pod are not in force yet: {cause}");
         let Some((client, mut status)) = self.controller.clone() else {
             let deadline = Instant::now() + limit;
-            while !covers(&kernel::read_owners().await.map_err(|error| failure(&error.to_string()))?) {
+            let unreadable = |error| RulesPending(PendingCause::TableUnreadable(error));
+            while !covers(&kernel::read_owners().await.map_err(unreadable)?) {
                 if Instant::now() >= deadline {
-                    return Err(failure(&format!(
-                        "skiff pod-network has not updated the nftables table {TABLE}"
-                    )));
+                    return Err(RulesPending(PendingCause::TableOutdated));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -78,10 +93,11 @@ impl StartGate {
         if timeout(limit, ready).await.is_ok_and(|ready| ready.is_ok()) {
             return Ok(());
         }
-        let error = status.borrow().error.clone();
-        Err(failure(
-            error.as_deref().unwrap_or("waiting for policies and the pod's address from the API server"),
-        ))
+        let cause = match status.borrow().error.clone() {
+            Some(message) => PendingCause::ControllerFailed { message },
+            None => PendingCause::ControllerBehind,
+        };
+        Err(RulesPending(cause))
     }
 }
 

@@ -56,13 +56,13 @@ pub(crate) async fn read_owners() -> Result<Option<AddressOwners>, Error> {
 }
 
 /// Makes bridged packets traverse the IP hooks.
-pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> Result<(), String> {
+pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> anyhow::Result<()> {
     if !sysctls.exists() {
-        process::run("modprobe", &["br_netfilter"]).await.map_err(|error| error.to_string())?;
+        process::run("modprobe", &["br_netfilter"]).await?;
     }
     for name in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
         let path = sysctls.join(name);
-        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let failed = |error: io::Error| anyhow::anyhow!("{}: {error}", path.display());
         if std::fs::read_to_string(&path).map_err(failed)?.trim() != "1" {
             std::fs::write(&path, "1").map_err(failed)?;
         }
@@ -134,7 +134,10 @@ impl PolicyTable {
         }
         rules += &script::add_owners(&kept);
         self.nft.apply(&rules).await?;
-        (self.script, self.owners, self.repaired, self.has_fallback) = (rules, Some(kept), None, fallback);
+        self.script = rules;
+        self.owners = Some(kept);
+        self.repaired = None;
+        self.has_fallback = fallback;
         // Recording an owner lets its containers start, so that comes last.
         for address in new.keys() {
             match delete_conntrack_entries(*address).await {
@@ -147,7 +150,8 @@ impl PolicyTable {
         if !new.is_empty() {
             self.nft.apply(&script::add_owners(&new)).await?;
         }
-        (self.script, self.owners) = (complete, Some(owners));
+        self.script = complete;
+        self.owners = Some(owners);
         Ok(())
     }
 
@@ -168,7 +172,10 @@ impl PolicyTable {
         if self.owners.is_some() {
             let fallback = if self.has_fallback { delete("bridge") } else { String::new() };
             self.nft.apply(&(delete("inet") + &fallback)).await?;
-            (self.script, self.owners, self.repaired, self.has_fallback) = (String::new(), None, None, false);
+            self.script = String::new();
+            self.owners = None;
+            self.repaired = None;
+            self.has_fallback = false;
         }
         Ok(())
     }

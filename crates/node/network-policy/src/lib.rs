@@ -16,6 +16,6 @@ mod script;
 mod sources;
 
 pub use controller::{Config, Controller};
-pub use gate::StartGate;
+pub use gate::{RulesPending, StartGate};
 pub use kernel::{BRIDGE_SYSCTLS, Error};
 pub use script::TABLE;

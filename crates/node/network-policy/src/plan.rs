@@ -62,7 +62,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    fn single_port(peers: Option<Intervals>, (protocol, port): (Protocol, u16)) -> Self {
+    fn single_port(peers: Option<Intervals>, protocol: Protocol, port: u16) -> Self {
         Self { peers, ports: Some((protocol, Intervals::from_iter([(u128::from(port), u128::from(port))]))) }
     }
 
@@ -119,8 +119,9 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
         owners.clone().into_iter().partition(|(_, pod)| is_local(pod));
     let guarded = cluster.pod_cidr.without(&remote.into_keys().collect());
     let guarded = guarded.union(&local_pods.keys().copied().collect());
-    let once = local_pods.iter().filter(|(address, pod)| pod.address() == Some(**address));
-    let local = once.map(|(_, pod)| Arc::clone(pod)).collect();
+    // A dual-stack pod has two entries, and counts under its first address.
+    let distinct = local_pods.iter().filter(|(address, pod)| pod.address() == Some(**address));
+    let local = distinct.map(|(_, pod)| Arc::clone(pod)).collect();
     let planner = Planner { cluster, owners, local };
     let mut warnings = Vec::new();
     let ingress = planner.filter(Direction::Ingress, &mut warnings);
@@ -219,19 +220,33 @@ impl Planner<'_> {
         // A named port can have a different number in each destination pod.
         let mut destinations = BTreeMap::<_, Vec<IpAddr>>::new();
         let mut add = |pod: &PolicyPod, addresses: &[IpAddr]| {
-            ports.resolve(pod).for_each(|port| destinations.entry(port).or_default().extend(addresses));
+            for port in ports.resolve(pod) {
+                destinations.entry(port).or_default().extend(addresses);
+            }
         };
         match direction {
-            Direction::Ingress => selected.iter().for_each(|pod| add(pod, pod.addresses())),
-            Direction::Egress => matching
-                .iter()
-                .filter_map(|peer| Some((peer.pod?, peer.address)))
-                .for_each(|(pod, one)| add(pod, &[one])),
+            Direction::Ingress => {
+                for pod in selected {
+                    add(pod, pod.addresses());
+                }
+            }
+            Direction::Egress => {
+                for peer in &matching {
+                    if let Some(pod) = peer.pod {
+                        add(pod, &[peer.address]);
+                    }
+                }
+            }
         }
-        let named = destinations.into_iter().map(|(port, to)| match (direction, Intervals::from_iter(to)) {
-            (Direction::Ingress, to) => (Traffic::single_port(peers.clone(), port), to),
-            (Direction::Egress, to) => (Traffic::single_port(Some(to), port), addresses(selected)),
+        let named = destinations.into_iter().map(|((protocol, port), to)| {
+            match (direction, Intervals::from_iter(to)) {
+                (Direction::Ingress, to) => (Traffic::single_port(peers.clone(), protocol, port), to),
+                (Direction::Egress, to) => {
+                    (Traffic::single_port(Some(to), protocol, port), addresses(selected))
+                }
+            }
         });
+        // One more than the limit is enough for the caller to see that it is exceeded.
         numbered.chain(named).take(MAX_RULES + 1).collect()
     }
 
@@ -245,7 +260,7 @@ impl Planner<'_> {
             .filter(|&port| {
                 policy.allows(Direction::Egress, &Connection { from, to, port }, &self.cluster.namespaces)
             })
-            .map(|port| Traffic::single_port(Some(addresses(&[&dns])), port))
+            .map(|(protocol, port)| Traffic::single_port(Some(addresses(&[&dns])), protocol, port))
             .collect()
     }
 }

@@ -62,10 +62,18 @@ pub(crate) struct PodNetworkState {
     pub node: String,
     /// At most one of each family, IPv4 first.
     pub addresses: Vec<IpAddr>,
-    pub named_ports: Vec<(String, Protocol, u16)>,
+    pub named_ports: Vec<NamedPort>,
     /// Whether a container has been created, and so may have connections.
     pub started: bool,
     pub precedence: AddressPrecedence,
+}
+
+/// A container port that policies can refer to by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NamedPort {
+    pub name: String,
+    pub protocol: Protocol,
+    pub number: u16,
 }
 
 /// A stale status can show an address that another pod has since been given. The greater value owns the address.
@@ -96,14 +104,18 @@ pub(crate) fn is_host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
 }
 
-fn named_ports(pod: &Pod) -> Vec<(String, Protocol, u16)> {
+fn named_ports(pod: &Pod) -> Vec<NamedPort> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let init = spec.init_containers.iter().flatten();
     let sidecars = init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
     let named = ports.filter_map(|port| {
         let protocol = Protocol::parse(port.protocol.as_deref())?;
-        Some((port.name.clone()?, protocol, u16::try_from(port.container_port).ok()?))
+        Some(NamedPort {
+            name: port.name.clone()?,
+            protocol,
+            number: u16::try_from(port.container_port).ok()?,
+        })
     });
     named.collect()
 }
@@ -156,8 +168,8 @@ impl PolicyPod {
             ..ObjectMeta::default()
         };
         let named_ports = vec![
-            ("dns".to_owned(), Protocol::Udp, DNS_PORT),
-            ("dns-tcp".to_owned(), Protocol::Tcp, DNS_PORT),
+            NamedPort { name: "dns".to_owned(), protocol: Protocol::Udp, number: DNS_PORT },
+            NamedPort { name: "dns-tcp".to_owned(), protocol: Protocol::Tcp, number: DNS_PORT },
         ];
         Self {
             metadata,

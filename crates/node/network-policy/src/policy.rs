@@ -13,7 +13,7 @@ use small_code::CollectBTree;
 
 use crate::intervals::{self, Intervals};
 pub use crate::pod::Protocol;
-use crate::pod::{PolicyPod, partial_metadata};
+use crate::pod::{NamedPort, PolicyPod, partial_metadata};
 
 /// Labels by namespace name.
 pub type NamespaceLabels = BTreeMap<String, Labels>;
@@ -96,6 +96,7 @@ impl From<&NetworkPolicy> for Policy {
         let egress: Vec<_> =
             spec.egress.into_iter().flatten().map(|rule| Rule::new(rule.to, rule.ports)).collect();
         let types = spec.policy_types.unwrap_or_default();
+        // Without policyTypes, a policy is for ingress, and also for egress if it has egress rules.
         let has_type = |name: &str, default| {
             if types.is_empty() { default } else { types.iter().any(|one| one == name) }
         };
@@ -103,7 +104,9 @@ impl From<&NetworkPolicy> for Policy {
         let mut egress = has_type("Egress", !egress.is_empty()).then_some(egress);
         let pods = selector(spec.pod_selector.as_ref()).unwrap_or_else(|| {
             // Which pods were meant is unknown: isolate all, and allow nothing.
-            ingress.iter_mut().chain(&mut egress).for_each(Vec::clear);
+            for rules in ingress.iter_mut().chain(&mut egress) {
+                rules.clear();
+            }
             LabelSelector::everything()
         });
         Self { metadata: partial_metadata(&policy.metadata), pods, ingress, egress }
@@ -233,7 +236,7 @@ impl Ports {
 
     /// The numbers that the named ports have in a destination pod.
     pub fn resolve(&self, pod: &PolicyPod) -> impl Iterator<Item = (Protocol, u16)> {
-        pod.network.named_ports.iter().filter_map(|(name, protocol, number)| {
+        pod.network.named_ports.iter().filter_map(|NamedPort { name, protocol, number }| {
             self.named.get(protocol)?.contains(name).then_some((*protocol, *number))
         })
     }

@@ -74,8 +74,12 @@ fn device(wanted: Option<&Device>, current: Option<&Vxlan>, changes: &mut Vec<Ch
             changes.push(Change::AddVxlan { name: name(), mac, mtu, id: VXLAN_ID, local, port: VXLAN_PORT })
         }
         Some(kept) => {
-            changes.extend((kept.mac != mac).then(|| Change::SetMac(name(), mac)));
-            changes.extend((kept.mtu != mtu).then(|| Change::SetMtu(name(), mtu)));
+            if kept.mac != mac {
+                changes.push(Change::SetMac(name(), mac));
+            }
+            if kept.mtu != mtu {
+                changes.push(Change::SetMtu(name(), mtu));
+            }
         }
     }
     // A device that is down has lost its routes, so they are missing from the current state and are added again.

@@ -55,7 +55,8 @@ impl Config {
     pub async fn detect(
         node_name: String,
         mode: Mode,
-        (primary, secondary): (IpAddr, Option<IpAddr>),
+        primary: IpAddr,
+        secondary: Option<IpAddr>,
         families: &[IpFamily],
     ) -> Result<Self, Error> {
         let has =
@@ -115,7 +116,10 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
     let network = Network { nodes, own: Api::all(own), config };
     let mut backoff = SYNC_BACKOFF;
     loop {
-        let retry = network.reconcile().await.then(|| Instant::now() + backoff.next_delay());
+        let retry = match network.reconcile().await {
+            SyncOutcome::Done => None,
+            SyncOutcome::Retry => Some(Instant::now() + backoff.next_delay()),
+        };
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}
@@ -146,9 +150,15 @@ struct Network {
     config: Config,
 }
 
+enum SyncOutcome {
+    Done,
+    /// It failed, which has been logged.
+    Retry,
+}
+
 impl Network {
-    /// Syncs the kernel and this Node's annotation. Returns whether to retry.
-    async fn reconcile(&self) -> bool {
+    /// Syncs the kernel and this Node's annotation.
+    async fn reconcile(&self) -> SyncOutcome {
         let nodes = self.nodes.list();
         let Config { node_name, mode, underlay, secondary, .. } = &self.config;
         let plan = plan::dual_stack_plan(
@@ -158,30 +168,30 @@ impl Network {
             underlay,
             secondary.as_ref(),
         );
-        let applied = apply(&plan).await;
-        if let Err(error) = &applied {
+        if let Err(error) = apply(&plan).await {
             tracing::warn!(%error, "failed to sync the pod network; retrying");
+            return SyncOutcome::Retry;
         }
         // The MAC address is published only once this node can receive.
-        applied.is_err()
-            || !self.publish(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
+        self.publish(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
     }
 
-    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<String>) -> bool {
+    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<String>) -> SyncOutcome {
         let name = self.config.node_name.as_str();
         let Some(node) = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) else {
-            return true;
+            return SyncOutcome::Done;
         };
         let published = node.metadata.annotations.as_ref().and_then(|all| all.get(MAC_ANNOTATION));
         if published == mac.as_ref() {
-            return true;
+            return SyncOutcome::Done;
         }
         let patch = json!({"metadata": {"annotations": {MAC_ANNOTATION: mac}}});
         let written = self.own.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
         if let Err(error) = &written {
             tracing::warn!(%error, node = name, "failed to annotate the Node with its VTEP MAC address; retrying");
+            return SyncOutcome::Retry;
         }
-        written.is_ok()
+        SyncOutcome::Done
     }
 }
 

@@ -52,9 +52,9 @@ impl NodeNetwork {
         let services = parse_cidrs(&ranges.services)?;
         let families: Vec<_> = pods.iter().map(|cidr| IpFamily::of(cidr.addr())).collect();
         let link = links::underlay(addresses[0]).await.map_err(NodeNetworkError::Address)?.link;
-        let own = (addresses[0], addresses.get(1).copied());
+        let secondary = addresses.get(1).copied();
         let overlay = match mode {
-            Some(mode) => Some(Config::detect(node_name, mode, own, &families).await?),
+            Some(mode) => Some(Config::detect(node_name, mode, addresses[0], secondary, &families).await?),
             None => {
                 crate::remove(&pods).await.map_err(NetworkError::from)?;
                 ranges.pods.clear();
@@ -74,12 +74,14 @@ impl NodeNetwork {
         self.overlay.as_ref().map(|overlay| pod_mtu(overlay.mode, &overlay.underlay))
     }
 
-    /// Runs until shutdown. `context` may read all Nodes; `own` may annotate this one.
-    pub async fn run(self, context: Context, own: kube::Client) -> Result<(), NodeNetworkError> {
+    /// Runs until shutdown. `context` may read all Nodes; `node_client` may annotate this one.
+    pub async fn run(self, context: Context, node_client: kube::Client) -> Result<(), NodeNetworkError> {
         let firewall = firewall::run(context.clone(), self.firewall);
         let overlay = async {
             match self.overlay {
-                Some(config) => crate::run(context, own, config).await.map_err(NodeNetworkError::from),
+                Some(config) => {
+                    crate::run(context, node_client, config).await.map_err(NodeNetworkError::from)
+                }
                 None => Ok(()),
             }
         };

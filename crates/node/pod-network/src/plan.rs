@@ -21,7 +21,8 @@ pub const VXLAN_PORT: u16 = 8472;
 pub const MAC_ANNOTATION: &str = "skiff.local/vtep-mac";
 
 /// Bytes that VXLAN adds to a packet: an outer IP, UDP and VXLAN header, and the inner Ethernet header.
-const OVERHEAD: (u32, u32) = (50, 70);
+const OVERHEAD_IPV4: u32 = 50;
+const OVERHEAD_IPV6: u32 = 70;
 /// The minimum MTU of IPv6.
 const MIN_MTU: u32 = 1280;
 
@@ -42,7 +43,7 @@ pub enum Mode {
 pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
     // The MTU of loopback says nothing about the path to other nodes.
     let link = if underlay.mtu > 9500 { 1500 } else { underlay.mtu };
-    let overhead = if underlay.address.is_ipv4() { OVERHEAD.0 } else { OVERHEAD.1 };
+    let overhead = if underlay.address.is_ipv4() { OVERHEAD_IPV4 } else { OVERHEAD_IPV6 };
     match mode {
         Mode::Direct => link,
         Mode::Vxlan | Mode::Auto => link.saturating_sub(overhead).max(MIN_MTU.min(link)),
@@ -94,22 +95,22 @@ pub struct Plan {
     pub forwarding: BTreeSet<Neighbour>,
 }
 
-/// The plan for the node `own`. Nodes that have no pod CIDR or are not reachable yet are left out.
+/// The plan for the node `node_name`. Nodes that have no pod CIDR or are not reachable yet are left out.
 #[must_use]
 pub fn plan<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
-    own: &str,
+    node_name: &str,
     mode: Mode,
     underlay: &Underlay,
 ) -> Plan {
-    dual_stack_plan(nodes, own, mode, underlay, None)
+    dual_stack_plan(nodes, node_name, mode, underlay, None)
 }
 
 /// Like [`plan`]. `secondary` has the node's address in the other family, whose pods direct routes reach through it.
 #[must_use]
 pub fn dual_stack_plan<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
-    own: &str,
+    node_name: &str,
     mode: Mode,
     underlay: &Underlay,
     secondary: Option<&Underlay>,
@@ -125,12 +126,14 @@ pub fn dual_stack_plan<'a>(
     let mut others = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        if name == own {
+        if name == node_name {
             let bases = ranges(node).into_iter().map(|range| range.addr());
             if let Some(device) = &mut plan.device {
                 device.addresses.extend(bases);
             }
-            ranges(node).into_iter().for_each(|range| drop(owners.insert(range, name.to_owned())));
+            for range in ranges(node) {
+                owners.insert(range, name.to_owned());
+            }
         } else {
             others.push((name, node));
         }
@@ -162,8 +165,8 @@ pub fn dual_stack_plan<'a>(
 /// The route to a pod CIDR of a node that has an address in the link's subnet.
 fn direct_route(node: &Node, range: IpNet, link: &Underlay) -> Option<Route> {
     let gateway = address(node, range.addr().is_ipv4())?;
-    let near = IpNet::new(link.address, link.prefix).is_ok_and(|subnet| subnet.contains(&gateway));
-    near.then(|| Route { destination: range, gateway, link: link.link.clone() })
+    let is_on_link = IpNet::new(link.address, link.prefix).is_ok_and(|subnet| subnet.contains(&gateway));
+    is_on_link.then(|| Route { destination: range, gateway, link: link.link.clone() })
 }
 
 impl Plan {

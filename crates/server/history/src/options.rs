@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::duration::parse_setting;
 use api_machinery::quantity::Quantity;
@@ -40,10 +41,9 @@ impl HistoryFlags {
     }
 }
 
-fn parse_size(text: &str) -> Result<u64, String> {
+fn parse_size(text: &str) -> Result<u64> {
     let bytes = Quantity::parse(text).ok().and_then(|size| u64::try_from(size.units()).ok());
-    bytes.filter(|bytes| *bytes >= MIN_BYTES).ok_or_else(|| {
-        "must be a size of at least 1Mi, such as 256Mi or 1Gi; --history-max-age=0 turns the history off"
-            .to_owned()
-    })
+    bytes.filter(|bytes| *bytes >= MIN_BYTES).context(
+        "must be a size of at least 1Mi, such as 256Mi or 1Gi; --history-max-age=0 turns the history off",
+    )
 }

@@ -63,13 +63,18 @@ pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>)
     for part in &parts[..3] {
         body.put_u32_le(length(part)?);
     }
-    parts.iter().for_each(|part| body.put_slice(part));
+    for part in parts {
+        body.put_slice(part);
+    }
     let body = sealer.seal(&change.key, &body)?;
     let start = out.len();
     let lengths = [length(change.key.as_bytes())?, length(&body)?];
     out.put_slice(MARKER);
+    // The checksum is filled in last.
     out.put_u32_le(0);
-    lengths.into_iter().for_each(|length| out.put_u32_le(length));
+    for length in lengths {
+        out.put_u32_le(length);
+    }
     out.put_u64_le(change.revision);
     out.put_i64_le(change.time.as_second());
     out.put_slice(change.key.as_bytes());

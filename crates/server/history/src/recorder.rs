@@ -119,7 +119,8 @@ impl Recorder {
             match self.flush(false).await {
                 Ok(()) => is_failing = false,
                 Err(error) => {
-                    if !std::mem::replace(&mut is_failing, true) {
+                    if !is_failing {
+                        is_failing = true;
                         let directory = self.state.directory.display();
                         tracing::warn!(%error, %directory, "failed to write the history; changes may be missing");
                     }
@@ -134,12 +135,12 @@ impl Recorder {
 
     async fn query(&self, query: HistoryQuery) -> io::Result<Bytes> {
         // It moves to the thread, which continues if the client disconnects.
-        let turn = self.reading.clone().lock_owned().await;
+        let read_guard = self.reading.clone().lock_owned().await;
         let state = self.state.clone();
         let key = self.key().await?;
         let is_complete = self.flush(false).await.is_ok();
         let read = move || {
-            let _turn = turn;
+            let _read_guard = read_guard;
             state.read(&key, &query, is_complete)
         };
         small_code::spawn_blocking(read).await?
@@ -223,8 +224,8 @@ impl State {
         let mut out = br#"{"kind":"History","items":["#.to_vec();
         let mut file = Vec::new();
         let mut count = 0;
-        let mut last = 0;
-        let mut next = None;
+        let mut last_revision = 0;
+        let mut continue_token = None;
         'files: for segment in segments::list(&self.directory)?.iter().rev() {
             file.clear();
             if let Err(error) =
@@ -252,7 +253,7 @@ impl State {
             content.records.stable_sort_by_key(|record| std::cmp::Reverse(record.revision));
             for record in &content.records {
                 if count >= PAGE_CHANGES || out.len() >= PAGE_BYTES {
-                    next = Some(last.to_string());
+                    continue_token = Some(last_revision.to_string());
                     break 'files;
                 }
                 let Some(change) = record.open(key) else {
@@ -262,14 +263,18 @@ impl State {
                 if matches!(query.scope, HistoryScope::DeletionsBelow(_)) && change.after.is_some() {
                     continue;
                 }
-                out.extend((count > 0).then_some(b','));
+                if count > 0 {
+                    out.push(b',');
+                }
                 write_item(&change, &mut out);
-                (count, last) = (count + 1, change.revision);
+                count += 1;
+                last_revision = change.revision;
             }
         }
         let rest = json!({
-            "continue": next, "complete": is_complete, "confidential": query.is_confidential, "shared": self.is_shared,
+            "continue": continue_token, "complete": is_complete, "confidential": query.is_confidential, "shared": self.is_shared,
         });
+        // Without its opening brace, `rest` continues the response's object.
         out.extend_from_slice(format!("],{}", &rest.to_string()[1..]).as_bytes());
         Ok(out.into())
     }
@@ -277,11 +282,12 @@ impl State {
 
 fn write_item(change: &ObjectChange, out: &mut Vec<u8>) {
     let (before_revision, before) = change.before.clone().unzip();
-    let about = json!({
+    let summary = json!({
         "revision": change.revision, "time": rfc3339(change.time), "user": change.user, "manager": change.manager,
         "beforeRevision": before_revision,
     });
-    out.extend_from_slice(about.to_string().as_bytes());
+    out.extend_from_slice(summary.to_string().as_bytes());
+    // The states are JSON already, so the object is reopened and they are appended without being parsed.
     out.pop();
     for (name, state) in [("before", &before), ("after", &change.after)] {
         out.extend_from_slice(format!(",\"{name}\":").as_bytes());

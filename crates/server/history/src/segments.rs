@@ -82,7 +82,13 @@ impl SegmentWriter {
 
     /// Appends whole records.
     pub fn append(&mut self, records: &[u8], now: i64) -> io::Result<()> {
-        self.try_append(records, now).inspect_err(|_| (self.segments, self.open) = (None, None))
+        let result = self.try_append(records, now);
+        if result.is_err() {
+            // The file may end in a torn record, and its size is unknown.
+            self.segments = None;
+            self.open = None;
+        }
+        result
     }
 
     fn try_append(&mut self, records: &[u8], now: i64) -> io::Result<()> {
@@ -109,7 +115,9 @@ impl SegmentWriter {
             }
         };
         file.write_all(records)?;
-        segments.back_mut().into_iter().for_each(|last| last.bytes += size);
+        if let Some(last) = segments.back_mut() {
+            last.bytes += size;
+        }
         Ok(())
     }
 

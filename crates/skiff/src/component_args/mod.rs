@@ -72,18 +72,18 @@ impl ComponentArgs {
         cluster_cidrs: &[Range],
         has_pool: bool,
     ) -> Result<ComponentSettings> {
-        let elects = config.shared_store;
+        let leader_elect = config.shared_store;
         if !has_pool && !self.kube_cloud_controller_manager_arg.is_empty() {
             tracing::warn!("--kube-cloud-controller-manager-arg has no effect without --load-balancer-pool");
         }
-        let (flags, embedded) = self.controllers(elects).context("--kube-controller-manager-arg")?;
+        let (flags, embedded) = self.controllers(leader_elect).context("--kube-controller-manager-arg")?;
         let node_ranges = Some(flags.node_ranges(cluster_cidrs)?);
         let controllers =
             controllers::Config { node_ranges, ..flags.config().context("--kube-controller-manager-arg")? };
         Ok(ComponentSettings {
             gate: self.apiserver(config).context("--kube-apiserver-arg")?,
-            scheduler: self.scheduler(elects).context("--kube-scheduler-arg")?,
-            cloud: self.cloud(elects).context("--kube-cloud-controller-manager-arg")?,
+            scheduler: self.scheduler(leader_elect).context("--kube-scheduler-arg")?,
+            cloud: self.cloud(leader_elect).context("--kube-cloud-controller-manager-arg")?,
             controllers: (controllers, embedded),
             service_account_credentials: flags.use_service_account_credentials,
         })
@@ -110,25 +110,25 @@ impl ComponentArgs {
         })
     }
 
-    fn controllers(&self, elects: bool) -> Result<(ControllerSettings, Embedded)> {
+    fn controllers(&self, leader_elect: bool) -> Result<(ControllerSettings, Embedded)> {
         use controllers::options::{PORT, PROGRAM};
-        Embedded::parse(&PROGRAM, &self.kube_controller_manager_arg, PORT, elects)
+        Embedded::parse(&PROGRAM, &self.kube_controller_manager_arg, PORT, leader_elect)
     }
 
-    fn scheduler(&self, elects: bool) -> Result<(scheduler::Settings, Embedded)> {
+    fn scheduler(&self, leader_elect: bool) -> Result<(scheduler::Settings, Embedded)> {
         use scheduler::options::{PORT, PROGRAM};
         let (flags, embedded) =
-            Embedded::parse::<SchedulerSettings>(&PROGRAM, &self.kube_scheduler_arg, PORT, elects)?;
+            Embedded::parse::<SchedulerSettings>(&PROGRAM, &self.kube_scheduler_arg, PORT, leader_elect)?;
         Ok((flags.apply(flags.read_config_file()?.settings_inside()?), embedded))
     }
 
-    fn cloud(&self, elects: bool) -> Result<(cloud::Selection, Embedded)> {
+    fn cloud(&self, leader_elect: bool) -> Result<(cloud::Selection, Embedded)> {
         use cloud::options::{PORT, PROGRAM};
         let (flags, embedded) = Embedded::parse::<CloudSettings>(
             &PROGRAM,
             &self.kube_cloud_controller_manager_arg,
             PORT,
-            elects,
+            leader_elect,
         )?;
         Ok((flags.selection()?, embedded))
     }

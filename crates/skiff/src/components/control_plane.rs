@@ -28,7 +28,7 @@ pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationTok
     let election = file.election(flags.election)?;
     let settings = flags.settings.apply(file.settings().context("--config")?);
     let run = |context| scheduler::run(context, settings);
-    serve_and_lead(&context, scheduler::options::NAME, (&flags.serving, flags.secure_port), &election, run)
+    serve_and_lead(&context, scheduler::options::NAME, &flags.serving, flags.secure_port, &election, run)
         .await
 }
 
@@ -52,7 +52,8 @@ pub async fn kube_controller_manager(
     serve_and_lead(
         &context,
         controllers::options::NAME,
-        (&flags.serving, flags.secure_port),
+        &flags.serving,
+        flags.secure_port,
         &flags.election,
         run,
     )
@@ -68,7 +69,7 @@ pub async fn cloud_controller_manager(
         BaseContext::new(&shutdown).connect_as(Component::CloudControllerManager, &flags.kubeconfig)?;
     let config = flags.config(&context).await?;
     let run = |context| cloud::run(context, config);
-    serve_and_lead(&context, cloud::options::NAME, (&flags.serving, flags.secure_port), &flags.election, run)
+    serve_and_lead(&context, cloud::options::NAME, &flags.serving, flags.secure_port, &flags.election, run)
         .await
 }
 
@@ -76,7 +77,8 @@ pub async fn cloud_controller_manager(
 async fn serve_and_lead<F: Future<Output = ()>>(
     context: &Context,
     name: &'static str,
-    (serving, port): (&SecureServing, u16),
+    serving: &SecureServing,
+    port: u16,
     election: &LeaderElection,
     component: impl FnOnce(Context) -> F,
 ) -> Result<()> {

@@ -33,7 +33,8 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
 
 /// Adds what other crates provide: API defaulting and validation of static pods, and the NetworkPolicy gate.
 fn wired(mut config: kubelet::Config) -> kubelet::Config {
-    (config.default_pod, config.validate_pod) = (apiserver::default_pod, apiserver::validate_pod);
+    config.default_pod = apiserver::default_pod;
+    config.validate_pod = apiserver::validate_pod;
     config.network_gate = Some(standalone_gate());
     config
 }
@@ -44,14 +45,15 @@ async fn connect(
     file: &KubeletConfiguration,
     base: &BaseContext,
 ) -> Result<Option<(Context, Option<Arc<Identity>>)>> {
-    let Some(from) = &flags.bootstrap_kubeconfig else {
+    let Some(bootstrap_kubeconfig) = &flags.bootstrap_kubeconfig else {
         if file.server_tls_bootstrap || file.rotate_certificates == Some(true) {
             bail!("serverTLSBootstrap and rotateCertificates need --bootstrap-kubeconfig");
         }
         return Ok(Some((base.connect_as(Component::Kubelet, &flags.kubeconfig)?, None)));
     };
     let name = node_name(flags.hostname_override.as_deref())?;
-    let Some(node) = bootstrap(from, &flags.kubeconfig, &flags.cert_dir, &name, base).await? else {
+    let Some(node) = bootstrap(bootstrap_kubeconfig, &flags.kubeconfig, &flags.cert_dir, &name, base).await?
+    else {
         return Ok(None);
     };
     if file.rotate_certificates.unwrap_or(true) {

@@ -33,11 +33,11 @@ impl NodeNetwork {
                 check_no_overlap(&pods, &services).context("--cluster-cidr")?;
             }
         }
-        let held = NodeRanges {
+        let ranges = NodeRanges {
             pods: self.cluster_cidr.clone(),
             services: self.service_cluster_ip_range.clone(),
             local: self.cluster_dns.clone(),
         };
-        host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")
+        host::network::hold(&ranges).await.context("cannot install the routes for the pod and Service CIDRs")
     }
 }

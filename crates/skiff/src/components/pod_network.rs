@@ -41,7 +41,8 @@ pub struct PodNetworkFlags {
 /// Runs until shutdown. The routes remain.
 pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
-    let own = api_client::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
+    let node_client =
+        api_client::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let config = pod_network::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
@@ -59,7 +60,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
         firewall::Config { bridge: kubelet::network::BRIDGE, families, services: vec![], dns: vec![] };
     let firewall = firewall::run(context.clone(), firewall);
     components.spawn_boxed(async move { firewall.await.context("firewall") });
-    let network = pod_network::run(context.clone(), own, config);
+    let network = pod_network::run(context.clone(), node_client, config);
     components.spawn_boxed(async move { network.await.context("pod network") });
     let outcome = supervise(components, &shutdown).await;
     drain(&context).await;

@@ -51,10 +51,17 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
         handle.modify(extend).expect("the subscriber is global");
     });
     let stock = line.json_log.map(|is_json| if is_json { LogFormat::Json } else { LogFormat::Text });
-    stock.or(flags.logging_format).into_iter().chain(component_formats(&line.words)).for_each(set_log_format);
+    if let Some(format) = stock.or(flags.logging_format) {
+        set_log_format(format);
+    }
+    for format in component_formats(&line.words) {
+        set_log_format(format);
+    }
     extend_log_filter(&line.log_directives);
     log_panics_as_records();
-    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &line.warnings {
+        tracing::warn!("{warning}");
+    }
 }
 
 /// The formats that flags such as `--kubelet-arg logging-format=json` select. They are applied before the components parse
@@ -89,7 +96,9 @@ pub fn fatal(error: &anyhow::Error) {
     }
     let mut lines = text.lines();
     tracing::error!(target: "skiff", "{}", lines.next().unwrap_or_default());
-    lines.for_each(|line| eprintln!("    {}", escape(line)));
+    for line in lines {
+        eprintln!("    {}", escape(line));
+    }
 }
 
 /// Chooses the format for each record, since a configuration file may select it after the log was installed.

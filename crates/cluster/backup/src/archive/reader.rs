@@ -25,9 +25,17 @@ struct Input<'a> {
     checksum: digest::Context,
 }
 
+/// A snapshot of which only the header has been read.
+struct AfterHeader<'a> {
+    input: Input<'a>,
+    header: Header,
+    /// The header as it is in the file. The keys are derived from these bytes.
+    json: Vec<u8>,
+}
+
 impl<'a> Input<'a> {
-    /// Reads the header. Also returns its bytes.
-    fn open(source: Box<dyn Read + 'a>) -> Result<(Input<'a>, Header, Vec<u8>)> {
+    /// Reads the header.
+    fn open(source: Box<dyn Read + 'a>) -> Result<AfterHeader<'a>> {
         let mut input = Input { source, checksum: digest::Context::new(&digest::SHA256) };
         ensure!(
             input.bytes(format::MAGIC.len())? == format::MAGIC,
@@ -45,7 +53,8 @@ impl<'a> Input<'a> {
                 && header.revision <= MAX_REVISION
                 && header.files <= key_files::MAX_FILES
         });
-        Ok((input, header.ok_or_else(|| damaged("its header is invalid"))?, json))
+        let header = header.ok_or_else(|| damaged("its header is invalid"))?;
+        Ok(AfterHeader { input, header, json })
     }
 
     fn bytes(&mut self, length: usize) -> Result<Vec<u8>> {
@@ -95,13 +104,13 @@ impl<'a> Input<'a> {
 
 /// Reads only the header, which is not verified.
 pub(crate) fn read_header(source: impl Read) -> Result<Header> {
-    Input::open(Box::new(source)).map(|(_, header, _)| header)
+    Ok(Input::open(Box::new(source))?.header)
 }
 
 /// Reads a whole snapshot. Without its passphrase only the checksum of an encrypted one is checked, and there are no
 /// contents.
 pub fn verify(source: &mut dyn Read, passphrase: Option<&[u8]>) -> Result<(Header, Option<Contents>)> {
-    let (mut input, header, json) = Input::open(Box::new(source))?;
+    let AfterHeader { mut input, header, json } = Input::open(Box::new(source))?;
     if header.is_encrypted() && passphrase.is_none() {
         return input.finish().map(|()| (header, None));
     }
@@ -118,26 +127,34 @@ struct Records<'a> {
     rest: Bytes,
 }
 
+struct Record {
+    tag: u8,
+    /// A file's path, or a key of the store.
+    name: String,
+    value: Bytes,
+}
+
 impl Records<'_> {
-    /// A tag, a name and a value.
-    fn next(&mut self) -> Result<(u8, String, Bytes)> {
+    fn next(&mut self) -> Result<Record> {
         if self.rest.is_empty() {
             self.rest = self.chunk()?.into();
         }
         let tag = self.take(1)?[0];
         let name = String::from_utf8(self.sized()?.into()).map_err(|_| damaged("a name is not UTF-8"))?;
-        Ok((tag, name, self.sized()?))
+        Ok(Record { tag, name, value: self.sized()? })
     }
 
     fn chunk(&mut self) -> Result<Vec<u8>> {
         let mut chunk = self.input.chunk()?.ok_or_else(|| damaged("it has no end record"))?;
         if let Some(cipher) = &mut self.cipher {
             let Some(opened) = cipher.open(chunk) else {
+                // If the checksum fails too, the cause is damage and not the passphrase.
                 self.input.finish()?;
                 bail!("the passphrase is wrong, or the snapshot was altered");
             };
             chunk = opened;
         }
+        // The decompressor allocates the size that the chunk claims, so that is checked first.
         let size = chunk.first_chunk().map_or(usize::MAX, |size| u32::from_le_bytes(*size) as usize);
         ensure!(
             size <= format::MAX_CHUNK_BYTES.min(chunk.len() * MAX_RATIO),
@@ -164,14 +181,14 @@ pub(crate) struct Reader<'a> {
     pub(crate) files: KeyFiles,
     contents: Contents,
     records: Records<'a>,
-    values: Cipher,
+    value_cipher: Cipher,
     has_ended: bool,
 }
 
 impl<'a> Reader<'a> {
     /// Reads the header and the files.
     pub(crate) fn open(source: Box<dyn Read + 'a>, passphrase: Option<&[u8]>) -> Result<Reader<'a>> {
-        let (input, header, json) = Input::open(source)?;
+        let AfterHeader { input, header, json } = Input::open(source)?;
         Reader::after_header(input, header, &json, passphrase)
     }
 
@@ -190,15 +207,15 @@ impl<'a> Reader<'a> {
         let mut files = KeyFiles::new();
         let mut bytes = 0;
         for _ in 0..header.files {
-            let (tag, name, contents) = records.next()?;
+            let Record { tag, name, value: contents } = records.next()?;
             ensure!(tag == format::FILE, damaged("a file is missing"));
             key_files::check_name(&name, &files).map_err(|error| damaged(&error.to_string()))?;
             bytes += contents.len() as u64;
             ensure!(bytes <= key_files::MAX_BYTES, damaged("its files are too large"));
             files.insert(name, contents.to_vec());
         }
-        let values = Cipher::for_values(json, &files)?;
-        Ok(Reader { header, files, contents: Contents::default(), records, values, has_ended: false })
+        let value_cipher = Cipher::for_values(json, &files)?;
+        Ok(Reader { header, files, contents: Contents::default(), records, value_cipher, has_ended: false })
     }
 
     /// The next key of the store with its value. `None` once the whole snapshot has been verified.
@@ -206,12 +223,14 @@ impl<'a> Reader<'a> {
         if self.has_ended {
             return Ok(None);
         }
-        let (tag, key, value) = self.records.next()?;
+        let Record { tag, name: key, value } = self.records.next()?;
         let value = match tag {
             format::ENTRY => value,
-            format::SEALED_ENTRY => {
-                self.values.open(value.into()).ok_or_else(|| damaged("a Secret does not decrypt"))?.into()
-            }
+            format::SEALED_ENTRY => self
+                .value_cipher
+                .open(value.into())
+                .ok_or_else(|| damaged("a Secret does not decrypt"))?
+                .into(),
             format::END if self.records.rest.is_empty() && self.records.input.chunk()?.is_none() => {
                 self.has_ended = true;
                 return Ok(None);

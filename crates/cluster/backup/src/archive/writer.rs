@@ -17,8 +17,8 @@ const SECRET_PREFIXES: [&str; 2] = ["/registry/secrets/", store::KEYS_PREFIX];
 pub(crate) struct Writer<'a> {
     out: &'a mut dyn Write,
     checksum: digest::Context,
-    chunks: Option<Cipher>,
-    values: Cipher,
+    chunk_cipher: Option<Cipher>,
+    value_cipher: Cipher,
     records: Vec<u8>,
     contents: Contents,
 }
@@ -37,10 +37,10 @@ impl<'a> Writer<'a> {
         let mut writer = Writer {
             out,
             checksum: digest::Context::new(&digest::SHA256),
-            chunks: passphrase
+            chunk_cipher: passphrase
                 .map(|passphrase| Cipher::for_chunks(&json, iterations, passphrase))
                 .transpose()?,
-            values: Cipher::for_values(&json, files)?,
+            value_cipher: Cipher::for_values(&json, files)?,
             records: Vec::new(),
             contents: Contents::default(),
         };
@@ -59,7 +59,7 @@ impl<'a> Writer<'a> {
         if !SECRET_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             return self.record(format::ENTRY, key, value);
         }
-        let sealed = self.values.seal(value.to_vec())?;
+        let sealed = self.value_cipher.seal(value.to_vec())?;
         self.record(format::SEALED_ENTRY, key, &sealed)
     }
 
@@ -83,7 +83,7 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
         let mut chunk = lz4_flex::block::compress_prepend_size(&self.records);
-        if let Some(cipher) = &mut self.chunks {
+        if let Some(cipher) = &mut self.chunk_cipher {
             chunk = cipher.seal(chunk)?;
         }
         ensure!(chunk.len().max(self.records.len()) <= format::MAX_CHUNK_BYTES, "{name:?} is too large");

@@ -2,6 +2,7 @@
 //! iptables mode, and those that let pod traffic through the host's firewall.
 
 use anyhow::{Context as _, Result};
+use api_machinery::value_ext::ValueExt;
 use host::ip_family::IpFamily;
 use host::iptables::{Iptables, removal};
 use host::process::{Command, LinuxRunner, Runner};
@@ -53,7 +54,7 @@ async fn drop_if_empty(family: &str, table: &str) -> Result<()> {
         return Ok(());
     }
     let listing: Value = serde_json::from_slice(&output.stdout).context("cannot parse the output of nft")?;
-    let entries = listing["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let entries = listing["nftables"].array_or_empty();
     let only_base_chains = entries.iter().all(|entry| {
         let chain = &entry["chain"];
         let accepting = chain["hook"].is_string() && chain["policy"] == "accept";

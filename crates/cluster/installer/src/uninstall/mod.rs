@@ -11,6 +11,7 @@ pub mod stop;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use api_machinery::value_ext::ValueExt;
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
@@ -233,7 +234,7 @@ async fn network(cluster_cidr: &str) -> Result<()> {
         .await
         .context("cannot list nftables tables")?;
     let tables: Value = serde_json::from_slice(&tables.stdout).context("cannot parse the output of nft")?;
-    for table in tables["nftables"].as_array().into_iter().flatten().map(|entry| &entry["table"]) {
+    for table in tables["nftables"].array_or_empty().iter().map(|entry| &entry["table"]) {
         if let (Some(family), Some(name)) = (table["family"].as_str(), table["name"].as_str())
             && name.starts_with(PREFIX)
         {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 
+use anyhow::{Context as _, Result, bail};
 use api_machinery::decode::yaml::{Setting, SettingValue};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
@@ -18,7 +19,7 @@ const MAX_PROBLEMS: usize = 100;
 #[derive(Clone, Debug)]
 pub(super) struct FileValue {
     pub text: String,
-    pub place: String,
+    pub location: String,
 }
 
 /// The flag with this name, alias or letter.
@@ -47,12 +48,12 @@ pub(super) fn merge(
             break;
         }
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
-        let place = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
+        let location = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
         let known = find(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
         let Some((flag, name)) = known.filter(|(_, name)| !["config", "help", "version"].contains(name))
         else {
-            if !skip(key, setting, place(setting.line)) {
-                problems.push(format!("{}: {}", place(setting.line), unknown(&mut parser, key)));
+            if !skip(key, setting, location(setting.line)) {
+                problems.push(format!("{}: {}", location(setting.line), unknown(&mut parser, key)));
             }
             continue;
         };
@@ -61,14 +62,14 @@ pub(super) fn merge(
             values.clear();
         }
         if let Some(problem) = too_many(flag, values.len(), setting) {
-            problems.push(format!("{}: {problem}", place(setting.line)));
+            problems.push(format!("{}: {problem}", location(setting.line)));
             continue;
         }
         // As in k3s, an empty string leaves a flag unset.
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
             match validate(&mut parser, flag, name, value) {
-                Ok(text) => values.push(FileValue { text, place: place(value.line) }),
-                Err(problem) => problems.push(format!("{}: {problem}", place(value.line))),
+                Ok(text) => values.push(FileValue { text, location: location(value.line) }),
+                Err(problem) => problems.push(format!("{}: {problem}", location(value.line))),
             }
         }
     }
@@ -101,12 +102,9 @@ fn unknown(parser: &mut Command, key: &str) -> String {
 }
 
 /// The value as the flag takes it. The error quotes a value only if the flag's own parser does.
-fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) -> Result<String, String> {
+fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) -> Result<String> {
     if !flag.get_action().takes_values() {
-        return value
-            .boolean
-            .map(|value| value.to_string())
-            .ok_or_else(|| "must be true or false".to_owned());
+        return value.boolean.map(|value| value.to_string()).context("must be true or false");
     }
     let choices = flag.get_possible_values();
     let text = match value.boolean {
@@ -115,22 +113,22 @@ fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) 
         _ => value.text.trim_end_matches('\n').to_owned(),
     };
     if text.contains('\0') {
-        return Err("must not contain a NUL character".to_owned());
+        bail!("must not contain a NUL character");
     }
     let Err(error) = parser.try_get_matches_from_mut([format!("--{name}={text}")]) else { return Ok(text) };
-    let culprit = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let is_ours = culprit.split([' ', '=', '[']).next() == Some(format!("--{name}").as_str());
+    let invalid_flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let is_ours = invalid_flag.split([' ', '=', '[']).next() == Some(format!("--{name}").as_str());
     match (error.kind(), error.source()) {
         (ErrorKind::ValueValidation, Some(cause)) if is_ours => {
             let cause = cause.to_string();
-            Err(cause.strip_prefix(&format!("--{name}: ")).unwrap_or(&cause).to_owned())
+            bail!("{}", cause.strip_prefix(&format!("--{name}: ")).unwrap_or(&cause))
         }
         (ErrorKind::InvalidValue, _) if is_ours && !choices.is_empty() => {
             let names: Vec<&str> = choices.iter().map(|choice| choice.get_name()).collect();
-            Err(format!("must be one of {}", names.join(", ")))
+            bail!("must be one of {}", names.join(", "))
         }
         (ErrorKind::InvalidValue | ErrorKind::ValueValidation, _) if is_ours => {
-            Err("invalid value".to_owned())
+            bail!("invalid value")
         }
         // The rest concerns several flags, and is reported when all are parsed together.
         _ => Ok(text),
@@ -143,7 +141,11 @@ pub(super) fn arguments(flag: &Arg, name: &str, values: &[String]) -> Vec<(Strin
     match (flag.get_action(), flag.get_value_delimiter()) {
         _ if values.is_empty() => Vec::new(),
         (action, _) if !action.takes_values() => {
-            vec![(name.to_owned(), None); usize::from(values[0] == "true")]
+            if values[0] == "true" {
+                vec![(name.to_owned(), None)]
+            } else {
+                Vec::new()
+            }
         }
         (ArgAction::Set, Some(delimiter)) => vec![with(&values.join(&delimiter.to_string()))],
         _ => values.iter().map(with).collect(),

@@ -74,7 +74,7 @@ struct GivenFlag {
     flag: K3sFlag,
     values: Vec<String>,
     /// Its file, line and key, or its name on the command line.
-    place: String,
+    location: String,
     is_typed: bool,
 }
 
@@ -93,16 +93,20 @@ pub(super) struct Evaluation {
 
 impl K3sSettings {
     pub fn add_typed(&mut self, flag: K3sFlag, value: String) {
-        let place = format!("--{}", flag.name);
-        let given =
-            self.0.entry(flag.name).or_insert(GivenFlag { flag, values: Vec::new(), place, is_typed: true });
+        let location = format!("--{}", flag.name);
+        let given = self.0.entry(flag.name).or_insert(GivenFlag {
+            flag,
+            values: Vec::new(),
+            location,
+            is_typed: true,
+        });
         if flag.is_switch {
             given.values.clear();
         }
         given.values.push(value);
     }
 
-    pub fn add_from_file(&mut self, flag: K3sFlag, setting: &Setting, place: String) {
+    pub fn add_from_file(&mut self, flag: K3sFlag, setting: &Setting, location: String) {
         if self.0.get(flag.name).is_some_and(|given| given.is_typed) {
             return;
         }
@@ -112,15 +116,15 @@ impl K3sSettings {
             let switch = value.boolean.filter(|_| flag.is_switch);
             values.push(switch.map_or_else(|| value.text.clone(), |switch| switch.to_string()));
         }
-        self.0.insert(flag.name, GivenFlag { flag, values, place, is_typed: false });
+        self.0.insert(flag.name, GivenFlag { flag, values, location, is_typed: false });
     }
 
     pub fn evaluate(self) -> Evaluation {
         let mut evaluation = Evaluation::default();
-        for GivenFlag { flag, mut values, place, .. } in self.0.into_values() {
+        for GivenFlag { flag, mut values, location, .. } in self.0.into_values() {
             if flag.is_switch && !values.is_empty() {
                 let Some(switch) = parse_switch(&values[0]).filter(|_| values.len() == 1) else {
-                    evaluation.problems.push(format!("{place}: must be true or false"));
+                    evaluation.problems.push(format!("{location}: must be true or false"));
                     continue;
                 };
                 values = vec![switch.to_string()];
@@ -131,8 +135,12 @@ impl K3sSettings {
             }
             match flag.class {
                 Class::Already => {}
-                Class::Warned => evaluation.warnings.push(format!("{place}: has no effect: {}", flag.text)),
-                Class::Refused => evaluation.problems.push(format!("{place}: not supported: {}", flag.text)),
+                Class::Warned => {
+                    evaluation.warnings.push(format!("{location}: has no effect: {}", flag.text))
+                }
+                Class::Refused => {
+                    evaluation.problems.push(format!("{location}: not supported: {}", flag.text))
+                }
                 Class::Honoured => {
                     let (name, template) = flag.text.split_once('=').expect("the row has NAME=VALUE");
                     let translated =

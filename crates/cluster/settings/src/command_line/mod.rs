@@ -68,21 +68,14 @@ impl Origin {
 }
 
 /// Everything that is wrong with the settings of a command, so that one run is enough to correct them.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .problems.join("; "))]
 pub struct InvalidSettings {
     /// One message for each setting.
     pub problems: Vec<String>,
     /// The settings that would have had no effect.
     pub warnings: Vec<String>,
 }
-
-impl std::fmt::Display for InvalidSettings {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(&self.problems.join("; "))
-    }
-}
-
-impl std::error::Error for InvalidSettings {}
 
 /// A command line in three parts, all with absolute paths.
 #[derive(Debug, Default)]
@@ -162,7 +155,7 @@ impl CommandLine {
         let is_named =
             |text: &str| message.contains(text.trim_start_matches('-').split('=').next().unwrap_or(text));
         match values.iter().find(|value| is_named(&value.text)).or(values.first()) {
-            Some(value) => error.context(value.place.clone()),
+            Some(value) => error.context(value.location.clone()),
             None => error,
         }
     }
@@ -302,15 +295,15 @@ impl CommandLine {
         k3s: &mut K3sSettings,
     ) {
         // One file may serve all machines of a cluster.
-        let merged = file_flags::merge(command, files, &mut self.problems, |key, setting, place| {
+        let merged = file_flags::merge(command, files, &mut self.problems, |key, setting, location| {
             if let Some(flag) = k3s::find(key) {
                 match command.get_name() {
                     "agent" if flag.is_server_only => {
-                        self.warnings.push(format!("{place}: skipped, since only a server has this flag"));
+                        self.warnings.push(format!("{location}: skipped, since only a server has this flag"));
                     }
-                    "server" | "agent" => k3s.add_from_file(flag, setting, place),
+                    "server" | "agent" => k3s.add_from_file(flag, setting, location),
                     // These say where `skiff snapshot` sends its files.
-                    _ if key.starts_with("etcd-s3-") => k3s.add_from_file(flag, setting, place),
+                    _ if key.starts_with("etcd-s3-") => k3s.add_from_file(flag, setting, location),
                     _ => {}
                 }
                 return true;
@@ -321,7 +314,7 @@ impl CommandLine {
             };
             let Some(role) = roles.find(has_key).filter(|_| key != "config") else { return false };
             if ROLES.contains(&command.get_name()) {
-                self.warnings.push(format!("{place}: skipped, since only `skiff {role}` has this flag"));
+                self.warnings.push(format!("{location}: skipped, since only `skiff {role}` has this flag"));
             }
             true
         });

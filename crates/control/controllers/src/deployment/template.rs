@@ -245,7 +245,9 @@ mod tests {
                 "hash",
             )
         };
-        let RevisionWrite::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
+        let RevisionWrite::Create(stored) = newest(&with_zero_values(), &[]) else {
+            panic!("there is no revision")
+        };
         let stored = [Arc::new(*stored)];
         assert_eq!(newest(&rewritten(), &stored), RevisionWrite::UpToDate(stored[0].clone()));
     }

@@ -32,7 +32,9 @@ impl Collector {
     ) -> Result<OwnerState, Error> {
         match self.read_owner(dependent_kind, dependent, reference).await {
             // Deleting a CRD deletes its objects and then the resource, often before their dependents are reconciled.
-            Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => Ok(OwnerState::Absent),
+            Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => {
+                Ok(OwnerState::Absent)
+            }
             state => state,
         }
     }

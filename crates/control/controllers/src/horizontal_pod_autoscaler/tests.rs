@@ -173,7 +173,9 @@ fn pass(
     let measured: Vec<_> = values
         .iter()
         .map(|value| {
-            value.map(|value| Measurement::Total(value * 1000)).map_err(|message| anyhow::anyhow!("{message}"))
+            value
+                .map(|value| Measurement::Total(value * 1000))
+                .map_err(|message| anyhow::anyhow!("{message}"))
         })
         .collect();
     let scale = scale(size);

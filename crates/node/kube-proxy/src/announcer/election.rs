@@ -41,7 +41,7 @@ pub struct Election {
     /// Where the result is recorded.
     pub table: AnnouncementTable,
     /// The link.
-    pub wire: Arc<dyn ArpSocket>,
+    pub socket: Arc<dyn ArpSocket>,
     /// Records Events on the Service.
     pub recorder: Recorder,
     /// This node.
@@ -51,18 +51,18 @@ pub struct Election {
 impl Election {
     /// Runs for the Lease until stopped, then releases it so that other nodes need not wait.
     pub async fn run(mut self, wake: Arc<Notify>, stop: CancellationToken) {
-        let places = u32::try_from(self.candidacy.rank).unwrap_or(u32::MAX);
-        let head_start = tokio::time::sleep(DELAY_PER_RANK.saturating_mul(places));
-        let mut to_announce = 0;
+        let rank = u32::try_from(self.candidacy.rank).unwrap_or(u32::MAX);
+        let head_start = tokio::time::sleep(DELAY_PER_RANK.saturating_mul(rank));
+        let mut announcements_left = 0;
         let mut contested = false;
-        let mut stands = stop.run_until_cancelled(head_start).await;
-        while stands.is_some() {
+        let mut is_running = stop.run_until_cancelled(head_start).await.is_some();
+        while is_running {
             let began = Instant::now();
             let attempt = self.candidate.attempt().await;
             match self.table.settle(self.address, &wake, attempt, began + TIMING.renew_deadline) {
                 Change::None => {}
                 Change::Taken => {
-                    to_announce = ANNOUNCEMENTS;
+                    announcements_left = ANNOUNCEMENTS;
                     self.taken();
                 }
                 Change::Lost => {
@@ -71,15 +71,18 @@ impl Election {
             }
             let by = self.table.contested(self.address);
             if let Some(by) = by {
-                to_announce = to_announce.max(1);
-                self.warn(by, std::mem::replace(&mut contested, true));
+                announcements_left = announcements_left.max(1);
+                // A conflict is reported once for as long as it lasts.
+                if !contested {
+                    self.warn(by);
+                }
             }
             contested = by.is_some();
-            if to_announce > 0 && self.table.announces(self.address) {
-                to_announce -= 1;
+            if announcements_left > 0 && self.table.announces(self.address) {
+                announcements_left -= 1;
                 self.announce();
             }
-            stands = stop.run_until_cancelled(self.wait(attempt, &wake)).await;
+            is_running = stop.run_until_cancelled(self.wait(attempt, &wake)).await.is_some();
         }
         self.candidate.release().await;
     }
@@ -102,30 +105,27 @@ impl Election {
         let address = self.address;
         let node = &self.node_name;
         tracing::info!(%address, service = %self.candidacy.service, "announcing the load balancer address");
-        let note = format!("{address} is announced by node {node:?}");
-        self.recorder.event(&self.reference(), EventType::Normal, "AddressAnnounced", note);
+        let message = format!("{address} is announced by node {node:?}");
+        self.recorder.event(&self.reference(), EventType::Normal, "AddressAnnounced", message);
     }
 
-    /// Reports an address conflict, once for as long as it lasts.
-    fn warn(&self, by: MacAddress, is_reported: bool) {
-        if is_reported {
-            return;
-        }
+    /// Reports an address conflict.
+    fn warn(&self, by: MacAddress) {
         let address = self.address;
         tracing::warn!(%address, %by, "address conflict: another host on the link uses the load balancer address");
-        let note = format!("{address} is used by another machine on the link, too: {by}");
-        self.recorder.event(&self.reference(), EventType::Warning, "AddressContested", note);
+        let message = format!("{address} is used by another machine on the link, too: {by}");
+        self.recorder.event(&self.reference(), EventType::Warning, "AddressContested", message);
     }
 
     fn announce(&self) {
-        let reported = || -> io::Result<()> {
-            let own = self.wire.hardware_address()?;
+        let send_all = || -> io::Result<()> {
+            let own = self.socket.hardware_address()?;
             for packet in responder::announcements(self.address, own) {
-                self.wire.send(MacAddress::BROADCAST, &packet)?;
+                self.socket.send(MacAddress::BROADCAST, &packet)?;
             }
             Ok(())
         };
-        if let Err(error) = reported() {
+        if let Err(error) = send_all() {
             tracing::warn!(address = %self.address, %error, "failed to send gratuitous ARP");
         }
     }

@@ -95,16 +95,16 @@ struct Elections {
 impl Announcer {
     /// Serves a link until shutdown, or until it fails.
     async fn serve(&mut self, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) -> io::Result<()> {
-        let wire = open()?;
+        let socket = open()?;
         let mut elections = Elections::default();
-        self.reconcile(&mut elections, &wire);
+        self.reconcile(&mut elections, &socket);
         let outcome = loop {
             tokio::select! {
                 () = self.context.shutdown.cancelled() => break Ok(()),
-                () = self.changed.notified() => self.reconcile(&mut elections, &wire),
+                () = self.changed.notified() => self.reconcile(&mut elections, &socket),
                 Some(_) = elections.tasks.join_next() => {}
-                packet = wire.receive() => {
-                    if let Err(error) = packet.and_then(|packet| self.handle_packet(&packet, &*wire)) {
+                packet = socket.receive() => {
+                    if let Err(error) = packet.and_then(|packet| self.handle_packet(&packet, &*socket)) {
                         break Err(error);
                     }
                 }
@@ -118,12 +118,12 @@ impl Announcer {
         outcome
     }
 
-    fn handle_packet(&self, packet: &Packet, wire: &dyn ArpSocket) -> io::Result<()> {
-        match responder::react(packet, wire.hardware_address()?, |address| self.table.announces(address)) {
+    fn handle_packet(&self, packet: &Packet, socket: &dyn ArpSocket) -> io::Result<()> {
+        match responder::react(packet, socket.hardware_address()?, |address| self.table.announces(address)) {
             Reaction::None => {}
             Reaction::Contested(address) => self.table.contest(address, packet.sender.mac, Instant::now()),
             Reaction::Respond(reply) => {
-                if let Err(error) = wire.send(packet.sender.mac, &reply) {
+                if let Err(error) = socket.send(packet.sender.mac, &reply) {
                     tracing::warn!(%error, "failed to send an ARP reply");
                 }
             }
@@ -131,7 +131,7 @@ impl Announcer {
         Ok(())
     }
 
-    fn reconcile(&mut self, elections: &mut Elections, wire: &Arc<dyn ArpSocket>) {
+    fn reconcile(&mut self, elections: &mut Elections, socket: &Arc<dyn ArpSocket>) {
         let services = self.services.list();
         self.follow_slices(&services);
         let nodes = if services.iter().any(|service| plan::is_announced(service)) {
@@ -144,23 +144,23 @@ impl Announcer {
         let held = |address| self.table.announces(address);
         let mut plan = plan::plan(&services, slices, &nodes, &self.node_name, held);
         elections.running.retain(|address, stop| {
-            let stays = plan.remove(address).is_some();
-            if !stays {
+            let is_still_candidate = plan.remove(address).is_some();
+            if !is_still_candidate {
                 self.table.leave(*address);
                 stop.cancel();
             }
-            stays
+            is_still_candidate
         });
         for (address, candidacy) in plan {
             let name = address.to_string();
-            let own = self.node_name.clone();
-            let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, own).timing(TIMING);
+            let identity = self.node_name.clone();
+            let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, identity).timing(TIMING);
             let election = Election {
                 address,
                 candidacy,
                 candidate,
                 table: self.table.clone(),
-                wire: wire.clone(),
+                socket: socket.clone(),
                 recorder: self.recorder.clone(),
                 node_name: self.node_name.clone(),
             };

@@ -32,11 +32,13 @@ pub struct Candidacy {
 /// Whether the Service has addresses that nodes announce.
 #[must_use]
 pub fn is_announced(service: &Service) -> bool {
-    let plain = service.spec.as_ref().is_some_and(|spec| {
+    let has_default_class = service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
     });
-    let leaves = service.metadata.deletion_timestamp.is_some();
-    plain && !leaves && service.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
+    let is_deleting = service.metadata.deletion_timestamp.is_some();
+    has_default_class
+        && !is_deleting
+        && service.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
 
 /// Whether the Service has `externalTrafficPolicy: Local`.
@@ -53,13 +55,13 @@ fn addresses(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
     direct.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok())
 }
 
-/// The candidacies of the node `own`. `slices` is called only for Services that need endpoints. A node stays a
+/// The candidacies of the node `node_name`. `slices` is called only for Services that need endpoints. A node stays a
 /// candidate for an address that it announces (`held`) whatever its rank, so addresses do not move needlessly.
 pub fn plan<S: Deref<Target = EndpointSlice>>(
     services: &[impl Deref<Target = Service>],
     slices: impl Fn(&ObjectKey) -> Vec<S>,
     nodes: &[impl Deref<Target = Node>],
-    own: &str,
+    node_name: &str,
     held: impl Fn(Ipv4Addr) -> bool,
 ) -> BTreeMap<Ipv4Addr, Candidacy> {
     let nodes: Vec<&Node> = nodes.iter().map(Deref::deref).collect();
@@ -73,8 +75,8 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
                 tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
                 continue;
             }
-            let line = ranked(address, &nodes, with_endpoints.as_ref());
-            let rank = line.iter().position(|name| *name == own);
+            let ranking = ranked(address, &nodes, with_endpoints.as_ref());
+            let rank = ranking.iter().position(|name| *name == node_name);
             let Some(rank) = rank.filter(|rank| *rank < MAX_CANDIDATES || held(address)) else { continue };
             let uid = service.metadata.uid.clone().unwrap_or_default();
             // If two Services have one address the first wins, as in kube-proxy.
@@ -91,18 +93,18 @@ fn taken(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
 }
 
 /// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
-fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], within: Option<&BTreeSet<String>>) -> Vec<&'a str> {
-    let mut line = Vec::new();
+fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], eligible: Option<&BTreeSet<String>>) -> Vec<&'a str> {
+    let mut ranking = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
-        if !excluded && within.is_none_or(|within| within.contains(name)) {
+        if !excluded && eligible.is_none_or(|eligible| eligible.contains(name)) {
             let order = Sha256::digest(format!("{address} {name}"));
-            line.push((!is_ready(node), order, name));
+            ranking.push((!is_ready(node), order, name));
         }
     }
-    line.stable_sort();
-    line.into_iter().map(|(.., name)| name).collect()
+    ranking.stable_sort();
+    ranking.into_iter().map(|(.., name)| name).collect()
 }
 
 fn is_ready(node: &Node) -> bool {
@@ -114,20 +116,23 @@ fn is_ready(node: &Node) -> bool {
 fn hosts(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
     let endpoints: Vec<&Endpoint> =
         slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default()).collect();
-    let with = |fine: fn(&Endpoint) -> bool| -> BTreeSet<String> {
+    let nodes_where = |is_usable: fn(&Endpoint) -> bool| -> BTreeSet<String> {
         endpoints
             .iter()
-            .filter(|endpoint| fine(endpoint))
+            .filter(|endpoint| is_usable(endpoint))
             .filter_map(|one| one.node_name.clone())
             .collect_btree()
     };
-    let ready = with(|endpoint| condition(endpoint).0);
-    if ready.is_empty() { with(|endpoint| condition(endpoint).1) } else { ready }
+    let ready = nodes_where(is_endpoint_ready);
+    if ready.is_empty() { nodes_where(is_endpoint_serving) } else { ready }
 }
 
-/// Ready, and serving. Conditions that are not set count as ready (EndpointSlice API documentation).
-fn condition(endpoint: &Endpoint) -> (bool, bool) {
-    let conditions = endpoint.conditions.as_ref();
-    let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-    (ready, conditions.and_then(|conditions| conditions.serving).unwrap_or(ready))
+/// Conditions that are not set count as ready (EndpointSlice API documentation).
+fn is_endpoint_ready(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
+}
+
+fn is_endpoint_serving(endpoint: &Endpoint) -> bool {
+    let serving = endpoint.conditions.as_ref().and_then(|conditions| conditions.serving);
+    serving.unwrap_or_else(|| is_endpoint_ready(endpoint))
 }

@@ -82,8 +82,20 @@ pub fn others(name: &str) -> bool {
 const MARK: &str = "0x4000";
 const HEALTH_CHECK_CHAIN: &str = "KUBE-NODEPORTS";
 
-/// Jumps from built-in chains: table, chain, target, matches.
-pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 15] {
+/// A rule in a built-in chain that leads to one of kube-proxy's.
+pub struct Jump {
+    /// The table of both chains.
+    pub table: Table,
+    /// The built-in chain.
+    pub chain: &'static str,
+    /// kube-proxy's chain.
+    pub target: &'static str,
+    /// The rule's matches, with its comment.
+    pub matches: &'static str,
+}
+
+/// All jumps from built-in chains. Each is inserted at the top of its chain, so a later one comes first there.
+pub fn jumps() -> [Jump; 15] {
     const PORTALS: &str = "-m comment --comment \"kubernetes service portals\"";
     const NEW: &str = "-m conntrack --ctstate NEW -m comment --comment \"kubernetes service portals\"";
     const EXTERNAL: &str =
@@ -117,6 +129,7 @@ pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 15] {
         (Table::Filter, "OUTPUT", "KUBE-PROXY-FIREWALL", FIREWALL),
         (Table::Filter, "FORWARD", "KUBE-PROXY-FIREWALL", FIREWALL),
     ]
+    .map(|(table, chain, target, matches)| Jump { table, chain, target, matches })
 }
 
 /// The chain that lets load balancers reach health check node ports on a host whose firewall drops by default.
@@ -185,7 +198,7 @@ pub struct Part {
 /// Builds one port.
 pub fn part(name: &PortName, plan: &PortPlan, ranges: &Ranges) -> Part {
     let mut builder = Builder { name, plan, part: Part::default() };
-    let external = plan.frontends.values().find(|access| access.reach != FrontendType::ClusterIp);
+    let external = plan.frontends.values().find(|access| access.frontend_type != FrontendType::ClusterIp);
     builder.backends(external, ranges);
     for (frontend, access) in &plan.frontends {
         builder.frontend(*frontend, access);
@@ -214,13 +227,13 @@ impl Builder<'_> {
         let local = self.chain("KUBE-SVL-");
         let internal_local = self.plan.frontends.values().any(|access| self.stays(access));
         if !self.plan.cluster.is_empty() {
-            let first = self.masquerade_outside(ranges);
-            self.choose(cluster.clone(), first, &self.plan.cluster);
+            let leading_rules = self.masquerade_outside(ranges);
+            self.choose(cluster.clone(), leading_rules, &self.plan.cluster);
         }
         let external_local = external.is_some_and(|access| access.local_only);
         if (external_local || internal_local) && !self.plan.local.is_empty() {
-            let first = if internal_local { self.masquerade_outside(ranges) } else { Vec::new() };
-            self.choose(local.clone(), first, &self.plan.local);
+            let leading_rules = if internal_local { self.masquerade_outside(ranges) } else { Vec::new() };
+            self.choose(local.clone(), leading_rules, &self.plan.local);
         }
         if external.is_none() || self.plan.cluster.is_empty() {
             return;
@@ -238,7 +251,9 @@ impl Builder<'_> {
                 ),
                 format!("{} -m addrtype --src-type LOCAL -j {cluster}", comment("route LOCAL traffic")),
             ];
-            rules.extend((!self.plan.local.is_empty()).then(|| format!("-j {local}")));
+            if !self.plan.local.is_empty() {
+                rules.push(format!("-j {local}"));
+            }
             rules
         } else {
             vec![format!("{} -j KUBE-MARK-MASQ", comment("masquerade traffic")), format!("-j {cluster}")]
@@ -248,14 +263,14 @@ impl Builder<'_> {
 
     /// Whether this is a ClusterIP with traffic policy Local.
     fn stays(&self, access: &Access) -> bool {
-        access.reach == FrontendType::ClusterIp && access.local_only
+        access.frontend_type == FrontendType::ClusterIp && access.local_only
     }
 
     /// Masquerades ClusterIP traffic that is not from a pod, so that replies return through this node.
     fn masquerade_outside(&self, Ranges { pods, masquerade_all, .. }: &Ranges) -> Vec<String> {
         let clients = if *masquerade_all { String::new() } else { format!("! -s {pods} ") };
         let cluster =
-            self.plan.frontends.iter().filter(|(_, access)| access.reach == FrontendType::ClusterIp);
+            self.plan.frontends.iter().filter(|(_, access)| access.frontend_type == FrontendType::ClusterIp);
         cluster
             .map(|(frontend, _)| {
                 let comment = self.comment("cluster IP");
@@ -269,28 +284,30 @@ impl Builder<'_> {
     }
 
     /// A chain that picks a random backend, or the client's previous one under session affinity.
-    fn choose(&mut self, chain: String, first: Vec<String>, backends: &[Backend]) {
-        let mut rules = first;
+    fn choose(&mut self, chain: String, leading_rules: Vec<String>, backends: &[Backend]) {
+        let mut rules = leading_rules;
         let name = self.name;
         let comment = |(address, port): &Backend| comment(name, &format!("-> {address}:{port}"));
         if let Some(affinity) = self.plan.affinity {
             rules.extend(backends.iter().map(|backend| {
                 let comment = comment(backend);
-                let to = names::endpoint(self.name, backend);
+                let endpoint_chain = names::endpoint(self.name, backend);
                 let seconds = affinity.as_secs();
-                format!("{comment} -m recent --name {to} --rcheck --seconds {seconds} --reap -j {to}")
+                format!("{comment} -m recent --name {endpoint_chain} --rcheck --seconds {seconds} --reap -j {endpoint_chain}")
             }));
         }
-        for (place, backend) in backends.iter().enumerate() {
+        for (index, backend) in backends.iter().enumerate() {
             let comment = comment(backend);
-            let to = names::endpoint(self.name, backend);
-            let left = backends.len() - place;
-            let chance = match left {
+            let endpoint_chain = names::endpoint(self.name, backend);
+            // A rule sees only the connections that the earlier ones passed on, so 1/n, 1/(n-1), ... are equal
+            // shares.
+            let remaining = backends.len() - index;
+            let probability = match remaining {
                 1 => String::new(),
-                _ => format!("-m statistic --mode random --probability {:0.10} ", 1.0 / left as f64),
+                _ => format!("-m statistic --mode random --probability {:0.10} ", 1.0 / remaining as f64),
             };
-            rules.push(format!("{comment} {chance}-j {to}"));
-            self.part.own.insert(to, self.endpoint(backend));
+            rules.push(format!("{comment} {probability}-j {endpoint_chain}"));
+            self.part.own.insert(endpoint_chain, self.endpoint(backend));
         }
         self.part.own.insert(chain, rules);
     }
@@ -313,7 +330,7 @@ impl Builder<'_> {
     }
 
     fn frontend(&mut self, frontend: Frontend, access: &Access) {
-        let what = match (access.reach, frontend) {
+        let what = match (access.frontend_type, frontend) {
             (FrontendType::ClusterIp, _) => "cluster IP",
             (FrontendType::LoadBalancer, _) => "loadbalancer IP",
             (FrontendType::External, Frontend::Address(..)) => "external IP",
@@ -321,25 +338,25 @@ impl Builder<'_> {
         };
         let comment = self.comment(what);
         let to = to(frontend);
-        let outside = access.reach != FrontendType::ClusterIp;
-        let refused = if outside { Shared::ExternalRefused } else { Shared::Refused };
-        let place = match frontend {
+        let is_external = access.frontend_type != FrontendType::ClusterIp;
+        let refused = if is_external { Shared::ExternalRefused } else { Shared::Refused };
+        let local_match = match frontend {
             Frontend::Address(..) => "",
             Frontend::NodePort(..) => "-m addrtype --dst-type LOCAL ",
         };
         if self.plan.cluster.is_empty() {
             let comment = self.comment("has no endpoints");
-            self.share(refused, format!("{comment} {place}{to} -j REJECT"));
+            self.share(refused, format!("{comment} {local_match}{to} -j REJECT"));
             return;
         }
         if access.local_only && self.plan.local.is_empty() {
             let comment = self.comment("has no local endpoints");
-            self.share(refused, format!("{comment} {place}{to} -j DROP"));
-            if !outside {
+            self.share(refused, format!("{comment} {local_match}{to} -j DROP"));
+            if !is_external {
                 return;
             }
         }
-        let target = match (outside, access.local_only) {
+        let target = match (is_external, access.local_only) {
             (false, false) => self.chain("KUBE-SVC-"),
             (false, true) => self.chain("KUBE-SVL-"),
             (true, _) if access.sources.is_empty() => self.chain("KUBE-EXT-"),

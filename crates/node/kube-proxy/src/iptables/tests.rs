@@ -20,7 +20,7 @@ fn name() -> PortName {
 }
 
 fn port(pods: &[u8], local: &[u8], affinity: Option<u64>) -> PortPlan {
-    let access = |reach| Access { reach, local_only: false, sources: Vec::new() };
+    let access = |frontend_type| Access { frontend_type, local_only: false, sources: Vec::new() };
     let address = |a, b, c, d| Frontend::Address(IpAddr::from([a, b, c, d]), Protocol::Tcp, 80);
     let backends = |pods: &[u8]| pods.iter().map(|pod| (IpAddr::from([10, 42, 0, *pod]), 8080)).collect();
     let balancer = Access {
@@ -117,8 +117,9 @@ fn only_damaged_chains_are_repaired() {
     let jumps: String = [Table::Filter, Table::Nat]
         .into_iter()
         .map(|table| {
-            let of = jumps().into_iter().filter(|(of, ..)| *of == table);
-            let lines: String = of.map(|(_, chain, to, _)| format!("-A {chain} -m x -j {to}\n")).collect();
+            let of = jumps().into_iter().filter(|jump| jump.table == table);
+            let lines: String =
+                of.map(|Jump { chain, target: to, .. }| format!("-A {chain} -m x -j {to}\n")).collect();
             format!("*{}\n{lines}", table.name())
         })
         .collect();

@@ -101,10 +101,10 @@ impl Ipvs for Fake {
         Ok(self.with(|state| state.addresses.clone()))
     }
 
-    async fn hold(&self, come: Vec<Ipv4Addr>, gone: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
+    async fn hold(&self, added: Vec<Ipv4Addr>, removed: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
         self.with(|state| {
-            state.addresses.held.extend(come);
-            state.addresses.held.retain(|address| !gone.contains(address));
+            state.addresses.held.extend(added);
+            state.addresses.held.retain(|address| !removed.contains(address));
         });
         Ok(())
     }

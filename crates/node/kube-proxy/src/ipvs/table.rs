@@ -67,8 +67,8 @@ impl Table {
         let persistence = plan.affinity.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
         // A virtual service cannot distinguish clients. With `externalTrafficPolicy: Local` all clients get the local
         // backends if there are any; otherwise nftables keeps external clients from the remote ones.
-        let backends = match (plan.backends(access), access.reach) {
-            ([], reach) if reach != FrontendType::ClusterIp => &plan.cluster,
+        let backends = match (plan.backends(access), access.frontend_type) {
+            ([], frontend_type) if frontend_type != FrontendType::ClusterIp => &plan.cluster,
             (backends, _) => backends,
         };
         Target {
@@ -84,14 +84,14 @@ impl Table {
         self.claims.get(frontend)?.values().next()
     }
 
-    /// The desired state of a virtual service. Node ports are served on `own`, the node's addresses.
-    pub fn wanted(&self, service: &VirtualService, own: &BTreeSet<Ipv4Addr>) -> Option<&Target> {
+    /// The desired state of a virtual service. Node ports are served on `node_addresses`.
+    pub fn wanted(&self, service: &VirtualService, node_addresses: &BTreeSet<Ipv4Addr>) -> Option<&Target> {
         let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
             .into_iter()
             .find(|protocol| protocol.number() == service.protocol)?;
         let node_port = || {
             let frontend = Frontend::NodePort(protocol, service.port);
-            own.contains(&service.address).then(|| self.target(&frontend)).flatten()
+            node_addresses.contains(&service.address).then(|| self.target(&frontend)).flatten()
         };
         self.target(&Frontend::Address(service.address.into(), protocol, service.port)).or_else(node_port)
     }
@@ -109,7 +109,10 @@ impl Table {
 }
 
 /// The virtual services of some frontends.
-pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTreeSet<VirtualService> {
+pub fn services(
+    frontends: &BTreeSet<Frontend>,
+    node_addresses: &BTreeSet<Ipv4Addr>,
+) -> BTreeSet<VirtualService> {
     let mut services = BTreeSet::new();
     for frontend in frontends {
         match *frontend {
@@ -126,7 +129,7 @@ pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTr
                     protocol: protocol.number(),
                     port,
                 };
-                services.extend(own.iter().map(at));
+                services.extend(node_addresses.iter().map(at));
             }
         }
     }
@@ -136,25 +139,25 @@ pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTr
 /// The changes that bring a virtual service to its desired state. Additions precede deletions.
 pub fn difference(
     service: VirtualService,
-    have: Option<&ServiceState>,
-    want: Option<&Target>,
+    actual: Option<&ServiceState>,
+    desired: Option<&Target>,
 ) -> Vec<Change> {
-    let (have, want) = match (have, want) {
+    let (actual, desired) = match (actual, desired) {
         (None, None) => return Vec::new(),
         (Some(_), None) => return vec![Change::RemoveService(service)],
-        (have, Some(want)) => (have, want),
+        (actual, Some(desired)) => (actual, desired),
     };
     let mut changes = Vec::new();
-    match have {
-        None => changes.push(Change::AddService(service, want.scheduling.clone())),
-        Some(have) if have.scheduling != want.scheduling => {
-            changes.push(Change::SetService(service, want.scheduling.clone()));
+    match actual {
+        None => changes.push(Change::AddService(service, desired.scheduling.clone())),
+        Some(actual) if actual.scheduling != desired.scheduling => {
+            changes.push(Change::SetService(service, desired.scheduling.clone()));
         }
         Some(_) => {}
     }
     let none = BTreeMap::new();
-    let destinations = have.map_or(&none, |have| &have.destinations);
-    for backend in &want.backends {
+    let destinations = actual.map_or(&none, |actual| &actual.destinations);
+    for backend in &desired.backends {
         match destinations.get(backend) {
             None => changes.push(Change::AddDestination(service, *backend, WEIGHT)),
             Some(load) if load.weight != WEIGHT => {
@@ -163,10 +166,10 @@ pub fn difference(
             Some(_) => {}
         }
     }
-    for (destination, load) in destinations.iter().filter(|(to, _)| !want.backends.contains(*to)) {
+    for (destination, load) in destinations.iter().filter(|(to, _)| !desired.backends.contains(*to)) {
         // Graceful termination: existing connections finish, new ones go elsewhere. UDP flows never finish.
-        let ending = service.protocol != Protocol::Udp.number() && load.connections > 0;
-        match (ending, load.weight) {
+        let is_draining = service.protocol != Protocol::Udp.number() && load.connections > 0;
+        match (is_draining, load.weight) {
             (false, _) => changes.push(Change::RemoveDestination(service, *destination)),
             (true, 0) => {}
             (true, _) => changes.push(Change::SetDestination(service, *destination, 0)),
@@ -176,35 +179,36 @@ pub fn difference(
 }
 
 /// Whether a destination is to be removed, so that its connection count matters.
-pub fn loses(have: &ServiceState, want: Option<&Target>) -> bool {
-    let kept = |destination: &Destination| want.is_some_and(|want| want.backends.contains(destination));
-    have.destinations.keys().any(|destination| !kept(destination))
+pub fn loses(actual: &ServiceState, desired: Option<&Target>) -> bool {
+    let kept =
+        |destination: &Destination| desired.is_some_and(|desired| desired.backends.contains(destination));
+    actual.destinations.keys().any(|destination| !kept(destination))
 }
 
 /// Applies changes to the cached table.
-pub fn record(held: &mut host::ipvs::Services, changes: &[Change]) {
+pub fn record(cached: &mut host::ipvs::Services, changes: &[Change]) {
     for change in changes {
         match change {
             Change::AddService(service, scheduling) => {
                 let empty = ServiceState { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
-                held.insert(*service, empty);
+                cached.insert(*service, empty);
             }
             Change::SetService(service, scheduling) => {
-                if let Some(held) = held.get_mut(service) {
-                    held.scheduling = scheduling.clone();
+                if let Some(cached) = cached.get_mut(service) {
+                    cached.scheduling = scheduling.clone();
                 }
             }
             Change::RemoveService(service) => {
-                held.remove(service);
+                cached.remove(service);
             }
             Change::AddDestination(service, to, weight) | Change::SetDestination(service, to, weight) => {
-                if let Some(held) = held.get_mut(service) {
-                    held.destinations.entry(*to).or_default().weight = *weight;
+                if let Some(cached) = cached.get_mut(service) {
+                    cached.destinations.entry(*to).or_default().weight = *weight;
                 }
             }
             Change::RemoveDestination(service, to) => {
-                if let Some(held) = held.get_mut(service) {
-                    held.destinations.remove(to);
+                if let Some(cached) = cached.get_mut(service) {
+                    cached.destinations.remove(to);
                 }
             }
         }

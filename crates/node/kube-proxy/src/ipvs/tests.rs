@@ -115,9 +115,9 @@ fn rr(persistence: Option<u32>) -> Scheduling {
 
 /// A cluster IP, a load balancer's address and a node port; the latter two may be bound to local backends.
 fn port(pods: &[u8], local: Option<&[u8]>) -> PortPlan {
-    let access = |reach| Access {
-        reach,
-        local_only: local.is_some() && reach != FrontendType::ClusterIp,
+    let access = |frontend_type| Access {
+        frontend_type,
+        local_only: local.is_some() && frontend_type != FrontendType::ClusterIp,
         sources: Vec::new(),
     };
     PortPlan {
@@ -260,7 +260,7 @@ async fn a_rejected_change_triggers_a_full_sync() {
 async fn node_ports_follow_the_nodes_addresses_and_those_are_never_held() {
     let mut world = World::new();
     let mut web = port(&[1], None);
-    let access = Access { reach: FrontendType::External, local_only: false, sources: Vec::new() };
+    let access = Access { frontend_type: FrontendType::External, local_only: false, sources: Vec::new() };
     web.frontends.insert(Frontend::Address(NODE.into(), Protocol::Tcp, 80), access);
     world.apply("web", Some(web)).await;
     assert_eq!(pods(&world, at(NODE, 80)), [(1, 1)]);

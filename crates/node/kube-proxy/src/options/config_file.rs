@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use api_client::options::{ClientConnection, ConfigFile, Logging, optional_duration};
 use ipnet::IpNet;
 use serde::de::Error as _;
@@ -88,32 +89,32 @@ pub(super) enum NodePortAddress {
 }
 
 impl TryFrom<String> for NodePortAddress {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self> {
         match text.trim() {
             "primary" => Ok(Self::Primary),
             cidr => host::network::parse_cidr(cidr)
                 .map(|network| Self::Cidr(network.trunc()))
-                .ok_or_else(|| format!("{text:?} is neither a CIDR nor \"primary\"")),
+                .with_context(|| format!("{text:?} is neither a CIDR nor \"primary\"")),
         }
     }
 }
 
-pub(super) fn network(text: &str) -> Result<Network, String> {
-    Network::parse(text).ok_or_else(|| format!("{text:?} is not an IPv4 network in CIDR notation"))
+pub(super) fn network(text: &str) -> Result<Network> {
+    Network::parse(text).with_context(|| format!("{text:?} is not an IPv4 network in CIDR notation"))
 }
 
 /// `ADDRESS:PORT`, or an address that gets the default port.
-pub(super) fn socket_address(text: &str, default_port: u16) -> Result<SocketAddr, String> {
+pub(super) fn socket_address(text: &str, default_port: u16) -> Result<SocketAddr> {
     let without_port = || text.parse::<IpAddr>().map(|address| SocketAddr::new(address, default_port));
-    text.parse().or_else(|_| without_port()).map_err(|_| format!("{text:?} is not of the form ADDRESS:PORT"))
+    text.parse().or_else(|_| without_port()).map_err(|_| anyhow!("{text:?} is not of the form ADDRESS:PORT"))
 }
 
 /// Parses a text field in which the empty string is unset.
 fn unless_empty<'de, D: Deserializer<'de>, T>(
     input: D,
-    parse: impl Fn(&str) -> Result<T, String>,
+    parse: impl Fn(&str) -> Result<T>,
 ) -> Result<Option<T>, D::Error> {
     let text = String::deserialize(input)?;
     (!text.is_empty()).then(|| parse(&text).map_err(D::Error::custom)).transpose()

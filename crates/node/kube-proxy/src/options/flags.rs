@@ -86,7 +86,9 @@ impl KubeProxyArgs {
         let read = || -> Result<ProxySettings> {
             let (flags, warnings) =
                 PROGRAM.parse_args::<SharedFlags>(&self.kube_proxy_arg).map_err(anyhow::Error::msg)?;
-            warnings.iter().for_each(|warning| tracing::warn!("--kube-proxy-arg: {warning}"));
+            for warning in &warnings {
+                tracing::warn!("--kube-proxy-arg: {warning}");
+            }
             extend_log_filter(&PROGRAM.log_directives(&self.kube_proxy_arg));
             let file = flags.file()?;
             let has_kubeconfig =
@@ -280,6 +282,6 @@ fn pick<T: Clone + PartialEq>(name: &str, flag: &Option<T>, field: &Option<T>) -
     field.as_ref().or(flag.as_ref()).cloned()
 }
 
-fn listen(text: &str, default_port: u16) -> Result<Listen, String> {
+fn listen(text: &str, default_port: u16) -> Result<Listen> {
     if text.is_empty() { Ok(Listen::Disabled) } else { socket_address(text, default_port).map(Listen::On) }
 }

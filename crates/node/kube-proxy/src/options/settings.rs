@@ -92,7 +92,9 @@ impl ProxySettings {
         config.ranges.node_port_addresses = IpNet::aggregate(&networks);
         config.ranges.serves_localhost = self.serves_localhost;
         config.ranges.masquerade_all = self.masquerade_all;
-        (config.mode, config.ipvs, config.conntrack) = (self.mode, self.ipvs, self.conntrack);
+        config.mode = self.mode;
+        config.ipvs = self.ipvs;
+        config.conntrack = self.conntrack;
         Ok(())
     }
 }

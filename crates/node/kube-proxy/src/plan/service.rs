@@ -95,7 +95,7 @@ fn frontends(
     protocol: Protocol,
 ) -> BTreeMap<Frontend, Access> {
     let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
-    let access = |reach, local_only| Access { reach, local_only, sources: Vec::new() };
+    let access = |frontend_type, local_only| Access { frontend_type, local_only, sources: Vec::new() };
     let external = local(&spec.external_traffic_policy);
     let mut frontends = BTreeMap::new();
     if let Some(number) = number(port.node_port) {
@@ -106,12 +106,16 @@ fn frontends(
         let access = Access { sources: sources.to_vec(), ..access(FrontendType::LoadBalancer, external) };
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
     }
-    let others = spec.external_ips.as_deref().unwrap_or_default();
-    for other in others.iter().filter_map(|other| IpFamily::of(address).parse_address(other)) {
+    let external_ips = spec.external_ips.as_deref().unwrap_or_default();
+    for external_ip in
+        external_ips.iter().filter_map(|external_ip| IpFamily::of(address).parse_address(external_ip))
+    {
         // Listing a load balancer's address as an external IP too does not lift its source ranges.
-        if sources.is_empty() || !balancers.contains(&other) {
-            frontends
-                .insert(Frontend::Address(other, protocol, number), access(FrontendType::External, external));
+        if sources.is_empty() || !balancers.contains(&external_ip) {
+            frontends.insert(
+                Frontend::Address(external_ip, protocol, number),
+                access(FrontendType::External, external),
+            );
         }
     }
     let internal = access(FrontendType::ClusterIp, local(&spec.internal_traffic_policy));
@@ -149,8 +153,10 @@ fn health(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<H
         |slice: &&&EndpointSlice| slice.ports.iter().flatten().any(|port| number(port.port).is_some());
     let endpoints =
         slices.iter().filter(has_port).flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
-    let here = endpoints.filter(|endpoint| on(endpoint, node) && matches!(state(endpoint), State::Ready));
-    let addresses: BTreeSet<&String> = here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
+    let ready_here =
+        endpoints.filter(|endpoint| on(endpoint, node) && matches!(state(endpoint), State::Ready));
+    let addresses: BTreeSet<&String> =
+        ready_here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
     Some(HealthCheck { port, endpoints: addresses.len() })
 }
 
@@ -210,7 +216,7 @@ impl Backends {
             match state {
                 State::Ready => pool.ready.insert(backend),
                 State::ServingWhileTerminating => pool.terminating.insert(backend),
-                State::Out => false,
+                State::Unusable => false,
             };
         }
     }
@@ -224,7 +230,7 @@ fn on(endpoint: &Endpoint, node: &str) -> bool {
 enum State {
     Ready,
     ServingWhileTerminating,
-    Out,
+    Unusable,
 }
 
 /// Unset counts as serving, even for an endpoint that is not ready.
@@ -240,7 +246,7 @@ fn state(endpoint: &Endpoint) -> State {
     match (ready, is_serving(endpoint), terminating) {
         (true, ..) => State::Ready,
         (false, true, true) => State::ServingWhileTerminating,
-        _ => State::Out,
+        _ => State::Unusable,
     }
 }
 

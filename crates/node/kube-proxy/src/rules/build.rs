@@ -83,7 +83,7 @@ impl Shared {
             Self::Map(_) => return None,
             Self::Slot(family, slot) => {
                 let map = MapName::Slot(family, slot);
-                (map.to_string(), format!("dnat {} to {} map @{map}", ip.nft(), family.key(ip).1))
+                (map.to_string(), format!("dnat {} to {} map @{map}", ip.nft(), family.key_expression(ip)))
             }
             Self::Pick(family, count) => {
                 let slots = (0..count).map(|slot| format!("{slot} : goto {}", MapName::Slot(family, slot)));
@@ -160,27 +160,27 @@ impl Fragment {
         access: &Access,
         sticky: Option<&Sticky<'_>>,
     ) {
-        let (key, inside, outside) = places(frontend);
-        if access.reach == FrontendType::ClusterIp {
+        let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
+        if access.frontend_type == FrontendType::ClusterIp {
             match plan.backends(access) {
                 // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
-                [] if !plan.cluster.is_empty() => self.verdict(inside, key, Value::Drop),
+                [] if !plan.cluster.is_empty() => self.verdict(internal, key, Value::Drop),
                 [] => {}
-                backends => self.lead(inside, key, backends, None, sticky),
+                backends => self.lead(internal, key, backends, None, sticky),
             }
             return;
         }
         self.restrict(name, frontend, access);
         if plan.cluster.is_empty() {
-            let set = if inside == Family::Service { MapName::Refused } else { MapName::RefusedNodePorts };
+            let set = if internal == Family::Service { MapName::Refused } else { MapName::RefusedNodePorts };
             self.elements.insert((set, key), Value::Nothing);
             return;
         }
-        self.lead(inside, key, &plan.cluster, Some(Marking::of(access)), sticky);
+        self.lead(internal, key, &plan.cluster, Some(Marking::of(access)), sticky);
         match plan.local.as_slice() {
             _ if !access.local_only => {}
-            [] => self.verdict(outside, key, Value::Drop),
-            local => self.lead(outside, key, local, None, sticky),
+            [] => self.verdict(external, key, Value::Drop),
+            local => self.lead(external, key, local, None, sticky),
         }
     }
 
@@ -259,8 +259,11 @@ impl Fragment {
 
     /// Enforces `loadBalancerSourceRanges`, with or without backends: other clients get no response at all.
     pub(super) fn restrict(&mut self, name: &PortName, frontend: Frontend, access: &Access) {
-        let (false, Frontend::Address(address, ..)) = (access.sources.is_empty(), frontend) else { return };
-        let (key, ..) = places(frontend);
+        let Frontend::Address(address, ..) = frontend else { return };
+        if access.sources.is_empty() {
+            return;
+        }
+        let key = FrontendMaps::of(frontend).key;
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
         let chain = format!("sources-{identity}-{}", in_name(address));
         let ip = IpFamily::of(address).nft();
@@ -270,13 +273,27 @@ impl Fragment {
     }
 }
 
-/// A frontend's key, and its map families for internal and for external clients.
-pub(super) fn places(frontend: Frontend) -> (Key, Family, Family) {
-    match frontend {
-        Frontend::Address(address, protocol, port) => {
-            (Key::Address(address, protocol, port), Family::Service, Family::ServiceLocal)
+/// The maps in which a frontend has elements, and its key in them.
+pub(super) struct FrontendMaps {
+    pub key: Key,
+    /// For pods and the node itself, and for external clients that `external` has no element for.
+    pub internal: Family,
+    /// For external clients, with traffic policy Local.
+    pub external: Family,
+}
+
+impl FrontendMaps {
+    pub fn of(frontend: Frontend) -> Self {
+        match frontend {
+            Frontend::Address(address, protocol, port) => Self {
+                key: Key::Address(address, protocol, port),
+                internal: Family::Service,
+                external: Family::ServiceLocal,
+            },
+            Frontend::NodePort(protocol, port) => {
+                Self { key: Key::Node(protocol, port), internal: Family::Node, external: Family::NodeLocal }
+            }
         }
-        Frontend::NodePort(protocol, port) => (Key::Node(protocol, port), Family::Node, Family::NodeLocal),
     }
 }
 
@@ -333,23 +350,23 @@ fn node_port_destinations(ranges: &Ranges) -> Option<String> {
 /// The map lookups for new connections, incoming and locally generated.
 pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
     let ip = ranges.family().nft();
-    let key = Family::Service.key(ranges.family()).1;
+    let key = Family::Service.key_expression(ranges.family());
     let find = |family: Family, matches: &str| {
-        format!("{matches}{} vmap @{}", family.key(ranges.family()).1, MapName::Frontends(family))
+        format!("{matches}{} vmap @{}", family.key_expression(ranges.family()), MapName::Frontends(family))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
-    let outside = format!("{ip} saddr != {pods} fib saddr type != local ");
-    let mut own = vec![restricted.clone(), find(Family::Service, "")];
-    let mut incoming = vec![restricted, find(Family::ServiceLocal, &outside), find(Family::Service, "")];
+    let external = format!("{ip} saddr != {pods} fib saddr type != local ");
+    let mut outgoing = vec![restricted.clone(), find(Family::Service, "")];
+    let mut incoming = vec![restricted, find(Family::ServiceLocal, &external), find(Family::Service, "")];
     if let Some(to_node) = node_port_destinations(ranges) {
-        own.push(find(Family::Node, &to_node));
+        outgoing.push(find(Family::Node, &to_node));
         incoming
-            .extend([find(Family::NodeLocal, &format!("{outside}{to_node}")), find(Family::Node, &to_node)]);
+            .extend([find(Family::NodeLocal, &format!("{external}{to_node}")), find(Family::Node, &to_node)]);
     }
     if ranges.has_localhost() {
-        own.push(find(Family::Node, "ip daddr 127.0.0.1 "));
+        outgoing.push(find(Family::Node, "ip daddr 127.0.0.1 "));
     }
-    (incoming, own)
+    (incoming, outgoing)
 }
 
 /// Matches the clients of cluster IPs that are masqueraded.
@@ -401,7 +418,7 @@ fn reject_new(matches: &str) -> [String; 2] {
 fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
     let family = ranges.family();
     let ip = family.nft();
-    let (incoming, own) = lookups(ranges);
+    let (incoming, outgoing) = lookups(ranges);
     // Before the connection is translated back, the original destination says whether it came through a service.
     let through_service = format!("ct status dnat ct original {ip} daddr {}", service_networks(ranges));
     let mut masquerade = vec![
@@ -412,7 +429,8 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
         format!("ct status dnat ct mark and {MARK} == {MARK} {MASQUERADE}"),
     ];
     masquerade.extend(masquerade_egress(ranges));
-    let refuse_addresses = reject_new(&format!("{} @{}", Family::Service.key(family).1, MapName::Refused));
+    let refuse_addresses =
+        reject_new(&format!("{} @{}", Family::Service.key_expression(family), MapName::Refused));
     let mut refuse_routed = vec![reject_untranslated(ranges)];
     refuse_routed.extend(refuse_addresses.clone());
     // Without endpoints nothing is translated, and a program of the node that has the port would get the connection.
@@ -420,13 +438,13 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
     if let Some(to_node) = node_port_destinations(ranges) {
         refuse_local.extend(reject_new(&format!(
             "{to_node}{} @{}",
-            Family::Node.key(family).1,
+            Family::Node.key_expression(family),
             MapName::RefusedNodePorts
         )));
     }
     [
         ("translate-in", PREROUTING, incoming),
-        ("translate-out", OUTPUT, own),
+        ("translate-out", OUTPUT, outgoing),
         ("masquerade-out", POSTROUTING, masquerade),
         ("refuse-here", INPUT, refuse_local),
         ("refuse-forwarded", FORWARD, refuse_routed.clone()),

@@ -57,15 +57,21 @@ impl Family {
         }
     }
 
-    /// The type of the key, and how a packet gives it.
-    pub fn key(self, ip: IpFamily) -> (String, String) {
-        let kind = "inet_proto . inet_service";
-        let fields = "meta l4proto . th dport";
+    /// The type of the key.
+    pub fn key_type(self, ip: IpFamily) -> String {
+        let protocol_and_port = "inet_proto . inet_service";
         match self {
-            Self::Service | Self::ServiceLocal => {
-                (format!("{} . {kind}", ip.nft_type()), format!("{} daddr . {fields}", ip.nft()))
-            }
-            Self::Node | Self::NodeLocal => (kind.to_owned(), fields.to_owned()),
+            Self::Service | Self::ServiceLocal => format!("{} . {protocol_and_port}", ip.nft_type()),
+            Self::Node | Self::NodeLocal => protocol_and_port.to_owned(),
+        }
+    }
+
+    /// The expression that takes the key from a packet.
+    pub fn key_expression(self, ip: IpFamily) -> String {
+        let protocol_and_port = "meta l4proto . th dport";
+        match self {
+            Self::Service | Self::ServiceLocal => format!("{} daddr . {protocol_and_port}", ip.nft()),
+            Self::Node | Self::NodeLocal => protocol_and_port.to_owned(),
         }
     }
 }
@@ -76,12 +82,12 @@ impl MapName {
         let address = ip.nft_type();
         match self {
             Self::Hairpin => format!("{address} . {address}"),
-            Self::Refused | Self::Served => Family::Service.key(ip).0,
-            Self::RefusedNodePorts => Family::Node.key(ip).0,
+            Self::Refused | Self::Served => Family::Service.key_type(ip),
+            Self::RefusedNodePorts => Family::Node.key_type(ip),
             Self::Held => address.to_owned(),
-            Self::Restricted => format!("{} : verdict", Family::Service.key(ip).0),
-            Self::Frontends(family) => format!("{} : verdict", family.key(ip).0),
-            Self::Slot(family, _) => format!("{} : {address} . inet_service", family.key(ip).0),
+            Self::Restricted => format!("{} : verdict", Family::Service.key_type(ip)),
+            Self::Frontends(family) => format!("{} : verdict", family.key_type(ip)),
+            Self::Slot(family, _) => format!("{} : {address} . inet_service", family.key_type(ip)),
         }
     }
 }

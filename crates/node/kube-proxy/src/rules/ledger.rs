@@ -53,11 +53,11 @@ impl Ledger {
     pub fn apply(&mut self, changes: &Changes) -> Transaction {
         let mut touched = Touched::default();
         for (name, change) in changes {
-            let of = |plan: &Option<PortPlan>| {
+            let fragment_of = |plan: &Option<PortPlan>| {
                 plan.as_ref().map(|plan| self.translator.fragment(name, plan)).unwrap_or_default()
             };
-            let old = of(&change.old);
-            let new = of(&change.new);
+            let old = fragment_of(&change.old);
+            let new = fragment_of(&change.new);
             self.remember(&mut touched, &old);
             self.remember(&mut touched, &new);
             let owner = Arc::new(name.clone());
@@ -114,8 +114,8 @@ impl Ledger {
     fn claim(&mut self, owner: &Arc<PortName>, fragment: Fragment) {
         for (element, value) in fragment.elements {
             let claims = self.elements.entry(element).or_default();
-            let place = claims.partition_point(|(other, _)| other < owner);
-            claims.insert(place, (owner.clone(), value));
+            let position = claims.partition_point(|(other, _)| other < owner);
+            claims.insert(position, (owner.clone(), value));
         }
         for shared in fragment.shared {
             *self.shared.entry(shared).or_default() += 1;
@@ -143,6 +143,7 @@ impl Ledger {
         for (name, kind) in &self.sets {
             ruleset.maps.insert(name.clone(), Map { kind: kind.clone(), elements: BTreeMap::new() });
         }
+        // The elements are sorted by map, so each map's name is formatted only once.
         let mut current: Option<(MapName, BTreeMap<Key, Value>)> = None;
         for ((map, key), claims) in &self.elements {
             let (_, value) = claims.first().expect("an element has a claim");
@@ -158,34 +159,38 @@ impl Ledger {
     fn transaction(&self, touched: &Touched) -> Transaction {
         let mut transaction = Transaction::new(self.base.family);
         let mut written = Vec::new();
-        let mut lost_chains = Vec::new();
-        let mut lost_maps = Vec::new();
+        let mut unused_chains = Vec::new();
+        let mut unused_maps = Vec::new();
         for (shared, before) in &touched.shared {
-            let now = self.shared.contains_key(shared);
-            match (before, now, shared.chain(self.base.family), shared) {
-                (false, true, Some(chain), _) => written.push((chain.0, None, chain.1)),
-                (true, false, Some((name, _)), _) => lost_chains.push(name),
-                (false, true, None, Shared::Map(map)) => {
+            let is_needed = self.shared.contains_key(shared);
+            if is_needed == *before {
+                continue;
+            }
+            match (shared.chain(self.base.family), shared) {
+                (Some((name, chain)), _) if is_needed => written.push((name, None, chain)),
+                (Some((name, _)), _) => unused_chains.push(name),
+                (None, Shared::Map(map)) if is_needed => {
                     transaction.add_map(&map.to_string(), &map.kind(self.base.family))
                 }
-                (true, false, None, Shared::Map(map)) => lost_maps.push(map.to_string()),
-                _ => {}
+                (None, Shared::Map(map)) => unused_maps.push(map.to_string()),
+                (None, _) => {}
             }
         }
         for (name, before) in &touched.sets {
             match (before, self.sets.get(name)) {
                 (None, Some(kind)) => transaction.add_map(name, kind),
-                (Some(_), None) => lost_maps.push(name.clone()),
+                (Some(_), None) => unused_maps.push(name.clone()),
                 _ => {}
             }
         }
         for (name, before) in &touched.chains {
             match (before, self.chains.get(name)) {
                 (before, Some(chain)) => written.push((name.clone(), before.clone(), chain.clone())),
-                (Some(_), None) => lost_chains.push(name.clone()),
+                (Some(_), None) => unused_chains.push(name.clone()),
                 (None, None) => {}
             }
         }
+        // All chains are created before any rule, since rules refer to other chains.
         for (name, _, chain) in written.iter().filter(|(_, before, _)| before.is_none()) {
             transaction.add_chain(name, &chain.hook);
         }
@@ -195,8 +200,8 @@ impl Ledger {
         for (element @ (map, key), before) in &touched.elements {
             transaction.element(&map.to_string(), *key, before.clone(), self.value(element));
         }
-        let lost_chains: Vec<&str> = lost_chains.iter().map(String::as_str).collect();
-        transaction.delete(&lost_chains, lost_maps.iter().map(String::as_str));
+        let unused_chains: Vec<&str> = unused_chains.iter().map(String::as_str).collect();
+        transaction.delete(&unused_chains, unused_maps.iter().map(String::as_str));
         transaction
     }
 }

@@ -26,7 +26,7 @@ fn backends(pods: &[u8]) -> Vec<(IpAddr, u16)> {
 
 /// A Service on a cluster IP, a node port and a load balancer's address for some.
 fn port(last: u8, pods: &[u8], local: &[u8], affinity: bool) -> PortPlan {
-    let access = |reach, local_only, sources| Access { reach, local_only, sources };
+    let access = |frontend_type, local_only, sources| Access { frontend_type, local_only, sources };
     let address = |a, b, c| Frontend::Address(IpAddr::from([a, b, c, last]), Protocol::Tcp, 80);
     let sources = vec![Network::parse("203.0.113.0/24").unwrap()];
     PortPlan {
@@ -58,9 +58,9 @@ fn an_endpoint_that_is_replaced_changes_elements_alone() {
     ledger.apply(&change("web", None, Some(&old)));
     let transaction = ledger.apply(&change("web", Some(&old), Some(&new)));
     assert_eq!((transaction.before.as_str(), transaction.after.as_str()), ("", ""));
-    let count = |map: &str| (transaction.gone[map].len(), transaction.come[map].len());
+    let count = |map: &str| (transaction.deleted[map].len(), transaction.added[map].len());
     assert_eq!([count("service-slot-1"), count("node-slot-1"), count("hairpin")], [(2, 2), (1, 1), (1, 1)]);
-    assert_eq!(transaction.gone.len(), 3, "{transaction:?}");
+    assert_eq!(transaction.deleted.len(), 3, "{transaction:?}");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn an_empty_diff_changes_nothing() {
     let ruleset = build(&plan, &ranges());
     assert!(difference(Some(&ruleset), &ruleset).is_empty());
     let to_nothing = difference(Some(&ruleset), &base(&ranges()));
-    assert!(to_nothing.come.is_empty() && !to_nothing.after.is_empty());
+    assert!(to_nothing.added.is_empty() && !to_nothing.after.is_empty());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::build::{
-    self, FORWARD, INPUT, MARK, MASQUERADE, Marking, OUTPUT, OWN, POSTROUTING, PREROUTING, places,
+    self, FORWARD, FrontendMaps, INPUT, MARK, MASQUERADE, Marking, OUTPUT, OWN, POSTROUTING, PREROUTING,
 };
 use super::element::Family;
 use super::{Fragment, Key, MapName, Ruleset, Value};
@@ -33,33 +33,33 @@ pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr
 
 impl Fragment {
     fn serve(&mut self, name: &PortName, plan: &PortPlan, frontend: Frontend, access: &Access) {
-        let (key, inside, outside) = places(frontend);
+        let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
         self.restrict(name, frontend, access);
         // Without any backend nothing is served, and so refused.
         if plan.cluster.is_empty() {
             return;
         }
-        let here = if access.local_only { plan.local.as_slice() } else { &plan.cluster };
-        if access.reach == FrontendType::ClusterIp && here.is_empty() {
+        let backends = if access.local_only { plan.local.as_slice() } else { &plan.cluster };
+        if access.frontend_type == FrontendType::ClusterIp && backends.is_empty() {
             // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
-            self.verdict(inside, key, Value::Drop);
+            self.verdict(internal, key, Value::Drop);
         }
-        if inside == Family::Service {
+        if internal == Family::Service {
             self.elements.insert((MapName::Served, key), Value::Nothing);
         }
         self.hairpin(&plan.cluster);
         // Hints can exclude local backends from the cluster-wide ones.
         if access.local_only {
-            self.hairpin(here);
+            self.hairpin(backends);
         }
-        if access.reach == FrontendType::ClusterIp {
+        if access.frontend_type == FrontendType::ClusterIp {
             return;
         }
-        self.verdict(inside, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
-        match here {
+        self.verdict(internal, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
+        match backends {
             _ if !access.local_only => {}
-            [] => self.verdict(outside, key, Value::Drop),
-            _ => self.verdict(outside, key, Value::Goto(SERVED.into())),
+            [] => self.verdict(external, key, Value::Drop),
+            _ => self.verdict(external, key, Value::Goto(SERVED.into())),
         }
     }
 }
@@ -67,7 +67,7 @@ impl Fragment {
 /// The ruleset without any Service.
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let services = build::service_networks(ranges);
-    let (incoming, own) = build::lookups(ranges);
+    let (incoming, outgoing) = build::lookups(ranges);
     let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!(
@@ -83,7 +83,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
         format!(
             "ct state new meta l4proto {protocols} ip daddr @{} {} != @{}",
             MapName::Held,
-            Family::Service.key(ranges.family()).1,
+            Family::Service.key_expression(ranges.family()),
             MapName::Served
         )
     };
@@ -100,7 +100,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
             (&Marking::Everyone.chain_name(SERVED), "", vec![Marking::Everyone.rule()]),
             (&Marking::OwnNode.chain_name(SERVED), "", vec![Marking::OwnNode.rule()]),
             ("translate-in", PREROUTING, incoming),
-            ("translate-out", OUTPUT, own),
+            ("translate-out", OUTPUT, outgoing),
             ("masquerade-out", POSTROUTING, masquerade),
             ("refuse-here", INPUT, refuse_here),
             ("refuse-forwarded", FORWARD, refuse.clone()),

@@ -125,14 +125,14 @@ fn changes(old: &Plan, new: &Plan) -> Changes {
 /// A port with one frontend, served by backends on any node. An address outside of the service range is a load
 /// balancer's.
 fn port(frontend: Frontend, backends: impl Into<Vec<Backend>>) -> PortPlan {
-    let reach = match frontend {
+    let frontend_type = match frontend {
         Frontend::Address(IpAddr::V4(address), ..) if address.octets()[..2] == [10, 43] => {
             FrontendType::ClusterIp
         }
         Frontend::Address(..) => FrontendType::LoadBalancer,
         Frontend::NodePort(..) => FrontendType::External,
     };
-    let access = Access { reach, local_only: false, sources: Vec::new() };
+    let access = Access { frontend_type, local_only: false, sources: Vec::new() };
     PortPlan {
         frontends: BTreeMap::from([(frontend, access)]),
         cluster: backends.into(),

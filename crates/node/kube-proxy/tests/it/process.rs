@@ -50,8 +50,8 @@ impl Proxier for Observed {
         self.mode.next_resync()
     }
 
-    async fn establish(&mut self) -> Result<(), ApplyError> {
-        let outcome = self.mode.establish().await;
+    async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
+        let outcome = self.mode.install_base_rules().await;
         self.what.send("established").expect("the test listens");
         outcome
     }

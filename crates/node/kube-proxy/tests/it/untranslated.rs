@@ -35,7 +35,7 @@ async fn an_added_service_cidr_is_rejected_and_masqueraded_like_the_first(mut wo
     ip(&["route", "add", "default", "via", &OUTSIDE.to_string()]).await;
     let cluster_ip = Ipv4Addr::new(10, 44, 0, 5);
     let mut web = port(Frontend::Address(cluster_ip.into(), Protocol::Tcp, 80), target([1], 8080));
-    web.frontends.values_mut().for_each(|access| access.reach = FrontendType::ClusterIp);
+    web.frontends.values_mut().for_each(|access| access.frontend_type = FrontendType::ClusterIp);
     let services = plan([web]);
     world.apply(&services).await;
     // One of them overlaps the configured CIDR, and one is of the other family.

@@ -33,7 +33,7 @@ async fn upgrade_under_traffic(mut world: World, program: &str, arguments: &[&st
     };
     connect().await;
     let upgrade = async {
-        world.mode.establish().await.unwrap();
+        world.mode.install_base_rules().await.unwrap();
         world.apply(&released_plan()).await;
         is_upgraded.set(true);
     };

@@ -67,7 +67,8 @@ impl Site {
         let gate = gate.clone();
         let address = self.server.address;
         let pod = Pod::decode(&pod("a", name, address).to_string()).unwrap();
-        self.node.run(async move { gate.wait(&pod, &[address.to_string()], limit).await }).await
+        let result = self.node.run(async move { gate.wait(&pod, &[address.to_string()], limit).await }).await;
+        result.map_err(|error| error.to_string())
     }
 
     async fn enforce(&self, policy: &Value) {

@@ -52,10 +52,10 @@ pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
         let existing = rules_of(saved, built_in);
         let jump = format!("-j {name}");
         let others: Vec<&str> = existing.iter().copied().filter(|rule| *rule != jump).collect();
-        let end = others.iter().position(|rule| is_default_verdict(rule));
-        let has = |start: String| saved.lines().any(|line| line.starts_with(&start));
-        let drops = end.is_some() || has(format!(":{built_in} DROP"));
-        if !has(format!(":{name} ")) && (!drops || rules.is_empty()) {
+        let default_verdict_at = others.iter().position(|rule| is_default_verdict(rule));
+        let has_line = |start: String| saved.lines().any(|line| line.starts_with(&start));
+        let drops = default_verdict_at.is_some() || has_line(format!(":{built_in} DROP"));
+        if !has_line(format!(":{name} ")) && (!drops || rules.is_empty()) {
             continue;
         }
         let comments = rules_of(saved, &name).into_iter().map(|rule| rule.split('"').nth(1));
@@ -65,16 +65,16 @@ pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
                 commands += &format!("-A {name} {matches} -m comment --comment \"{comment}\" -j ACCEPT\n");
             }
         }
-        let end = end.unwrap_or(others.len());
+        let default_verdict_at = default_verdict_at.unwrap_or(others.len());
         let jumps = existing.len() - others.len();
-        let place = existing.iter().position(|rule| *rule == jump).filter(|_| jumps == 1);
+        let jump_at = existing.iter().position(|rule| *rule == jump).filter(|_| jumps == 1);
         // Other programs keep their own accepting rules last too; competing with them would never end.
-        let in_place = place
-            .and_then(|place| others.get(place..end))
+        let in_place = jump_at
+            .and_then(|jump_at| others.get(jump_at..default_verdict_at))
             .is_some_and(|later| later.iter().all(|rule| cannot_drop(rule)));
         if !in_place {
             commands += &format!("-D {built_in} {jump}\n").repeat(jumps);
-            commands += &format!("-I {built_in} {} {jump}\n", end + 1);
+            commands += &format!("-I {built_in} {} {jump}\n", default_verdict_at + 1);
         }
     }
     (!declarations.is_empty() || !commands.is_empty())

@@ -1,5 +1,6 @@
 //! Flags that select the pod network.
 
+use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use host::ip_family::IpFamily;
 
@@ -23,16 +24,15 @@ pub struct BackendFlags {
 #[derive(Clone, Copy, Debug)]
 struct FlannelBackend(Option<Mode>);
 
-fn flannel_backend(text: &str) -> Result<FlannelBackend, String> {
+fn flannel_backend(text: &str) -> Result<FlannelBackend> {
     match text {
         "vxlan" => Ok(FlannelBackend(Some(Mode::Vxlan))),
         "host-gw" => Ok(FlannelBackend(Some(Mode::Direct))),
         "none" => Ok(FlannelBackend(None)),
         "wireguard-native" | "wireguard" | "ipsec" => {
-            Err("Skiff's pod network does not encrypt; use none, and install a CNI plugin that does"
-                .to_owned())
+            bail!("Skiff's pod network does not encrypt; use none, and install a CNI plugin that does")
         }
-        _ => Err("must be vxlan, host-gw or none".to_owned()),
+        _ => bail!("must be vxlan, host-gw or none"),
     }
 }
 

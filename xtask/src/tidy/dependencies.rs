@@ -55,7 +55,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("pod-rules", &["api-machinery"]),
     ("api-client", &["api-machinery", "pod-rules"]),
     ("controllers", &["api-catalog", "api-machinery", "api-client", "pki", "pod-rules"]),
-    ("cloud", &["api-machinery", "api-client", "host", "http-client", "pod-rules"]),
+    ("cloud", &["api-machinery", "api-client", "host", "http-client", "pki", "pod-rules"]),
     ("scheduler", &["api-machinery", "cel", "api-client", "pod-rules"]),
     ("hollow-node", &["api-machinery", "api-client", "pod-rules"]),
     ("why", &["api-machinery", "api-client", "network-policy", "pod-rules", "scheduler"]),

@@ -66,7 +66,8 @@ impl HttpClient {
         if authorities.as_deref() == Some("") {
             return Err(invalid("the file is empty".to_owned()));
         }
-        let client = http_client::Client::new(authorities.unwrap_or_default().as_bytes()).map_err(invalid)?;
+        let client = http_client::Client::new(authorities.unwrap_or_default().as_bytes())
+            .map_err(|error| invalid(error.to_string()))?;
         Ok(Self(Arc::new(client)))
     }
 

@@ -94,7 +94,7 @@ impl Client {
         }
     }
 
-    fn wanted(self, node: &str) -> CertificateSpec {
+    fn spec(self, node: &str) -> CertificateSpec {
         let (name, group) = match self {
             Client::Admin => ("kubernetes-admin".to_owned(), Some("system:masters")),
             Client::Scheduler => ("system:kube-scheduler".to_owned(), None),
@@ -104,7 +104,7 @@ impl Client {
             Client::Node => (format!("system:node:{node}"), Some("system:nodes")),
         };
         let groups = group.into_iter().map(str::to_owned).collect();
-        CertificateSpec { name, groups, usage: Usage::Client, alternatives: BTreeSet::new() }
+        CertificateSpec { name, groups, usage: Usage::Client, subject_alt_names: BTreeSet::new() }
     }
 }
 
@@ -144,20 +144,20 @@ impl Names {
             name: name.to_owned(),
             groups: Vec::new(),
             usage: Usage::Client,
-            alternatives: BTreeSet::new(),
+            subject_alt_names: BTreeSet::new(),
         };
-        let server = |subject: CertificateSpec, alternatives| CertificateSpec {
+        let server = |subject: CertificateSpec, subject_alt_names| CertificateSpec {
             usage: Usage::Server,
-            alternatives,
+            subject_alt_names,
             ..subject
         };
         let mut leaves = vec![
             (SERVER_FILE, server(client("kube-apiserver"), self.of_server())),
-            (KUBELET_SERVING_FILE, server(Client::Node.wanted(&self.node_name), self.of_kubelet())),
+            (KUBELET_SERVING_FILE, server(Client::Node.spec(&self.node_name), self.of_kubelet())),
             (KUBELET_CLIENT_FILE, client(KUBELET_CLIENT)),
             (FRONT_PROXY_FILE, client(FRONT_PROXY)),
         ];
-        leaves.extend(Client::ALL.map(|client| (client.file(), client.wanted(&self.node_name))));
+        leaves.extend(Client::ALL.map(|client| (client.file(), client.spec(&self.node_name))));
         leaves
     }
 }
@@ -214,10 +214,10 @@ impl Pki {
         let authority = certificates.authority("ca", "skiff-ca")?;
         let front_authority = certificates.authority("front-proxy-ca", "skiff-front-proxy-ca")?;
         let mut leaves = BTreeMap::new();
-        for (file, wanted) in names.leaves() {
+        for (file, spec) in names.leaves() {
             let issuer = if file == FRONT_PROXY_FILE { &front_authority } else { &authority };
-            let credential = certificates.credential(file, &wanted, issuer)?;
-            leaves.insert(file, (wanted, credential));
+            let credential = certificates.credential(file, &spec, issuer)?;
+            leaves.insert(file, (spec, credential));
         }
         Ok(Pki {
             trust: Trust::read(&tls.join("ca.pem"), authority.certificate_pem())?,
@@ -258,10 +258,10 @@ impl Pki {
             unsaved: &mut self.unsaved,
         };
         let mut renewed = false;
-        for (file, (wanted, credential)) in &mut self.leaves {
+        for (file, (spec, credential)) in &mut self.leaves {
             if certificates.is_due(credential) {
                 let issuer = if *file == FRONT_PROXY_FILE { &self.front_authority } else { &self.authority };
-                *credential = certificates.issue(file, wanted, issuer)?;
+                *credential = certificates.issue(file, spec, issuer)?;
                 renewed = true;
             }
         }
@@ -386,7 +386,7 @@ impl Pki {
 fn signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiError> {
     let path = tls.join(SIGNING_KEY);
     let key = match files::read(&path)? {
-        Some(text) => issue::key_of(&text).map_err(|why| PkiError::Damaged { path, why })?,
+        Some(text) => issue::key_of(&text, &path)?,
         None => {
             let key = KeyPair::generate()?;
             unsaved.insert(path, key.serialize_pem());
@@ -401,7 +401,7 @@ fn other_signing_key(tls: &Path) -> Result<Option<String>, PkiError> {
     let Some(file) = KeyFile::read(&path)?.filter(|file| file.stage != Stage::Stable) else {
         return Ok(None);
     };
-    let key = issue::key_of(&file.other).map_err(|why| PkiError::Damaged { path, why })?;
+    let key = issue::key_of(&file.other, &path)?;
     Ok(Some(key.serialize_pem()))
 }
 

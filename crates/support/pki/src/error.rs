@@ -1,6 +1,6 @@
 //! The error type of this crate.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A failure to load, issue or save certificates.
 #[derive(Debug, thiserror::Error)]
@@ -31,5 +31,11 @@ pub enum PkiError {
     },
     /// A certificate cannot be issued.
     #[error("failed to issue a certificate")]
-    Make(#[from] rcgen::Error),
+    Issue(#[from] rcgen::Error),
+}
+
+impl PkiError {
+    pub(crate) fn damaged(path: &Path, why: impl ToString) -> PkiError {
+        PkiError::Damaged { path: path.to_owned(), why: why.to_string() }
+    }
 }

@@ -49,7 +49,12 @@ impl EtcdPki {
         self.issue("kube-apiserver-etcd-client", Usage::Client, BTreeSet::new())
     }
 
-    fn issue(&self, name: &str, usage: Usage, alternatives: BTreeSet<String>) -> Result<String, PkiError> {
+    fn issue(
+        &self,
+        name: &str,
+        usage: Usage,
+        subject_alt_names: BTreeSet<String>,
+    ) -> Result<String, PkiError> {
         let mut certificates = CertificateIssuer {
             directory: &self.directory,
             now: self.clock.now(),
@@ -57,8 +62,8 @@ impl EtcdPki {
             lifetime: DEFAULT_LIFETIME,
             unsaved: &mut UnsavedFiles::default(),
         };
-        let wanted = CertificateSpec { name: name.to_owned(), groups: Vec::new(), usage, alternatives };
-        let credential = certificates.credential(name, &wanted, &self.authority)?;
+        let spec = CertificateSpec { name: name.to_owned(), groups: Vec::new(), usage, subject_alt_names };
+        let credential = certificates.credential(name, &spec, &self.authority)?;
         certificates.unsaved.save_all()?;
         Ok(credential.to_file())
     }

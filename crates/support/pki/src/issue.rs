@@ -48,7 +48,7 @@ pub struct CertificateSpec {
     pub groups: Vec<String>,
     pub usage: Usage,
     /// Names and addresses of a server.
-    pub alternatives: BTreeSet<String>,
+    pub subject_alt_names: BTreeSet<String>,
 }
 
 /// A certificate with its key.
@@ -102,14 +102,13 @@ impl Credential {
 
     /// The first certificate and the first key of a text from the file at `path`.
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Credential, PkiError> {
-        let damaged = |why: String| PkiError::Damaged { path: path.to_owned(), why };
-        let certificate =
-            CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| damaged(error.to_string()))?;
-        let key = key_of(text).map_err(damaged)?;
+        let certificate = CertificateDer::from_pem_slice(text.as_bytes())
+            .map_err(|error| PkiError::damaged(path, error))?;
+        let key = key_of(text, path)?;
         let (_, parsed) =
-            X509Certificate::from_der(&certificate).map_err(|error| damaged(error.to_string()))?;
+            X509Certificate::from_der(&certificate).map_err(|error| PkiError::damaged(path, error))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
-            return Err(damaged("the certificate does not match its key".to_owned()));
+            return Err(PkiError::damaged(path, "the certificate does not match its key"));
         }
         Ok(Credential { certificate_pem: certificate_pem(&certificate), certificate, key })
     }
@@ -121,9 +120,11 @@ pub fn certificate_pem(der: &[u8]) -> String {
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der), lines)
 }
 
-pub fn key_of(text: &str) -> Result<KeyPair, String> {
-    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| error.to_string())?;
-    KeyPair::try_from(&key).map_err(|error| error.to_string())
+/// The first private key of a text from the file at `path`.
+pub fn key_of(text: &str, path: &Path) -> Result<KeyPair, PkiError> {
+    let key =
+        PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| PkiError::damaged(path, error))?;
+    KeyPair::try_from(&key).map_err(|error| PkiError::damaged(path, error))
 }
 
 /// A certificate authority.
@@ -249,11 +250,11 @@ impl CertificateIssuer<'_> {
     pub fn credential(
         &mut self,
         file: &str,
-        wanted: &CertificateSpec,
+        spec: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
         match Credential::read(&self.path(file)) {
-            Ok(Some(found)) if wanted.is(&found.certificate, authority) && !self.is_due(&found) => {
+            Ok(Some(found)) if spec.is(&found.certificate, authority) && !self.is_due(&found) => {
                 return Ok(found);
             }
             Ok(_) => {}
@@ -262,7 +263,7 @@ impl CertificateIssuer<'_> {
             }
             Err(error) => return Err(error),
         }
-        self.issue(file, wanted, authority)
+        self.issue(file, spec, authority)
     }
 
     /// Whether a certificate expires soon, is not valid yet, or outlasts the configured lifetime.
@@ -280,23 +281,23 @@ impl CertificateIssuer<'_> {
     pub fn issue(
         &mut self,
         file: &str,
-        wanted: &CertificateSpec,
+        spec: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
         let mut params = self.params(self.lifetime_seconds());
-        params.distinguished_name.push(DnType::CommonName, wanted.name.as_str());
-        for group in &wanted.groups {
+        params.distinguished_name.push(DnType::CommonName, spec.name.as_str());
+        for group in &spec.groups {
             params.distinguished_name.push(DnType::CustomDnType(ORGANIZATION.to_vec()), group.as_str());
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = match wanted.usage {
+        params.extended_key_usages = match spec.usage {
             Usage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
             Usage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
             Usage::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
         params.subject_alt_names =
-            wanted.alternatives.iter().map(|name| alternative(name)).collect::<Result<_, _>>()?;
+            spec.subject_alt_names.iter().map(|name| alternative(name)).collect::<Result<_, _>>()?;
         let key = KeyPair::generate()?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
@@ -349,16 +350,13 @@ impl CertificateSpec {
             Some((true, false)) => Usage::Server,
             _ => Usage::Client,
         };
-        Some(CertificateSpec { name, groups, usage, alternatives: alternatives(&found) })
+        Some(CertificateSpec { name, groups, usage, subject_alt_names: subject_alt_names(&found) })
     }
 
     /// Whether a certificate is the wanted one and the CA's.
     fn is(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
-        let (Ok((_, found)), Ok((_, ca))) =
-            (X509Certificate::from_der(certificate), X509Certificate::from_der(authority.certificate()))
-        else {
-            return false;
-        };
+        let Ok((_, found)) = X509Certificate::from_der(certificate) else { return false };
+        let Ok((_, ca)) = X509Certificate::from_der(authority.certificate()) else { return false };
         let subject = found.subject();
         let names: Vec<&str> = subject.iter_common_name().filter_map(|name| name.as_str().ok()).collect();
         let groups: Vec<&str> = subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
@@ -370,7 +368,7 @@ impl CertificateSpec {
         names == [self.name.as_str()]
             && groups == self.groups
             && usage
-            && alternatives(&found) == self.alternatives
+            && subject_alt_names(&found) == self.subject_alt_names
             && found.issuer() == ca.subject()
             && issuer_key(&found).is_some()
             && issuer_key(&found) == own_key(&ca)
@@ -391,7 +389,7 @@ fn own_key(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     })
 }
 
-fn alternatives(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
+fn subject_alt_names(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
     let extension = certificate.subject_alternative_name().ok().flatten();
     let names = extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
     let text = |name: &GeneralName<'_>| match name {

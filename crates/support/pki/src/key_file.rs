@@ -24,6 +24,17 @@ use crate::files;
 const MARKER: &str = "# skiff:";
 const FORMAT: &str = "1";
 
+/// Why a text is not a key file. No message quotes the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyFileError {
+    /// The marker on this line is malformed or unknown.
+    #[error("line {0} is invalid, or was written by a newer version of Skiff")]
+    InvalidLine(usize),
+    /// Nothing follows the marker `next` or `previous`.
+    #[error("the second key of a rotation is missing")]
+    MissingSecondKey,
+}
+
 /// How far a rotation has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
@@ -64,14 +75,12 @@ impl fmt::Debug for KeyFile {
 impl KeyFile {
     /// Reads a file; `None` if there is none.
     pub fn read(path: &Path) -> Result<Option<KeyFile>, PkiError> {
-        let parse = |text: String| {
-            KeyFile::parse(&text).map_err(|why| PkiError::Damaged { path: path.to_owned(), why })
-        };
+        let parse = |text: String| KeyFile::parse(&text).map_err(|error| PkiError::damaged(path, error));
         files::read(path)?.map(parse).transpose()
     }
 
-    /// Parses the text of a file. An error does not quote it.
-    pub fn parse(text: &str) -> Result<KeyFile, String> {
+    /// Parses the text of a file.
+    pub fn parse(text: &str) -> Result<KeyFile, KeyFileError> {
         let mut file = KeyFile::default();
         for (index, line) in text.lines().enumerate() {
             let Some(marker) = line.strip_prefix(MARKER) else {
@@ -79,12 +88,11 @@ impl KeyFile {
                 section.extend([line, "\n"]);
                 continue;
             };
-            let invalid =
-                || format!("line {} is invalid, or was written by a newer version of Skiff", index + 1);
+            let invalid = || KeyFileError::InvalidLine(index + 1);
             match marker.split_whitespace().collect::<Vec<_>>()[..] {
                 ["rotation", FORMAT, generation, since] => {
-                    (file.generation, file.since) =
-                        generation.parse().ok().zip(since.parse().ok()).ok_or_else(invalid)?;
+                    file.generation = generation.parse().map_err(|_| invalid())?;
+                    file.since = since.parse().map_err(|_| invalid())?;
                 }
                 ["bridge", data] => file.bridges.push(STANDARD.decode(data).map_err(|_| invalid())?),
                 ["retired", data] => file.retired.push(STANDARD.decode(data).map_err(|_| invalid())?),
@@ -94,7 +102,7 @@ impl KeyFile {
             }
         }
         if file.stage != Stage::Stable && file.other.trim().is_empty() {
-            return Err("the second key of a rotation is missing".to_owned());
+            return Err(KeyFileError::MissingSecondKey);
         }
         Ok(file)
     }

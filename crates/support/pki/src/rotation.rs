@@ -89,7 +89,8 @@ pub fn switch_authority(
     let bridge = with_issuer(path, now, entropy, |issuer| issuer.cross_sign(&new, &old))?;
     file.bridges.insert(0, bridge);
     file.bridges.truncate(MAX_BRIDGES);
-    (file.current, file.other) = (new.to_file(), old.certificate_pem().to_owned());
+    file.current = new.to_file();
+    file.other = old.certificate_pem().to_owned();
     Ok(())
 }
 

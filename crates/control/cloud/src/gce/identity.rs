@@ -4,11 +4,7 @@
 use api_machinery::clock::Clock;
 use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
-use rustls_pki_types::PrivatePkcs8KeyDer;
-use rustls_pki_types::pem::PemObject;
+use pki::jwt::JwtSigner;
 use serde_json::{Value, json};
 
 use crate::environment::{SettingError, validate_endpoint};
@@ -31,7 +27,7 @@ pub(super) enum GoogleIdentity {
 
 /// A validated credentials file.
 enum Credentials {
-    ServiceAccount { file: Value, key: Box<RsaKeyPair> },
+    ServiceAccount { file: Value, key: Box<JwtSigner> },
     ExternalAccount(Value),
 }
 
@@ -80,9 +76,8 @@ impl Credentials {
         match file.str_at("/type") {
             "service_account" => {
                 check_url("token_uri")?;
-                let der = PrivatePkcs8KeyDer::from_pem_slice(file.str_at("/private_key").as_bytes()).ok();
-                let key = der.and_then(|der| RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok());
-                let key = key.ok_or_else(|| invalid("private_key is not an RSA key in PKCS #8"))?;
+                let key = JwtSigner::from_rsa_pem(file.str_at("/private_key"))
+                    .map_err(|_| invalid("private_key is not an RSA key in PKCS #8"))?;
                 Ok(Self::ServiceAccount { file, key: Box::new(key) })
             }
             "external_account" => {
@@ -100,20 +95,14 @@ impl Credentials {
 }
 
 /// The signed JWT that a service account exchanges for a token.
-fn signed_assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String> {
+fn assertion(file: &Value, key: &JwtSigner, now: i64) -> ProviderResult<String> {
     let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.str_at("/private_key_id")});
     let claims = json!({
         "iss": file.str_at("/client_email"), "aud": file.str_at("/token_uri"), "scope": SCOPE,
         "iat": now, "exp": now + ASSERTION_LIFETIME,
     });
-    let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    let mut signature = vec![0; key.public().modulus_len()];
-    // PKCS #1 padding draws no random numbers.
-    key.sign(&RSA_PKCS1_SHA256, &ring::rand::SystemRandom::new(), signed.as_bytes(), &mut signature)
-        .map_err(|_| {
-            ProviderError::Unauthenticated("failed to sign with the service account key".to_owned())
-        })?;
-    Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    key.sign(&header.to_string(), &claims.to_string())
+        .map_err(|_| ProviderError::Unauthenticated("failed to sign with the service account key".to_owned()))
 }
 
 /// Exchanges another identity provider's token, and then impersonates a service account if the file names one.

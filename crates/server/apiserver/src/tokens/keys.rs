@@ -3,13 +3,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rcgen::PublicKeyData;
-use ring::error::KeyRejected;
-use ring::rand::SystemRandom;
+use pki::jwt::{JwtSigner, key_id};
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED,
-    ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair,
-    UnparsedPublicKey, VerificationAlgorithm,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
+    VerificationAlgorithm,
 };
 use rustls_pki_types::pem::{PemObject, SectionKind};
 use serde_json::{Value, json};
@@ -27,42 +24,16 @@ fn invalid_key(reason: impl ToString) -> TokenError {
     TokenError::Key(reason.to_string())
 }
 
-pub(super) enum SigningKey {
-    Ecdsa(Box<EcdsaKeyPair>),
-    Rsa(Box<RsaKeyPair>),
-}
-
-impl SigningKey {
-    /// A private key in PKCS #8 (DER), and what its signatures are checked with.
-    pub(super) fn from_pkcs8(der: &[u8]) -> Result<(SigningKey, Verifier), TokenError> {
-        let verifier = Verifier::of_private(der)?;
-        let ecdsa = |algorithm| {
-            let key = EcdsaKeyPair::from_pkcs8(algorithm, der, &SystemRandom::new())?;
-            Ok(SigningKey::Ecdsa(Box::new(key)))
-        };
-        let key = match verifier.algorithm {
-            "ES256" => ecdsa(&ECDSA_P256_SHA256_FIXED_SIGNING),
-            "ES384" => ecdsa(&ECDSA_P384_SHA384_FIXED_SIGNING),
-            _ => RsaKeyPair::from_pkcs8(der).map(|key| SigningKey::Rsa(Box::new(key))),
-        };
-        Ok((key.map_err(|error: KeyRejected| invalid_key(error))?, verifier))
-    }
-
-    pub(super) fn sign(&self, text: &[u8], random: &SystemRandom) -> Result<Vec<u8>, TokenError> {
-        let signed = match self {
-            SigningKey::Ecdsa(key) => key.sign(random, text).map(|signature| signature.as_ref().to_vec()),
-            SigningKey::Rsa(key) => {
-                let mut signature = vec![0; key.public().modulus_len()];
-                key.sign(&RSA_PKCS1_SHA256, random, text, &mut signature).map(|()| signature)
-            }
-        };
-        signed.map_err(|_| TokenError::Signing)
-    }
+/// A private key in PKCS #8 (DER), and what its signatures are checked with.
+pub(super) fn parse_private_key(der: &[u8]) -> Result<(JwtSigner, Verifier), TokenError> {
+    let signer = JwtSigner::from_pkcs8(der).map_err(|_| invalid_key(SUPPORTED))?;
+    let verifier = Verifier::new(signer.public_key_info())?;
+    Ok((signer, verifier))
 }
 
 /// A key that signatures are checked with.
 pub(super) struct Verifier {
-    /// Computed as upstream does, so that stock and Skiff servers accept each other's tokens.
+    /// The `kid` of token headers.
     pub kid: String,
     /// The `alg` of token headers.
     pub algorithm: &'static str,
@@ -88,8 +59,7 @@ impl Verifier {
     }
 
     fn of_private(der: &[u8]) -> Result<Verifier, TokenError> {
-        let pair = rcgen::KeyPair::try_from(der).map_err(|_| invalid_key(SUPPORTED))?;
-        Verifier::new(&pair.subject_public_key_info())
+        parse_private_key(der).map(|(_, verifier)| verifier)
     }
 
     fn new(der: &[u8]) -> Result<Verifier, TokenError> {
@@ -130,7 +100,7 @@ impl Verifier {
             }
             _ => return Err(unsupported()),
         };
-        let kid = encode(ring::digest::digest(&ring::digest::SHA256, der).as_ref());
+        let kid = key_id(der);
         for (field, value) in [("use", "sig"), ("kid", &kid), ("alg", algorithm)] {
             jwk[field] = value.into();
         }

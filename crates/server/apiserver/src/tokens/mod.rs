@@ -10,6 +10,7 @@ use api_machinery::entropy::Entropy;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
+use pki::jwt::JwtSigner;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -18,8 +19,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-pub use self::claims::{Claims, KubernetesClaim, Reference};
-use self::keys::{SigningKey, Verifier};
+pub use self::claims::{Bound, Claims, Reference};
+use self::keys::{Verifier, parse_private_key};
 
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// The tolerated clock skew, as upstream.
@@ -130,7 +131,7 @@ impl Default for TokenOptions {
 pub struct TokenKeys(RwLock<Arc<KeySet>>);
 
 struct KeySet {
-    key: SigningKey,
+    key: JwtSigner,
     /// That of the signing key first, then that of the next or the previous one.
     verifiers: Vec<Verifier>,
     signed: Mutex<SignatureCache>,
@@ -138,7 +139,7 @@ struct KeySet {
 
 impl KeySet {
     fn new(pkcs8: &[u8], other: Option<&str>) -> Result<Arc<KeySet>, TokenError> {
-        let (key, own) = SigningKey::from_pkcs8(pkcs8)?;
+        let (key, own) = parse_private_key(pkcs8)?;
         let mut verifiers = vec![own];
         if let Some(pem) = other {
             verifiers.extend(Verifier::all_from_pem(pem)?);
@@ -183,7 +184,6 @@ pub struct Tokens {
     max_seconds: Option<i64>,
     extends_pod_tokens: bool,
     audiences: Vec<String>,
-    random: SystemRandom,
     entropy: Entropy,
 }
 
@@ -203,7 +203,6 @@ impl Tokens {
             max_seconds: None,
             extends_pod_tokens: true,
             audiences: vec![issuer.to_owned()],
-            random: SystemRandom::new(),
             entropy,
         }
     }
@@ -303,10 +302,7 @@ impl Tokens {
         let keys = self.keys.get();
         let header = json!({"alg": keys.verifiers[0].algorithm, "kid": keys.verifiers[0].kid});
         let claims = serde_json::to_string(&claims).map_err(|_| TokenError::Signing)?;
-        let signed =
-            format!("{}.{}", URL_SAFE_NO_PAD.encode(header.to_string()), URL_SAFE_NO_PAD.encode(claims));
-        let signature = keys.key.sign(signed.as_bytes(), &self.random)?;
-        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        keys.key.sign(&header.to_string(), &claims).map_err(|_| TokenError::Signing)
     }
 
     /// The claims of a token that this cluster signed, valid at `now` for one of `audiences`. The bound object is not checked.
@@ -517,10 +513,8 @@ mod tests {
             assert_eq!(tokens.verify(&token, own, at(2000)), Err(TokenError::Invalid), "{token:.80}");
         }
         let signed = |header: &Value| {
-            let signed = segments(header, &claims);
-            let signature =
-                tokens.keys.get().key.sign(signed.as_bytes(), &tokens.random).expect("a signature");
-            format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
+            let claims = serde_json::to_string(&claims).expect("claims");
+            tokens.keys.get().key.sign(&header.to_string(), &claims).expect("a signature")
         };
         // A valid signature under an unexpected header is rejected too.
         for header in [
@@ -591,9 +585,7 @@ mod tests {
                 format!("{account}/service-account.uid"): "7",
             });
             let header = json!({"alg": "RS256", "kid": tokens.keys.get().verifiers[0].kid}).to_string();
-            let text = [header, claims.to_string()].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
-            let signature = tokens.keys.get().key.sign(text.as_bytes(), &tokens.random).expect("a signature");
-            format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature))
+            tokens.keys.get().key.sign(&header, &claims.to_string()).expect("a signature")
         };
         let token = claims("kubernetes/serviceaccount");
         let read = tokens.verify(&token, tokens.audiences(), at(i64::from(u32::MAX))).expect("good");

@@ -157,7 +157,9 @@ impl Disk for FileDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
-            if let (true, Ok(name)) = (entry.file_type()?.is_file(), entry.file_name().into_string()) {
+            if entry.file_type()?.is_file()
+                && let Ok(name) = entry.file_name().into_string()
+            {
                 names.push(name);
             }
         }
@@ -228,7 +230,9 @@ impl DiskLock for FileLock {
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        if let Some(Err(error)) = self.created.take().map(fs::remove_file) {
+        if let Some(path) = self.created.take()
+            && let Err(error) = fs::remove_file(path)
+        {
             tracing::warn!(%error, "failed to remove the lock file");
         }
     }

@@ -37,7 +37,7 @@ pub struct EmbeddedStore {
     shared: Arc<Shared>,
     cipher: Arc<Cipher>,
     recovery: Recovery,
-    changes: Changes,
+    writer: WriterHandle,
     space: Arc<SpaceReport>,
     /// The newest last.
     list_positions: Mutex<VecDeque<ListPosition>>,
@@ -51,7 +51,7 @@ struct ListPosition {
     remaining: u64,
 }
 
-enum Changes {
+enum WriterHandle {
     Thread(WriterThread),
     Inline(Box<Mutex<Option<Writer>>>),
 }
@@ -74,15 +74,15 @@ impl EmbeddedStore {
         let mode = options.mode;
         let mut writer = Writer::new(shared.clone(), disk, cipher.clone(), options, wal, lock);
         writer.resume(report.snapshot, snapshot_bytes);
-        let changes = match mode {
-            options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
-            options::Writer::Inline => Changes::Inline(Box::new(Mutex::new(Some(writer)))),
+        let writer = match mode {
+            options::Writer::Thread => WriterHandle::Thread(WriterThread::start(writer)?),
+            options::Writer::Inline => WriterHandle::Inline(Box::new(Mutex::new(Some(writer)))),
         };
         Ok(EmbeddedStore {
             shared,
             cipher,
             recovery: report,
-            changes,
+            writer,
             space: Arc::default(),
             list_positions: Mutex::default(),
         })
@@ -106,9 +106,9 @@ impl EmbeddedStore {
     }
 
     async fn run(&self, task: Task) -> Result<(), StoreError> {
-        match &self.changes {
-            Changes::Thread(thread) => thread.run(task).await,
-            Changes::Inline(writer) => Self::inline(writer, task),
+        match &self.writer {
+            WriterHandle::Thread(thread) => thread.run(task).await,
+            WriterHandle::Inline(writer) => Self::inline(writer, task),
         }
     }
 
@@ -130,16 +130,15 @@ impl EmbeddedStore {
 
     /// Finishes pending writes, ends all watches and releases the disk. Reads keep working.
     pub async fn close(&self) -> Result<(), StoreError> {
-        match &self.changes {
-            Changes::Thread(thread) => match thread.close() {
-                Some(handle) => small_code::spawn_blocking(|| handle.join())
-                    .await
-                    .ok()
-                    .and_then(Result::ok)
-                    .ok_or_else(|| StoreError::stopped("its writer failed")),
-                None => Ok(()),
-            },
-            Changes::Inline(writer) => {
+        match &self.writer {
+            WriterHandle::Thread(thread) => {
+                let Some(handle) = thread.close() else { return Ok(()) };
+                match small_code::spawn_blocking(|| handle.join()).await {
+                    Ok(Ok(())) => Ok(()),
+                    _ => Err(StoreError::stopped("its writer failed")),
+                }
+            }
+            WriterHandle::Inline(writer) => {
                 if let Some(writer) = writer.lock().unwrap_or_else(PoisonError::into_inner).take() {
                     writer.close();
                 }
@@ -165,7 +164,7 @@ impl EmbeddedStore {
         prefix: &str,
         options: &ListOptions<'_>,
         revision: Revision,
-        visits: usize,
+        max_scan_keys: usize,
     ) -> Result<Listing, StoreError> {
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut items = Vec::new();
@@ -174,7 +173,7 @@ impl EmbeddedStore {
             let page = {
                 let index = self.shared.read();
                 index.readable(revision)?;
-                index.page(prefix, after.as_deref(), revision, limit - items.len(), visits)
+                index.page(prefix, after.as_deref(), revision, limit - items.len(), max_scan_keys)
             };
             items.extend(page.items);
             after = page.next;
@@ -183,21 +182,15 @@ impl EmbeddedStore {
             }
             tokio::task::yield_now().await;
         }
-        let known = options.after.and_then(|after| self.take_position(prefix, revision, after));
-        let mut remaining = known.map_or(0, |known| known - items.len() as u64);
-        while let Some(last) = after.filter(|_| known.is_none()) {
-            let index = self.shared.read();
-            index.readable(revision)?;
-            let (count, next) = index.count(prefix, &last, revision, visits);
-            remaining += count;
-            after = next;
-        }
-        if let Some(last) = items.last().filter(|_| remaining > 0) {
-            let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
-            if positions.len() == MAX_LIST_POSITIONS {
-                positions.pop_front();
-            }
-            positions.push_back(ListPosition {
+        let after_previous_page = options.after.and_then(|after| self.take_position(prefix, revision, after));
+        let remaining = match after_previous_page {
+            Some(count) => count - items.len() as u64,
+            None => self.count_after(prefix, after, revision, max_scan_keys)?,
+        };
+        if remaining > 0
+            && let Some(last) = items.last()
+        {
+            self.remember_position(ListPosition {
                 prefix: prefix.into(),
                 revision,
                 last: last.key.clone(),
@@ -205,6 +198,33 @@ impl EmbeddedStore {
             });
         }
         Ok(Listing { revision, items, more: remaining > 0, remaining })
+    }
+
+    /// Counts the items that follow a key, and releases the lock between chunks.
+    fn count_after(
+        &self,
+        prefix: &str,
+        mut after: Option<Arc<str>>,
+        revision: Revision,
+        max_scan_keys: usize,
+    ) -> Result<u64, StoreError> {
+        let mut total = 0;
+        while let Some(last) = after {
+            let index = self.shared.read();
+            index.readable(revision)?;
+            let (count, next) = index.count(prefix, &last, revision, max_scan_keys);
+            total += count;
+            after = next;
+        }
+        Ok(total)
+    }
+
+    fn remember_position(&self, position: ListPosition) {
+        let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
+        if positions.len() == MAX_LIST_POSITIONS {
+            positions.pop_front();
+        }
+        positions.push_back(position);
     }
 
     /// How many items follow this key, if a page has ended there.
@@ -228,12 +248,12 @@ impl Store for EmbeddedStore {
         if let Some(revision) = options.at {
             return self.list_at(prefix, &options, revision, MAX_SCAN_KEYS).await;
         }
-        let mut visits = MAX_SCAN_KEYS;
+        let mut max_scan_keys = MAX_SCAN_KEYS;
         loop {
             let newest = self.current_revision();
-            match self.list_at(prefix, &options, newest, visits).await {
+            match self.list_at(prefix, &options, newest, max_scan_keys).await {
                 // The revision was compacted during the read: restart with larger chunks.
-                Err(StoreError::Compacted { .. }) => visits = visits.saturating_mul(16),
+                Err(StoreError::Compacted { .. }) => max_scan_keys = max_scan_keys.saturating_mul(16),
                 done => return done,
             }
         }
@@ -241,9 +261,9 @@ impl Store for EmbeddedStore {
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::check(&txn)?;
-        match &self.changes {
-            Changes::Thread(thread) => thread.commit(txn).await,
-            Changes::Inline(writer) => Self::inline(writer, |writer| {
+        match &self.writer {
+            WriterHandle::Thread(thread) => thread.commit(txn).await,
+            WriterHandle::Inline(writer) => Self::inline(writer, |writer| {
                 writer.commit(vec![txn]).pop().expect("one result per transaction")
             }),
         }
@@ -296,15 +316,15 @@ impl std::fmt::Debug for EmbeddedStore {
 
 impl Drop for EmbeddedStore {
     fn drop(&mut self) {
-        match &mut self.changes {
-            Changes::Thread(thread) => {
+        match &mut self.writer {
+            WriterHandle::Thread(thread) => {
                 if let Some(handle) = thread.close()
                     && handle.join().is_err()
                 {
                     tracing::error!("the store's writer panicked");
                 }
             }
-            Changes::Inline(writer) => {
+            WriterHandle::Inline(writer) => {
                 if let Some(writer) = writer.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
                     writer.close();
                 }

@@ -87,7 +87,8 @@ impl StoreFiles {
         if found < expected {
             return Err(StoreError::Shortened { directory: disk.describe(""), found, expected });
         }
-        (files.changed, files.revision) = (changed, found);
+        files.changed = changed;
+        files.revision = found;
         Ok(files)
     }
 

@@ -187,8 +187,12 @@ impl Index {
         let value = value.map(|value| self.packer.pack(&key, value, versions.current()));
         let usage = |value: Option<&Packed>| value.map(|value| Usage::of(&key, value)).unwrap_or_default();
         self.usage.replace(usage(versions.current()), usage(value.as_ref()));
-        value.iter().for_each(|value| self.bases.add(value));
-        versions.current().and_then(BaseId::of).iter().for_each(|base| self.bases.remove(base));
+        if let Some(value) = &value {
+            self.bases.add(value);
+        }
+        if let Some(old_base) = versions.current().and_then(BaseId::of) {
+            self.bases.remove(&old_base);
+        }
         let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Packed::footprint)) as u64;
         versions.push(self.revision, value.clone());
         self.history.push_back(Change { revision: self.revision, key, value, weight });
@@ -206,14 +210,14 @@ impl Index {
         Ok(())
     }
 
-    /// Items under the prefix after a key, as of a readable revision: at most `limit` items from `visits` keys.
+    /// Items under the prefix after a key, as of a readable revision: at most `limit` items from `max_scanned` keys.
     pub(crate) fn page(
         &self,
         prefix: &str,
         after: Option<&str>,
         at: Revision,
         limit: usize,
-        visits: usize,
+        max_scanned: usize,
     ) -> Page {
         let begin = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
@@ -225,7 +229,7 @@ impl Index {
             if !key.starts_with(prefix) {
                 return page;
             }
-            if page.items.len() == limit || page.visited == visits {
+            if page.items.len() == limit || page.visited == max_scanned {
                 page.next = last.cloned();
                 return page;
             }
@@ -242,7 +246,7 @@ impl Index {
         prefix: &str,
         after: &str,
         at: Revision,
-        visits: usize,
+        max_scanned: usize,
     ) -> (u64, Option<Arc<str>>) {
         let mut count = 0;
         let mut last = None;
@@ -251,7 +255,7 @@ impl Index {
             if !key.starts_with(prefix) {
                 return (count, None);
             }
-            if visited == visits {
+            if visited == max_scanned {
                 return (count, last);
             }
             count += u64::from(versions.at(at).is_some());
@@ -260,12 +264,12 @@ impl Index {
         (count, None)
     }
 
-    /// The transactions after a readable revision, whole ones, looking at about `visits` events.
-    pub(crate) fn events(&self, prefix: &str, after: Revision, visits: usize) -> Batch {
+    /// The transactions after a readable revision, whole ones, looking at about `max_scanned` events.
+    pub(crate) fn events(&self, prefix: &str, after: Revision, max_scanned: usize) -> Batch {
         let begin = self.history.partition_point(|event| event.revision <= after);
         let mut batch = Batch { events: Vec::new(), revision: after };
         for (visited, event) in self.history.range(begin..).enumerate() {
-            if visited >= visits && event.revision != batch.revision {
+            if visited >= max_scanned && event.revision != batch.revision {
                 return batch;
             }
             batch.revision = event.revision;
@@ -280,8 +284,9 @@ impl Index {
     /// Compacts and frees the history that exceeds the limits on its size. All watches have read up to `read`.
     pub(crate) fn trim(&mut self, retention: &Retention, read: Revision) {
         let wanted = retention.min_events.max(usize::try_from(self.usage.keys / 2).unwrap_or(usize::MAX));
-        if let Some(last) = self.history.len().checked_sub(wanted).and_then(|spare| spare.checked_sub(1)) {
-            self.compact(self.history[last].revision.min(read));
+        let spare = self.history.len().saturating_sub(wanted);
+        if spare > 0 {
+            self.compact(self.history[spare - 1].revision.min(read));
         }
         if let Some(excess) = self.excess(retention.max_events, retention.max_bytes) {
             self.compact(excess);

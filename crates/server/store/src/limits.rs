@@ -148,7 +148,8 @@ impl Quota {
     /// The space at this size. The warning starts at 80 % and ends at 75 %, so that it does not flap.
     pub(crate) fn assess(&mut self, used: u64) -> Space {
         USED_BYTES.with([]).set(used as f64);
-        self.is_near = used >= self.bytes / 100 * if self.is_near { 75 } else { 80 };
+        let warning_percent = if self.is_near { 75 } else { 80 };
+        self.is_near = used >= self.bytes / 100 * warning_percent;
         if self.is_near && !self.fits(used + self.refused) {
             return Space::Exhausted(quota_message(used, self.bytes));
         }
@@ -178,7 +179,49 @@ pub(crate) struct Admission {
     pub(crate) refused_by_disk: Option<u64>,
 }
 
+/// What a transaction does to the size of the store.
+#[derive(Default)]
+struct TxnCharge {
+    added: u64,
+    removed: u64,
+    /// The part of `removed` that was never counted. Whether a new value shares memory too is known only after the commit.
+    uncounted: u64,
+    creates_key: bool,
+    /// It marks a value for deletion.
+    starts_deletion: bool,
+    /// It replaces a delta by a large value that is not similar.
+    stops_sharing: bool,
+}
+
 impl Admission {
+    fn measure(
+        &self,
+        ops: &[Op],
+        current: &dyn Fn(&str) -> Option<Item>,
+        shares_base: &dyn Fn(&str) -> bool,
+    ) -> TxnCharge {
+        let mut total = TxnCharge::default();
+        for op in ops {
+            let old = current(op.key());
+            let old_charge = old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
+            total.removed += old_charge;
+            let is_shared = self.counting == Counting::Resident && shares_base(op.key());
+            if is_shared && !op.key().starts_with(LEASES) {
+                total.uncounted += saved_by_sharing(old_charge);
+            }
+            let Op::Put(key, value) = op else { continue };
+            total.added += charge_of(key, value);
+            let Some(old) = old else {
+                total.creates_key = true;
+                continue;
+            };
+            let is_large = value.len() as u64 > SMALL_GROWTH;
+            total.stops_sharing |= is_shared && is_large && !packed::is_similar(&old.value, value);
+            total.starts_deletion |= (self.is_terminating)(value) && !(self.is_terminating)(&old.value);
+        }
+        total
+    }
+
     /// Admits a transaction and charges it. `current` returns a key's value before it, and `shares_base` whether
     /// that shares its memory with other keys.
     pub(crate) fn admit(
@@ -187,33 +230,10 @@ impl Admission {
         current: &dyn Fn(&str) -> Option<Item>,
         shares_base: &dyn Fn(&str) -> bool,
     ) -> Result<(), StoreError> {
-        let mut added = 0;
-        let mut removed = 0;
-        let mut creates = false;
-        let mut marks = false;
-        // The part of `removed` that was never counted. Whether a new value shares memory too is known only after the commit.
-        let mut uncounted = 0;
-        let mut rewrites = false;
-        for op in ops {
-            let old = current(op.key());
-            let old_charge = old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
-            removed += old_charge;
-            let is_shared = self.counting == Counting::Resident && shares_base(op.key());
-            if is_shared && !op.key().starts_with(LEASES) {
-                uncounted += saved_by_sharing(old_charge);
-            }
-            if let Op::Put(key, value) = op {
-                rewrites |= is_shared
-                    && value.len() as u64 > SMALL_GROWTH
-                    && old.as_ref().is_some_and(|old| !packed::is_similar(&old.value, value));
-                added += charge_of(key, value);
-                creates |= old.is_none();
-                marks |=
-                    old.is_some_and(|old| (self.is_terminating)(value) && !(self.is_terminating)(&old.value));
-            }
-        }
+        let TxnCharge { added, removed, uncounted, creates_key, starts_deletion, stops_sharing } =
+            self.measure(ops, current, shares_base);
         let growth = added.saturating_sub(removed);
-        let is_small = growth == 0 || (!creates && growth <= SMALL_GROWTH);
+        let is_small = growth == 0 || (!creates_key && growth <= SMALL_GROWTH);
         let fits_disk = if self.deletions_only {
             is_small && is_deletion(ops, self.is_terminating)
         } else {
@@ -224,9 +244,9 @@ impl Admission {
             return Err(StoreError::DiskFull(self.disk_message.clone()));
         }
         let resident_growth = added.saturating_sub(removed - uncounted);
-        let limit = if is_small && !rewrites { self.ceiling } else { self.quota };
+        let limit = if is_small && !stops_sharing { self.ceiling } else { self.quota };
         let continues_deletion =
-            || (is_small && marks) || (growth == 0 && is_deletion(ops, self.is_terminating));
+            || (is_small && starts_deletion) || (growth == 0 && is_deletion(ops, self.is_terminating));
         if resident_growth > 0 && self.used + resident_growth > limit && !continues_deletion() {
             self.refused_by_quota = Some(resident_growth);
             return Err(StoreError::QuotaExceeded(quota_message(self.used, self.quota)));

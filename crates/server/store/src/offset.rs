@@ -49,7 +49,8 @@ pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError>
                 return Err(StoreError::Unsuitable(format!("the copy of {:?} differs", item.key)));
             }
         }
-        (copied, after) = (copied + items.len(), Some(last.key.clone()));
+        copied += items.len();
+        after = Some(last.key.clone());
     }
     create(to, OFFSET_KEY, Txn::new().put(OFFSET_KEY, from.current_revision().to_string())).await?;
     Ok(copied)
@@ -185,7 +186,9 @@ impl Store for OffsetStore {
         let listing = self.store.list(prefix, ListOptions { at, ..options }).await;
         let mut listing = listing.map_err(|error| offset.error(error))?;
         listing.revision += offset.0;
-        listing.items.iter_mut().for_each(|item| item.mod_revision += offset.0);
+        for item in &mut listing.items {
+            item.mod_revision += offset.0;
+        }
         Ok(listing)
     }
 
@@ -213,7 +216,9 @@ impl Store for OffsetStore {
             let mut next = watch.next_batch().await?.map_err(|error| offset.error(error));
             if let Ok(batch) = &mut next {
                 batch.revision += offset.0;
-                batch.events.iter_mut().for_each(|event| event.revision += offset.0);
+                for event in &mut batch.events {
+                    event.revision += offset.0;
+                }
             }
             Some((next, watch))
         })))

@@ -115,15 +115,18 @@ impl QuotaStore {
 
     /// The admission for a transaction, or `None` if it certainly fits.
     fn admission(&self, txn: &Txn) -> Option<Admission> {
-        let most = limits::charge(txn.ops.len() as u64, group::size(txn) as u64);
+        let max_charge = limits::charge(txn.ops.len() as u64, group::size(txn) as u64);
         let mut state = lock(&self.state);
-        let used = Some(state.used()).filter(|_| state.revision > 0)?;
-        state
-            .quota
-            .as_mut()
-            .filter(|quota| !quota.fits(used + most))?
-            .admission(used, self.is_terminating)
-            .into()
+        // The size is unknown until the watch has started.
+        if state.revision == 0 {
+            return None;
+        }
+        let used = state.used();
+        let quota = state.quota.as_mut()?;
+        if quota.fits(used + max_charge) {
+            return None;
+        }
+        Some(quota.admission(used, self.is_terminating))
     }
 
     async fn admit(&self, txn: &Txn, mut admission: Admission) -> Result<(), StoreError> {
@@ -140,7 +143,9 @@ impl QuotaStore {
         }
         let mut state = lock(&self.state);
         let admitted = admission.admit(&txn.ops, &current, &|key| state.shares_base(key));
-        state.quota.iter_mut().for_each(|quota| quota.admitted(&admission));
+        if let Some(quota) = &mut state.quota {
+            quota.admitted(&admission);
+        }
         state.publish();
         admitted
     }
@@ -149,11 +154,15 @@ impl QuotaStore {
         let mut scan = Scan::new(&*self.store, revision, PAGE_KEYS);
         let mut measured = State::default();
         while let Some(items) = scan.next_page().await? {
-            items.iter().for_each(|item| measured.set(&item.key, Some(&item.value)));
+            for item in &items {
+                measured.set(&item.key, Some(&item.value));
+            }
         }
         let mut state = lock(&self.state);
         if revision > state.revision {
-            (state.sizes, state.usage, state.bases) = (measured.sizes, measured.usage, measured.bases);
+            state.sizes = measured.sizes;
+            state.usage = measured.usage;
+            state.bases = measured.bases;
             state.revision = revision;
             state.publish();
         }

@@ -279,7 +279,8 @@ impl Replay<'_> {
                 }
                 Read::Bad(what) => {
                     self.tail(&bytes, at, header.salt, &path, what)?;
-                    (maybe_unsynced, end) = (false, at);
+                    maybe_unsynced = false;
+                    end = at;
                     break;
                 }
             }

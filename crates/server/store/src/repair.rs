@@ -71,7 +71,9 @@ impl Repair {
         loss.keys = suspects.into_iter().map(|key| (key.clone(), kept(&key))).collect();
         let mut files: Vec<String> = listing.snapshots.into_iter().map(layout::snapshot).collect();
         files.extend(listing.segments.into_iter().map(layout::segment));
-        files.extend(disk.open(watermark::NAME).is_ok().then(|| watermark::NAME.to_owned()));
+        if disk.open(watermark::NAME).is_ok() {
+            files.push(watermark::NAME.to_owned());
+        }
         Ok(Some(Repair { cause, loss, revision, files, items, _lock: lock }))
     }
 
@@ -220,7 +222,9 @@ impl<'a> Salvage<'a> {
             for revision in (frame.first..).take(frame.count as usize) {
                 let ops = entries.txn()?;
                 if revision == salvage.next {
-                    ops.into_iter().for_each(|op| salvage.state.apply(revision, op));
+                    for op in ops {
+                        salvage.state.apply(revision, op);
+                    }
                     salvage.next += 1;
                 }
             }

@@ -45,8 +45,8 @@ struct State {
     /// Changes to names since the directory was last synced.
     pending: Vec<NameChange>,
     next_file: u64,
-    chance: SplitMix64,
-    off: bool,
+    rng: SplitMix64,
+    is_powered_off: bool,
     locked: bool,
     operations_left: Option<u64>,
     operations: u64,
@@ -97,17 +97,17 @@ impl SimDisk {
     /// Cuts the power, so that this handle fails from now on. Returns the disk after the reboot.
     pub fn lose_power(&self) -> SimDisk {
         let mut state = self.state();
-        state.off = true;
+        state.is_powered_off = true;
         let mut names = state.durable_names.clone();
         for change in std::mem::take(&mut state.pending) {
-            if state.chance.below(2) == 0 {
+            if state.rng.below(2) == 0 {
                 change.apply(&mut names);
             }
         }
         let mut files = BTreeMap::new();
         for (name, id) in names {
-            let State { files: all, chance, .. } = &mut *state;
-            files.insert(name, all[&id].survive(chance));
+            let State { files: all, rng, .. } = &mut *state;
+            files.insert(name, all[&id].survive(rng));
         }
         SimDisk { state: Arc::new(Mutex::new(state.successor(files))) }
     }
@@ -115,8 +115,8 @@ impl SimDisk {
     /// Simulates a process crash: this handle fails from now on, and the page cache survives.
     pub fn kill(&self) -> SimDisk {
         let mut state = self.state();
-        state.off = true;
-        let mut next = State::empty(SplitMix64(state.chance.next()));
+        state.is_powered_off = true;
+        let mut next = State::empty(SplitMix64(state.rng.next()));
         next.files = state.files.clone();
         next.names = state.names.clone();
         next.durable_names = state.durable_names.clone();
@@ -158,24 +158,24 @@ impl SimDisk {
 
 /// Seeded bytes for [`Options::random`](crate::Options). Never use them for a real store.
 pub fn seeded_random(seed: u64) -> Random {
-    let chance = Mutex::new(SplitMix64(seed ^ 0x5eed));
+    let rng = Mutex::new(SplitMix64(seed ^ 0x5eed));
     Arc::new(move |buffer: &mut [u8]| {
-        let mut chance = chance.lock().unwrap_or_else(PoisonError::into_inner);
-        chance.fill(buffer);
+        let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
+        rng.fill(buffer);
         Ok(())
     })
 }
 
 impl State {
-    fn empty(chance: SplitMix64) -> State {
+    fn empty(rng: SplitMix64) -> State {
         State {
             files: BTreeMap::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             pending: Vec::new(),
             next_file: 0,
-            chance,
-            off: false,
+            rng,
+            is_powered_off: false,
             locked: false,
             operations_left: None,
             operations: 0,
@@ -186,7 +186,7 @@ impl State {
 
     /// The disk after a restart, with these files and no unsynced writes.
     fn successor(&mut self, files: BTreeMap<String, Vec<u8>>) -> State {
-        let disk = SimDisk::holding(self.chance.next(), files);
+        let disk = SimDisk::holding(self.rng.next(), files);
         let mut state = disk.state();
         state.capacity = self.capacity;
         std::mem::replace(&mut *state, State::empty(SplitMix64(0)))
@@ -203,7 +203,7 @@ impl State {
     }
 
     fn alive(&self) -> io::Result<()> {
-        if self.off { Err(io::Error::other("the power is off")) } else { Ok(()) }
+        if self.is_powered_off { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
     /// Counts an operation, and fails it if a fault is due.
@@ -212,7 +212,7 @@ impl State {
         self.operations += 1;
         if let Some(left) = &mut self.operations_left {
             if *left == 0 {
-                self.off = true;
+                self.is_powered_off = true;
                 return self.alive();
             }
             *left -= 1;
@@ -238,8 +238,8 @@ impl State {
 
     fn write(&mut self, id: u64, bytes: &[u8], offset: usize) -> io::Result<()> {
         if let Err(error) = self.step(Operation::Write) {
-            let half = usize::try_from(self.chance.below(bytes.len() as u64 + 1)).unwrap_or(0);
-            self.contents(id).write(&bytes[..half], offset);
+            let written = usize::try_from(self.rng.below(bytes.len() as u64 + 1)).unwrap_or(0);
+            self.contents(id).write(&bytes[..written], offset);
             return Err(error);
         }
         let length = self.contents(id).current.len();
@@ -308,29 +308,29 @@ impl Contents {
     }
 
     /// The contents that survive a power loss.
-    fn survive(&self, chance: &mut SplitMix64) -> Vec<u8> {
+    fn survive(&self, rng: &mut SplitMix64) -> Vec<u8> {
         let lengths = [self.durable.len(), self.current.len()];
         let mut bytes = self.durable.clone();
-        bytes.resize(lengths[usize::from(chance.below(2) == 0)], 0);
+        bytes.resize(lengths[usize::from(rng.below(2) == 0)], 0);
         // Sometimes all unsynced sectors of a file are lost, or none.
-        let mood = chance.below(4);
+        let file_fate = rng.below(4);
         for sector in self.dirty.union(&self.forgotten) {
             let range = sector_range(*sector, bytes.len().min(self.current.len()));
-            let fate = match mood {
+            let fate = match file_fate {
                 0 => 0,
                 1 => 1,
-                _ => chance.below(4),
+                _ => rng.below(4),
             };
             match fate {
                 0 => {}
                 1 | 2 => bytes[range.clone()].copy_from_slice(&self.current[range]),
                 _ => {
-                    let torn = usize::try_from(chance.below(range.len() as u64 + 1)).unwrap_or(0);
+                    let torn = usize::try_from(rng.below(range.len() as u64 + 1)).unwrap_or(0);
                     let start = range.start;
                     let end = range.end;
                     bytes[start..start + torn].copy_from_slice(&self.current[start..start + torn]);
-                    if chance.below(4) == 0 {
-                        chance.fill(&mut bytes[start + torn..end]);
+                    if rng.below(4) == 0 {
+                        rng.fill(&mut bytes[start + torn..end]);
                     }
                 }
             }

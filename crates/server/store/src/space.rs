@@ -193,6 +193,7 @@ impl SpaceTracker {
     /// How much the data may grow. A quarter of its size stays free for the WAL, so that compactions are rare.
     fn disk_budget(&self, size: Size) -> u64 {
         let needed = size.compacted() + size.compacted() / 4 + DISK_MARGIN;
+        // A new byte takes 9/4 of disk space: itself, its copy in a compaction, and the quarter for the WAL.
         (self.available + size.garbage()).saturating_sub(needed) * 4 / 9
     }
 
@@ -208,10 +209,13 @@ impl SpaceTracker {
     /// The admission for a group of this size, or `None` if all of it certainly fits.
     pub(crate) fn admission(&mut self, size: Size, incoming: Usage) -> Option<Admission> {
         let used = self.quota.used(size.usage);
-        let most = self.quota.used(incoming);
+        let max_charge = self.quota.used(incoming);
         let disk_budget = self.disk_budget(size);
         let deletions_only = self.available <= incoming.bytes + MIN_AVAILABLE;
-        (!self.quota.fits(used + most) || most > disk_budget || deletions_only).then(|| Admission {
+        if self.quota.fits(used + max_charge) && max_charge <= disk_budget && !deletions_only {
+            return None;
+        }
+        Some(Admission {
             disk_budget,
             deletions_only,
             disk_message: self.disk_message(size),
@@ -233,7 +237,9 @@ impl SpaceTracker {
 
     /// Records the result of writing a frame.
     pub(crate) fn written(&mut self, frame_bytes: u64, found_space: bool) {
-        self.available = self.available.saturating_sub(if found_space { frame_bytes } else { 0 });
+        if found_space {
+            self.available = self.available.saturating_sub(frame_bytes);
+        }
         self.write_failed = !found_space;
     }
 
@@ -243,7 +249,9 @@ impl SpaceTracker {
         let budget = self.disk_budget(size);
         let is_disk_full =
             self.write_failed || budget <= self.refused_by_disk || self.available <= MIN_AVAILABLE;
-        self.refused_by_disk *= u64::from(is_disk_full);
+        if !is_disk_full {
+            self.refused_by_disk = 0;
+        }
         let space = match self.quota.assess(self.quota.used(size.usage)) {
             _ if is_disk_full => Space::Exhausted(self.disk_message(size)),
             Space::Ample if budget < size.compacted() / 4 => Space::Low(self.disk_message(size)),

@@ -46,13 +46,13 @@ pub(crate) struct Writer {
     wal: Wal,
     frame: FrameBuffer,
     options: Options,
-    marks: RevisionSamples,
+    revision_samples: RevisionSamples,
     stopped: Option<StoreError>,
     last_snapshot: Option<Revision>,
     last_snapshot_bytes: u64,
     /// After a failed snapshot, the obsolete WAL bytes required before the next attempt.
-    next_try: u64,
-    running: Option<RunningSnapshot>,
+    snapshot_retry_bytes: u64,
+    running_snapshot: Option<RunningSnapshot>,
     /// Where a snapshot's thread reports completion. Without it, snapshots are written inline.
     reports: Option<mpsc::WeakSender<WriterRequest>>,
     space: Option<SpaceTracker>,
@@ -85,12 +85,12 @@ impl Writer {
             wal,
             frame: FrameBuffer::new(),
             options,
-            marks: RevisionSamples::default(),
+            revision_samples: RevisionSamples::default(),
             stopped: None,
             last_snapshot: None,
             last_snapshot_bytes: 0,
-            next_try: 0,
-            running: None,
+            snapshot_retry_bytes: 0,
+            running_snapshot: None,
             reports: None,
             space: None,
             _lock: lock,
@@ -182,20 +182,20 @@ impl Writer {
         admission: Option<Admission>,
         mut space: Option<&mut SpaceTracker>,
     ) -> Vec<Result<Outcome, StoreError>> {
-        let number = group.len();
+        let txn_count = group.len();
         if let Some(stopped) = &self.stopped {
-            return vec![Err(stopped.clone()); number];
+            return vec![Err(stopped.clone()); txn_count];
         }
         self.frame.clear();
         let index = self.shared.read();
         let first = index.revision() + 1;
-        let mut decided = Group::new(&index, &self.cipher);
-        decided.admission = admission;
-        let responses = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
-        if let Some((space, admission)) = space.as_mut().zip(decided.admission.as_ref()) {
+        let mut evaluated = Group::new(&index, &self.cipher);
+        evaluated.admission = admission;
+        let responses = group.into_iter().map(|txn| evaluated.add(txn, self.frame.payload())).collect();
+        if let Some((space, admission)) = space.as_mut().zip(evaluated.admission.as_ref()) {
             space.admitted(admission);
         }
-        let effects = decided.into_effects();
+        let effects = evaluated.into_effects();
         drop(index);
         if effects.is_empty() {
             return responses;
@@ -217,14 +217,16 @@ impl Writer {
         match appended {
             Ok(()) => {
                 let mut index = self.shared.write();
-                effects.into_iter().for_each(|ops| index.apply(ops));
+                for ops in effects {
+                    index.apply(ops);
+                }
                 drop(index);
                 self.shared.changed();
                 responses
             }
             Err(error) => {
                 let error = self.failed(error);
-                vec![Err(error); number]
+                vec![Err(error); txn_count]
             }
         }
     }
@@ -257,25 +259,29 @@ impl Writer {
         let retention = self.options.retention;
         let now = (self.options.clock)();
         let mut index = self.shared.write();
-        self.marks.note(now, index.revision(), retention.keep_for);
-        if let Some(expired) = self.marks.expired(now, retention.keep_for) {
+        self.revision_samples.note(now, index.revision(), retention.keep_for);
+        if let Some(expired) = self.revision_samples.expired(now, retention.keep_for) {
             index.compact(expired);
         }
         // A snapshot that is being written needs the versions of its revision.
-        if self.running.is_none() {
+        if self.running_snapshot.is_none() {
             index.trim(&retention, self.shared.read_by_all());
         }
         let compacted = index.compacted();
         drop(index);
-        if self.running.is_none() && self.stopped.is_none() && self.snapshot_is_due(compacted) {
+        if self.running_snapshot.is_none() && self.stopped.is_none() && self.snapshot_is_due(compacted) {
             self.begin_snapshot(compacted);
         }
     }
 
     fn snapshot_is_due(&self, compacted: Revision) -> bool {
-        let enough =
-            self.options.snapshot_after_bytes.max(self.last_snapshot_bytes).max(self.next_try).max(1);
-        self.last_snapshot.is_none_or(|last| last < compacted) && self.wal.reclaimable(compacted) >= enough
+        let threshold = self
+            .options
+            .snapshot_after_bytes
+            .max(self.last_snapshot_bytes)
+            .max(self.snapshot_retry_bytes)
+            .max(1);
+        self.last_snapshot.is_none_or(|last| last < compacted) && self.wal.reclaimable(compacted) >= threshold
     }
 
     fn begin_snapshot(&mut self, revision: Revision) {
@@ -305,7 +311,7 @@ impl Writer {
             result
         });
         match spawned {
-            Ok(thread) => self.running = Some(RunningSnapshot { revision, cancelled, done, thread }),
+            Ok(thread) => self.running_snapshot = Some(RunningSnapshot { revision, cancelled, done, thread }),
             Err(error) => {
                 self.end_snapshot(revision, Err(StoreError::io("starting a snapshot", error).into()))
             }
@@ -315,17 +321,17 @@ impl Writer {
     /// Collects the result of the running snapshot, if it has finished.
     pub(crate) fn snapshot_ended(&mut self) {
         // A thread that panicked has no result, but has ended.
-        let over = |running: &mut RunningSnapshot| {
-            running.done.load(Ordering::Acquire) || running.thread.is_finished()
+        let has_ended = |running_snapshot: &mut RunningSnapshot| {
+            running_snapshot.done.load(Ordering::Acquire) || running_snapshot.thread.is_finished()
         };
-        if let Some(RunningSnapshot { revision, thread, .. }) = self.running.take_if(over) {
+        if let Some(RunningSnapshot { revision, thread, .. }) = self.running_snapshot.take_if(has_ended) {
             self.end_snapshot(revision, joined(thread));
         }
     }
 
     /// Cancels the running snapshot to free its disk space. Returns whether there was one.
     fn cancel_snapshot(&mut self) -> bool {
-        let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running.take() else {
+        let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running_snapshot.take() else {
             return false;
         };
         cancelled.store(true, Ordering::Relaxed);
@@ -352,12 +358,12 @@ impl Writer {
                 tracing::debug!(revision, bytes, "wrote a snapshot");
                 let old = self.last_snapshot.replace(revision);
                 self.last_snapshot_bytes = bytes;
-                self.next_try = 0;
+                self.snapshot_retry_bytes = 0;
                 self.wal.reclaim(revision, old)
             }
             Err(SnapshotFailure::Cancelled) => Ok(()),
             Err(SnapshotFailure::Error(error)) => {
-                self.next_try =
+                self.snapshot_retry_bytes =
                     self.wal.reclaimable(revision) + (self.options.snapshot_after_bytes / 4).max(1);
                 Err(error)
             }
@@ -379,7 +385,7 @@ impl Writer {
 
     /// Closes cleanly. A running snapshot is cancelled, since durability does not depend on it.
     pub(crate) fn close(mut self) {
-        if let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running.take() {
+        if let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running_snapshot.take() {
             cancelled.store(true, Ordering::Relaxed);
             self.end_snapshot(revision, joined(thread));
         }

@@ -30,7 +30,8 @@ const READ_TIMEOUT_WHILE_DOWN: Duration = Duration::from_millis(1500);
 const DOWN_AFTER: Duration = Duration::from_secs(4);
 /// The bounds of the time after which a request is overdue. Between them it is twice the recent latency, so that a frozen
 /// member or a proposal lost with its leader does not use up the call, and a slow etcd gets no duplicates.
-const OVERDUE_AFTER: (Duration, Duration) = (Duration::from_millis(600), Duration::from_secs(2));
+const MIN_OVERDUE_AFTER: Duration = Duration::from_millis(600);
+const MAX_OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// The same time for a request with a large response.
 const LARGE_OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// How long an unresponsive member is tried last. A frozen member must not get every third attempt during an election,
@@ -39,16 +40,25 @@ const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(2);
 /// The pause after all members have refused. An election takes about a second.
 pub(crate) const RETRY_BACKOFF: Backoff = Backoff::from_millis(100, 400);
 
+/// How much work a request is for etcd, which decides when it is overdue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cost {
+    /// A single key or a transaction.
+    Low,
+    /// A range or a compaction.
+    High,
+}
+
 /// The etcd members, and their observed state.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     members: Vec<Member>,
-    /// The member to try first. Changed only while `silent` is locked.
+    /// The member to try first. Changed only while `unresponsive_since` is locked.
     preferred: AtomicUsize,
     /// When each member became unresponsive.
-    silent: Mutex<Vec<Option<Instant>>>,
+    unresponsive_since: Mutex<Vec<Option<Instant>>>,
     /// Notified when a member becomes unresponsive.
-    became_silent: Notify,
+    became_unresponsive: Notify,
     /// The cluster ID of the first response; 0 before it.
     id: AtomicU64,
     /// The newest revision in any response.
@@ -74,10 +84,10 @@ impl Cluster {
             return Err(StoreError::InvalidOptions("no etcd endpoint is configured".to_owned()));
         }
         Ok(Cluster {
-            silent: Mutex::new(vec![None; members.len()]),
+            unresponsive_since: Mutex::new(vec![None; members.len()]),
             members,
             preferred: AtomicUsize::new(0),
-            became_silent: Notify::new(),
+            became_unresponsive: Notify::new(),
             id: AtomicU64::new(0),
             revision: AtomicU64::new(0),
             latency: AtomicU64::new(0),
@@ -109,16 +119,19 @@ impl Cluster {
     /// responded.
     pub(crate) fn avoid(&self, member: &Member, responded: bool) {
         let Some(at) = self.position(member) else { return };
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        silent[at] = (!responded).then_some(now);
+        unresponsive_since[at] = (!responded).then_some(now);
         if !responded {
-            self.became_silent.notify_waiters();
+            self.became_unresponsive.notify_waiters();
         }
         // Otherwise another call has already switched.
         if self.preferred.load(Ordering::Relaxed) == at {
             let others = (1..self.members.len()).map(|step| (at + step) % self.members.len());
-            let since = |other: &usize| silent[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD);
+            let since =
+                |other: &usize| unresponsive_since[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD);
+            // `None` sorts first, so this is the next responsive member, or else the one that stopped responding
+            // first.
             self.preferred.store(others.min_by_key(since).unwrap_or(at), Ordering::Relaxed);
         }
     }
@@ -126,11 +139,11 @@ impl Cluster {
     /// Resolves once calls have left this member because it does not respond. That is sooner than its connection times out.
     pub(crate) async fn abandoned(&self, member: &Member) {
         loop {
-            self.became_silent.notified().await;
-            tokio::time::sleep(OVERDUE_AFTER.1).await;
-            let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+            self.became_unresponsive.notified().await;
+            tokio::time::sleep(MAX_OVERDUE_AFTER).await;
+            let unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
             if self.preferred().address != member.address
-                && self.position(member).is_some_and(|at| silent[at].is_some())
+                && self.position(member).is_some_and(|at| unresponsive_since[at].is_some())
             {
                 return;
             }
@@ -144,8 +157,8 @@ impl Cluster {
     /// Makes the next call start at this member, which has just responded.
     fn prefer(&self, member: &Member) {
         let Some(at) = self.position(member) else { return };
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent[at] = None;
+        let mut unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive_since[at] = None;
         self.preferred.store(at, Ordering::Relaxed);
     }
 
@@ -208,13 +221,13 @@ impl Cluster {
         Ok(response)
     }
 
-    /// Sends a request that may be repeated until a member responds. `large` allows time for a large response.
+    /// Sends a request that may be repeated until a member responds.
     pub(crate) async fn read<Q, A>(
         &self,
         limit: Duration,
         path: &'static str,
         request: Q,
-        large: bool,
+        cost: Cost,
     ) -> Result<A, Failure>
     where
         Q: prost::Message + Clone + 'static,
@@ -227,12 +240,12 @@ impl Cluster {
         while attempts.errors.is_empty() || !attempts.left().is_zero() {
             let member = self.preferred();
             // A small request may have been lost with a leader. A large one is more likely still being served.
-            if !large || !waited_for.contains(&&member.address) {
+            if cost == Cost::Low || !waited_for.contains(&&member.address) {
                 let request = request.clone();
                 pending.push(async move { (member, self.call::<Q, A>(member, path, request).await) });
                 waited_for.push(&member.address);
             }
-            let mut until = attempts.overdue_at(large);
+            let mut until = attempts.overdue_at(cost);
             let mut has_failed = false;
             while let Ok(Some((from, response))) = timeout_at(until, pending.next()).await {
                 let Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) = response else {
@@ -244,7 +257,8 @@ impl Cluster {
                 attempts.failed(from, &failure);
                 waited_for.retain(|address| **address != from.address);
                 if from.address == member.address {
-                    (until, has_failed) = (until.min(attempts.retry_at()), true);
+                    until = until.min(attempts.retry_at());
+                    has_failed = true;
                 }
             }
             if !has_failed {
@@ -298,10 +312,12 @@ impl<'a> Attempts<'a> {
     }
 
     /// When a request that is sent now is overdue.
-    pub(crate) fn overdue_at(&self, large: bool) -> Instant {
+    pub(crate) fn overdue_at(&self, cost: Cost) -> Instant {
         let latency = Duration::from_micros(self.cluster.latency.load(Ordering::Relaxed));
-        let wait =
-            if large { LARGE_OVERDUE_AFTER } else { (2 * latency).clamp(OVERDUE_AFTER.0, OVERDUE_AFTER.1) };
+        let wait = match cost {
+            Cost::High => LARGE_OVERDUE_AFTER,
+            Cost::Low => (2 * latency).clamp(MIN_OVERDUE_AFTER, MAX_OVERDUE_AFTER),
+        };
         self.deadline.min(Instant::now() + wait)
     }
 
@@ -348,11 +364,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_with_no_time_left_names_a_member() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
+        let unresponsive_since = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let endpoint = format!("http://{}", unresponsive_since.local_addr().expect("an address"));
         let options = EtcdOptions::new(vec![endpoint.clone()], "test");
         let cluster = Cluster::new(&options, RangeRequest::default()).expect("a member");
-        let read = cluster.read::<_, RangeResponse>(Duration::ZERO, RANGE, RangeRequest::default(), false);
+        let read =
+            cluster.read::<_, RangeResponse>(Duration::ZERO, RANGE, RangeRequest::default(), Cost::Low);
         let Err(failure) = read.await else { panic!("the member is silent") };
         assert!(failure.message().contains(&endpoint), "{}", failure.message());
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
-use super::cluster::{Attempts, CALL_TIMEOUT};
+use super::cluster::{Attempts, CALL_TIMEOUT, Cost};
 use super::failure::Failure;
 use super::messages::{KeyValue, Request, TxnRequest, TxnResponse, header_revision, revision};
 use super::transport::Member;
@@ -53,8 +53,7 @@ impl Inner {
         let id = Bytes::copy_from_slice(&id);
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
         while let Some(member) = attempts.next().await {
-            let (mut request, key, value) = self.marked_request(txn, &id)?;
-            let mark = Mark { key, value, fence: &fence, base: self.cluster.revision() };
+            let (mut request, mark) = self.marked_request(txn, &id, &fence)?;
             request.compare.push(txn::unchanged_since(&fence, mark.base));
             match self.attempt(member, self.keyspace.txn(request), &mark, &mut attempts).await {
                 Ok(Attempt::Committed(revision)) => {
@@ -62,7 +61,8 @@ impl Inner {
                     return Ok(Outcome::Committed { revision });
                 }
                 Ok(Attempt::Rejected(response)) => {
-                    if let Some(conflict) = txn::conflict(txn, self.compared(response), &self.form) {
+                    // Without a conflict only the fence has failed, and the transaction is sent again.
+                    if let Some(conflict) = txn::conflict(txn, self.compared(response), &self.codec) {
                         return Ok(conflict);
                     }
                 }
@@ -76,20 +76,23 @@ impl Inner {
         Err(StoreError::Unavailable(attempts.message()))
     }
 
-    /// The request for a transaction, and the key and value that show whether it committed.
+    /// The request for a transaction, and the mark that shows whether it committed.
     fn marked_request<'a>(
         &self,
         txn: &'a Txn,
         id: &Bytes,
-    ) -> Result<(TxnRequest, &'a str, Bytes), StoreError> {
+        fence: &'a str,
+    ) -> Result<(TxnRequest, Mark<'a>), StoreError> {
+        let mark = |key, value| Mark { key, value, fence, base: self.cluster.revision() };
         // A server that sees only its own keys learns its newest revision from the ID key.
         if let Some(key) = txn.unique.as_deref().filter(|_| self.sees_all_keys) {
-            let request = txn::without_id(txn, &self.form.cipher)?;
+            let request = txn::without_id(txn, &self.codec.cipher)?;
             if let Some(value) = txn::written(&request, key) {
-                return Ok((request, key, value));
+                return Ok((request, mark(key, value)));
             }
         }
-        Ok((txn::request(txn, &self.form.cipher, id)?, txn::TXN_ID_KEY, id.clone()))
+        let request = txn::request(txn, &self.codec.cipher, id)?;
+        Ok((request, mark(txn::TXN_ID_KEY, id.clone())))
     }
 
     /// The values that a rejected transaction read, under the store's keys.
@@ -105,7 +108,7 @@ impl Inner {
         attempts: &mut Attempts<'_>,
     ) -> Result<Attempt, StoreError> {
         let mut sent = pin!(self.cluster.call::<_, TxnResponse>(member, TXN, request));
-        let response = match timeout_at(attempts.overdue_at(false), &mut sent).await {
+        let response = match timeout_at(attempts.overdue_at(Cost::Low), &mut sent).await {
             Ok(response) => response,
             // etcd may only be slow, so the response is still awaited.
             Err(_) => {
@@ -143,7 +146,10 @@ impl Inner {
                     let mut read = self.range(txn::get(mark.key)).await?;
                     self.find(mark, read.kvs.pop(), header_revision(read.header), attempts).await
                 };
-                Box::pin(found).await.map_err(unknown)?.map(Attempt::Committed).ok_or(full)
+                match Box::pin(found).await.map_err(unknown)? {
+                    Some(revision) => Ok(Attempt::Committed(revision)),
+                    None => Err(full),
+                }
             }
             Err(failure) => Err(Box::pin(self.failed(failure, mark.base)).await),
         }
@@ -153,7 +159,7 @@ impl Inner {
     async fn resolve(&self, mark: &Mark<'_>, attempts: &Attempts<'_>) -> Result<Attempt, StoreError> {
         let success = vec![Request::Range(txn::get(mark.key)).into(), txn::put(mark.fence, Bytes::new())];
         let request = self.keyspace.txn(TxnRequest { success, ..TxnRequest::default() });
-        let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, false).await;
+        let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, Cost::Low).await;
         let response = response.map_err(unknown)?;
         let fenced_at = header_revision(response.header);
         let last = txn::read(response).into_iter().next().flatten();
@@ -180,7 +186,7 @@ impl Inner {
             // The object may have been created and deleted.
             None => watch::Search::All(now),
         };
-        watch::find(self, (mark.key, &mark.value[..]), mark.base, search, attempts.deadline()).await
+        watch::find(self, mark.key, &mark.value, mark.base, search, attempts.deadline()).await
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use super::cluster::CALL_TIMEOUT;
+use super::cluster::{CALL_TIMEOUT, Cost};
 use super::failure::Failure;
 use super::messages::{
     self, CompactionRequest, CompactionResponse, CompareResult, CompareTarget, PutRequest, RangeResponse,
@@ -33,7 +33,7 @@ impl Inner {
             return Ok(());
         }
         let request = CompactionRequest { revision: signed(until) };
-        match self.cluster.read::<_, CompactionResponse>(CALL_TIMEOUT, COMPACT, request, true).await {
+        match self.cluster.read::<_, CompactionResponse>(CALL_TIMEOUT, COMPACT, request, Cost::High).await {
             Ok(_) | Err(Failure::Compacted) => Ok(()),
             Err(failure) => Err(self.failed(failure, until).await),
         }
@@ -55,7 +55,8 @@ impl Inner {
         };
         // A retry after a lost response conflicts with the first attempt. This round is then skipped, which is
         // harmless.
-        let response = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, false).await {
+        let response = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, Cost::Low).await
+        {
             Ok(response) => response,
             // A full etcd needs compaction most. A role that is limited to a prefix does not cover the key.
             Err(Failure::Final(StoreError::DiskFull(_)) | Failure::Denied(_)) => return Ok(true),
@@ -73,7 +74,7 @@ impl Inner {
     /// The last known compaction revision; 0 if it is unknown.
     pub(crate) async fn compacted_revision(&self) -> Revision {
         let response =
-            self.cluster.read(self.cluster.read_timeout(), RANGE, txn::get(COMPACTION_KEY), false).await;
+            self.cluster.read(self.cluster.read_timeout(), RANGE, txn::get(COMPACTION_KEY), Cost::Low).await;
         let found = response.ok().and_then(|mut response: RangeResponse| response.kvs.pop());
         let text = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
         text.and_then(|text| text.parse().ok()).map_or(0, revision)

@@ -24,13 +24,13 @@ impl Inner {
 
     /// Replaces the keys, and waits for the writes that may have used the old ones.
     pub(super) async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
-        self.form.cipher.set_keys(keys)?;
+        self.codec.cipher.set_keys(keys)?;
         drop(self.encrypting.write().await);
         Ok(())
     }
 
     pub(super) async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
-        let cipher = &self.form.cipher;
+        let cipher = &self.codec.cipher;
         if !cipher.covers(key) || !cipher.has_old_keys() {
             return Ok(false);
         }
@@ -41,12 +41,12 @@ impl Inner {
     pub(super) async fn reencrypt(&self) -> Result<(), StoreError> {
         for _ in 0..MAX_ROUNDS {
             let mut found = false;
-            for prefix in self.form.cipher.prefixes() {
+            for prefix in self.codec.cipher.prefixes() {
                 found |= self.rewrite_stale(prefix).await?;
             }
             if !found {
                 let mut canary = Vec::new();
-                let sealed = self.form.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut canary);
+                let sealed = self.codec.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut canary);
                 sealed.map_err(|error| StoreError::io("encrypting a value", error))?;
                 self.commit(&Txn::new().put(CANARY_KEY, canary)).await?;
                 return self.discard_history().await;
@@ -57,7 +57,7 @@ impl Inner {
 
     /// Returns whether any value had an old key.
     async fn rewrite_stale(&self, prefix: &str) -> Result<bool, StoreError> {
-        let cipher = &self.form.cipher;
+        let cipher = &self.codec.cipher;
         let range_end = messages::prefix_end(prefix.as_bytes());
         let mut request = RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get(prefix) };
         let mut found = false;

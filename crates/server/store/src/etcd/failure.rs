@@ -26,7 +26,9 @@ pub(crate) enum Failure {
 impl Failure {
     pub(crate) fn message(&self) -> String {
         match self {
-            Failure::Refused(words) | Failure::Unknown(words) | Failure::Denied(words) => words.clone(),
+            Failure::Refused(message) | Failure::Unknown(message) | Failure::Denied(message) => {
+                message.clone()
+            }
             Failure::Compacted => "the revision has been compacted".to_owned(),
             Failure::Future => "the revision is in the future".to_owned(),
             Failure::Final(error) => error.to_string(),
@@ -36,39 +38,39 @@ impl Failure {
 
 /// Classifies a gRPC status from etcd or the transport.
 pub(crate) fn classify(status: &Status) -> Failure {
-    let words = words(status);
+    let message = message_with_causes(status);
     let contains_text = |text: &str| status.message().contains(text);
     match status.code() {
         Code::OutOfRange if contains_text("has been compacted") => Failure::Compacted,
         Code::OutOfRange if contains_text("future revision") => Failure::Future,
         _ if contains_text("user name is empty") => Failure::Final(StoreError::Unsuitable(format!(
-            "etcd requires a user name and a password, or a client certificate for a user: {words}"
+            "etcd requires a user name and a password, or a client certificate for a user: {message}"
         ))),
         // etcd 3.4 passes some errors of its authentication store on without a code.
         _ if contains_text("permission denied") && std::error::Error::source(status).is_none() => {
-            Failure::Denied(words)
+            Failure::Denied(message)
         }
-        Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(words)),
+        Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(message)),
         // etcd rejects a slightly oversized request; gRPC rejects a much larger one first.
         Code::ResourceExhausted if contains_text("received message larger than max") => {
-            Failure::Final(StoreError::BadTransaction(words))
+            Failure::Final(StoreError::BadTransaction(message))
         }
         Code::ResourceExhausted if contains_text("database space exceeded") => {
-            Failure::Final(StoreError::DiskFull(format!("{words}; {NOSPACE_ADVICE}")))
+            Failure::Final(StoreError::DiskFull(format!("{message}; {NOSPACE_ADVICE}")))
         }
         Code::DataLoss => Failure::Final(StoreError::Unsuitable(format!(
-            "etcd reports that a member's data is damaged ({words}); replace that member"
+            "etcd reports that a member's data is damaged ({message}); replace that member"
         ))),
-        Code::PermissionDenied | Code::Unauthenticated | Code::FailedPrecondition => {
-            Failure::Final(StoreError::Unsuitable(format!("etcd refuses this server's credentials: {words}")))
-        }
+        Code::PermissionDenied | Code::Unauthenticated | Code::FailedPrecondition => Failure::Final(
+            StoreError::Unsuitable(format!("etcd refuses this server's credentials: {message}")),
+        ),
         Code::Unimplemented => Failure::Final(StoreError::Unsuitable(format!(
-            "the endpoint does not implement the etcd v3 API: {words}"
+            "the endpoint does not implement the etcd v3 API: {message}"
         ))),
-        Code::Unavailable if contains_text("no leader") => Failure::Refused(words),
-        Code::ResourceExhausted if contains_text("too many requests") => Failure::Refused(words),
-        _ if never_connected(status) => Failure::Refused(words),
-        _ => Failure::Unknown(words),
+        Code::Unavailable if contains_text("no leader") => Failure::Refused(message),
+        Code::ResourceExhausted if contains_text("too many requests") => Failure::Refused(message),
+        _ if never_connected(status) => Failure::Refused(message),
+        _ => Failure::Unknown(message),
     }
 }
 
@@ -85,18 +87,18 @@ fn never_connected(status: &Status) -> bool {
 }
 
 /// An error with its causes, since tonic's own message is only "transport error".
-fn words(status: &Status) -> String {
-    let mut words = status.message().to_owned();
+fn message_with_causes(status: &Status) -> String {
+    let mut message = status.message().to_owned();
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         let more = error.to_string();
-        if !words.contains(&more) {
-            words.push_str(": ");
-            words.push_str(&more);
+        if !message.contains(&more) {
+            message.push_str(": ");
+            message.push_str(&more);
         }
         cause = error.source();
     }
-    words
+    message
 }
 
 #[cfg(test)]

@@ -254,7 +254,7 @@ pub(crate) trait HasHeader {
     fn header(&self) -> Option<ResponseHeader>;
 }
 
-macro_rules! replies {
+macro_rules! impl_has_header {
     ($($message:ty),*) => {$(
         impl HasHeader for $message {
             fn header(&self) -> Option<ResponseHeader> {
@@ -264,7 +264,14 @@ macro_rules! replies {
     )*};
 }
 
-replies!(RangeResponse, DeleteRangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
+impl_has_header!(
+    RangeResponse,
+    DeleteRangeResponse,
+    TxnResponse,
+    CompactionResponse,
+    WatchResponse,
+    StatusResponse
+);
 
 pub(crate) fn revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)

@@ -35,7 +35,7 @@ pub use self::auth::EtcdUser;
 pub use self::keyspace::etcd_key;
 pub use self::options::{EtcdOptions, EtcdTls, Translate};
 
-use self::cluster::Cluster;
+use self::cluster::{Cluster, Cost};
 use self::compaction::Compaction;
 use self::failure::{Failure, NOSPACE_ADVICE};
 use self::keyspace::Keyspace;
@@ -69,7 +69,7 @@ struct Inner {
     resource_names: ResourceNames,
     /// The task that polls etcd's status.
     polling: OnceLock<JoinSet<()>>,
-    form: ValueCodec,
+    codec: ValueCodec,
     /// Shared by the writes of encrypted values, so that a change of keys can wait for them.
     encrypting: tokio::sync::RwLock<()>,
     random: Random,
@@ -142,7 +142,7 @@ impl Inner {
             resource_names: options.resource_names.clone(),
             polling: OnceLock::new(),
             encrypting: tokio::sync::RwLock::default(),
-            form: ValueCodec {
+            codec: ValueCodec {
                 cipher: Cipher::new(&options.encryption, options.random.clone())?,
                 translate: options.translate.clone(),
             },
@@ -154,15 +154,17 @@ impl Inner {
 
     /// Reads a key or a range, both under the store's names.
     async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
-        let large = request.limit != 1 && !request.range_end.is_empty();
+        let is_single_key = request.limit == 1 || request.range_end.is_empty();
+        let cost = if is_single_key { Cost::Low } else { Cost::High };
         request.serializable = self.reads_locally;
         self.keyspace.range(&mut request);
         if !self.sees_all_keys && request.range_end == [0] {
             let (first, end) = self.visible_keys();
-            (request.key, request.range_end) = (first.max(std::mem::take(&mut request.key)), end);
+            request.key = first.max(std::mem::take(&mut request.key));
+            request.range_end = end;
         }
         let mut response: RangeResponse =
-            self.cluster.read(self.cluster.read_timeout(), RANGE, request, large).await?;
+            self.cluster.read(self.cluster.read_timeout(), RANGE, request, cost).await?;
         response.kvs = response.kvs.into_iter().filter_map(|found| self.logical(found)).collect();
         Ok(response)
     }
@@ -203,7 +205,7 @@ impl Inner {
             Failure::Future => StoreError::Future { requested, current: self.cluster.revision() },
             Failure::Final(error) => error,
             Failure::Denied(why) => self.denied(&why),
-            Failure::Refused(words) | Failure::Unknown(words) => StoreError::Unavailable(words),
+            Failure::Refused(message) | Failure::Unknown(message) => StoreError::Unavailable(message),
         }
     }
 }
@@ -215,12 +217,16 @@ impl Store for EtcdStore {
         let response = self.0.range(txn::get(key)).await;
         self.0.record("get", key, began, response.is_err());
         match response {
-            Ok(reply) => Ok(reply.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.form))),
+            Ok(response) => {
+                Ok(response.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.codec)))
+            }
             Err(failure) => Err(self.0.failed(failure, 0).await),
         }
     }
 
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
+        // A key with a zero byte appended is the smallest one after it. etcd has no empty key, so a zero byte is the
+        // first.
         let begin = match options.after {
             Some(after) if after >= prefix => [after.as_bytes(), &[0]].concat(),
             _ if prefix.is_empty() => vec![0],
@@ -238,20 +244,22 @@ impl Store for EtcdStore {
             let began = Instant::now();
             let response = self.0.range(request.clone()).await;
             self.0.record("list", prefix, began, response.is_err());
-            let reply = match response {
-                Ok(reply) => reply,
+            let response = match response {
+                Ok(response) => response,
                 Err(failure) => return Err(self.0.failed(failure, at.unwrap_or(0)).await),
             };
-            let listed_at = *at.get_or_insert(reply.header.map_or(0, |header| revision(header.revision)));
-            let found = u64::try_from(reply.kvs.len()).unwrap_or(u64::MAX);
-            let next = reply.kvs.last().map(|last| [&last.key[..], &[0]].concat());
-            let items: Vec<_> = reply.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.form)).collect();
+            let listed_at = *at.get_or_insert(response.header.map_or(0, |header| revision(header.revision)));
+            let found = u64::try_from(response.kvs.len()).unwrap_or(u64::MAX);
+            let next = response.kvs.last().map(|last| [&last.key[..], &[0]].concat());
+            let items: Vec<_> =
+                response.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.codec)).collect();
             // Callers continue after the last item, so a page of ignored keys is skipped here.
-            let Some(next) = next.filter(|_| items.is_empty() && reply.more) else {
-                let remaining = revision(reply.count).saturating_sub(found);
-                return Ok(Listing { revision: listed_at, items, more: reply.more, remaining });
+            let Some(next) = next.filter(|_| items.is_empty() && response.more) else {
+                let remaining = revision(response.count).saturating_sub(found);
+                return Ok(Listing { revision: listed_at, items, more: response.more, remaining });
             };
-            (request.key, request.revision) = (next, signed(listed_at));
+            request.key = next;
+            request.revision = signed(listed_at);
         }
     }
 
@@ -259,7 +267,7 @@ impl Store for EtcdStore {
         group::check(&txn)?;
         let began = Instant::now();
         let (operation, key) = metrics::operation(&txn);
-        let encrypts = txn.ops.iter().any(|op| self.0.form.cipher.covers(op.key()));
+        let encrypts = txn.ops.iter().any(|op| self.0.codec.cipher.covers(op.key()));
         let _encrypting = if encrypts { Some(self.0.encrypting.read().await) } else { None };
         let outcome = self.0.commit(&txn).await;
         self.0.record(operation, key, began, outcome.is_err());

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::cluster::Cost;
 use super::failure::Failure;
 use super::messages::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, header_revision, revision};
 use super::{Inner, RANGE, TXN, txn};
@@ -20,19 +21,22 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct RevisionReader {
     tickets: AtomicU64,
-    turn: Mutex<LastRead>,
+    last_read: Mutex<LastRead>,
 }
 
 /// The last result, and the highest ticket issued before its read began.
 #[derive(Debug)]
 struct LastRead {
-    covers: u64,
-    reply: Result<Revision, StoreError>,
+    last_ticket: u64,
+    result: Result<Revision, StoreError>,
 }
 
 impl Default for RevisionReader {
     fn default() -> RevisionReader {
-        RevisionReader { tickets: AtomicU64::new(1), turn: Mutex::new(LastRead { covers: 0, reply: Ok(0) }) }
+        RevisionReader {
+            tickets: AtomicU64::new(1),
+            last_read: Mutex::new(LastRead { last_ticket: 0, result: Ok(0) }),
+        }
     }
 }
 
@@ -40,16 +44,16 @@ impl RevisionReader {
     /// A revision that is not older than anything acknowledged before this call.
     pub(crate) async fn get(&self, inner: &Inner, timeout: Duration) -> Result<Revision, StoreError> {
         let ticket = self.tickets.fetch_add(1, Ordering::AcqRel);
-        let late = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
-        let waiting = tokio::time::timeout(timeout, self.turn.lock());
-        let mut turn = waiting.await.map_err(late)?;
-        if turn.covers >= ticket {
-            return turn.reply.clone();
+        let timed_out = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
+        let waiting = tokio::time::timeout(timeout, self.last_read.lock());
+        let mut last_read = waiting.await.map_err(timed_out)?;
+        if last_read.last_ticket >= ticket {
+            return last_read.result.clone();
         }
-        let covers = self.tickets.load(Ordering::Acquire) - 1;
-        let reply = watchable_revision(inner, timeout).await;
-        *turn = LastRead { covers, reply: reply.clone() };
-        reply
+        let last_ticket = self.tickets.load(Ordering::Acquire) - 1;
+        let result = watchable_revision(inner, timeout).await;
+        *last_read = LastRead { last_ticket, result: result.clone() };
+        result
     }
 }
 
@@ -83,7 +87,8 @@ async fn watchable_revision(inner: &Inner, timeout: Duration) -> Result<Revision
     if inner.current_revision() < newest {
         let request =
             TxnRequest { success: vec![txn::put(txn::TXN_ID_KEY, Bytes::new())], ..TxnRequest::default() };
-        match inner.cluster.read::<_, TxnResponse>(timeout, TXN, inner.keyspace.txn(request), false).await {
+        match inner.cluster.read::<_, TxnResponse>(timeout, TXN, inner.keyspace.txn(request), Cost::Low).await
+        {
             Ok(response) => inner.observe(header_revision(response.header)),
             // Reads must work in a full etcd. Other servers' deletes may then show a moment late.
             Err(Failure::Final(StoreError::DiskFull(_))) => {}
@@ -97,7 +102,7 @@ async fn read(inner: &Inner, timeout: Duration) -> Result<RangeResponse, StoreEr
     let known = inner.cluster.revision();
     let mut request = RangeRequest { keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
     inner.keyspace.range(&mut request);
-    let response: RangeResponse = match inner.cluster.read(timeout, RANGE, request, false).await {
+    let response: RangeResponse = match inner.cluster.read(timeout, RANGE, request, Cost::Low).await {
         Ok(response) => response,
         Err(failure) => return Err(Box::pin(inner.failed(failure, 0)).await),
     };

@@ -16,12 +16,12 @@ const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 impl Inner {
     /// Commits a transaction that only deletes.
     pub(super) async fn delete_without_space(&self, txn: &Txn) -> Result<Outcome, StoreError> {
-        let request = self.keyspace.txn(txn::without_id(txn, &self.form.cipher)?);
+        let request = self.keyspace.txn(txn::without_id(txn, &self.codec.cipher)?);
         match self.send_once::<_, TxnResponse>(TXN, request).await {
             Ok(response) if response.succeeded => {
                 Ok(Outcome::Committed { revision: header_revision(response.header) })
             }
-            Ok(response) => txn::conflict(txn, self.compared(response), &self.form).ok_or_else(|| {
+            Ok(response) => txn::conflict(txn, self.compared(response), &self.codec).ok_or_else(|| {
                 StoreError::Unsuitable("etcd rejected a transaction whose conditions hold".to_owned())
             }),
             Err(StoreError::DiskFull(_)) => self.delete_singly(txn).await,
@@ -39,7 +39,7 @@ impl Inner {
                 Err(failure) => return Err(self.failed(failure, 0).await),
             }
         }
-        if let Some(conflict) = txn::conflict(txn, compared, &self.form) {
+        if let Some(conflict) = txn::conflict(txn, compared, &self.codec) {
             return Ok(conflict);
         }
         let mut revision = None;

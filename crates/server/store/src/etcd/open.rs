@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::{CALL_TIMEOUT, RETRY_BACKOFF};
+use super::cluster::{CALL_TIMEOUT, Cost, RETRY_BACKOFF};
 use super::keyspace::REGISTRY;
 use super::messages::{self, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
 use super::{Inner, RANGE, txn};
@@ -56,12 +56,14 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
     let mut backoff = RETRY_BACKOFF;
     loop {
         let outcome = attempt().await;
-        let (Err(StoreError::Unavailable(why) | StoreError::OutcomeUnknown(why)), true) =
-            (&outcome, Instant::now() < deadline)
-        else {
+        let Err(StoreError::Unavailable(why) | StoreError::OutcomeUnknown(why)) = &outcome else {
             return outcome;
         };
-        if !std::mem::replace(&mut reported, true) {
+        if Instant::now() >= deadline {
+            return outcome;
+        }
+        if !reported {
+            reported = true;
             tracing::warn!("waiting up to {:.0?} for etcd: {why}", options.timeout);
         }
         backoff.wait().await;
@@ -83,7 +85,7 @@ async fn once(inner: &Inner, options: &EtcdOptions) -> Result<bool, StoreError> 
 /// Whether the etcd user's roles cover this range of etcd's keys.
 async fn may_read(inner: &Inner, key: Vec<u8>, range_end: Vec<u8>) -> Result<bool, StoreError> {
     let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    match inner.cluster.read::<_, RangeResponse>(CALL_TIMEOUT, RANGE, request, true).await {
+    match inner.cluster.read::<_, RangeResponse>(CALL_TIMEOUT, RANGE, request, Cost::High).await {
         Ok(_) => Ok(true),
         Err(Failure::Denied(_)) => Ok(false),
         Err(failure) => Err(inner.failed(failure, 0).await),
@@ -101,27 +103,29 @@ async fn members(inner: &Inner) -> Result<(), StoreError> {
 async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError> {
     let requested = inner.cluster.members().iter().map(|member| async move {
         let status = inner.cluster.call::<_, StatusResponse>(member, STATUS, StatusRequest {});
-        let late = |_| Err(Failure::Unknown(format!("no response within {limit:.1?}")));
-        (&*member.address, tokio::time::timeout(limit, status).await.unwrap_or_else(late))
+        let timed_out = |_| Err(Failure::Unknown(format!("no response within {limit:.1?}")));
+        (&*member.address, tokio::time::timeout(limit, status).await.unwrap_or_else(timed_out))
     });
-    let mut found = 0;
-    let mut silent = Vec::new();
-    for (address, reply) in futures::future::join_all(requested).await {
-        match reply {
+    let mut responding = 0;
+    let mut unresponsive = Vec::new();
+    for (address, response) in futures::future::join_all(requested).await {
+        match response {
             Ok(status) => {
                 suitable(address, &status)?;
-                found += 1;
+                responding += 1;
             }
             // Newer versions show the status only to the root user.
-            Err(Failure::Denied(_)) => found += 1,
+            Err(Failure::Denied(_)) => responding += 1,
             Err(Failure::Final(error)) => return Err(error),
-            Err(failure) => silent.push(format!("{address}: {}", failure.message())),
+            Err(failure) => unresponsive.push(format!("{address}: {}", failure.message())),
         }
     }
-    if found == 0 {
-        return Err(StoreError::Unavailable(silent.join("; ")));
+    if responding == 0 {
+        return Err(StoreError::Unavailable(unresponsive.join("; ")));
     }
-    silent.iter().for_each(|member| tracing::warn!("an etcd member does not respond: {member}"));
+    for member in &unresponsive {
+        tracing::warn!("an etcd member does not respond: {member}");
+    }
     Ok(())
 }
 
@@ -154,12 +158,12 @@ fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
 /// it is adopted.
 async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let ours = &*options.identity;
-    let mine = Txn::new().when(CLUSTER_ID_KEY, Compare::Absent).put(CLUSTER_ID_KEY, ours.to_owned());
+    let claim = Txn::new().when(CLUSTER_ID_KEY, Compare::Absent).put(CLUSTER_ID_KEY, ours.to_owned());
     if let Some(theirs) = value(inner, CLUSTER_ID_KEY).await? {
         return same(ours, &theirs);
     }
     refuse_foreign_objects(inner, options).await?;
-    if commit(inner, &mine).await? {
+    if commit(inner, &claim).await? {
         return Ok(());
     }
     same(ours, &value(inner, CLUSTER_ID_KEY).await?.unwrap_or_default())
@@ -172,7 +176,7 @@ async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<
         ..txn::get(REGISTRY)
     };
     let objects = match inner.range(registry).await {
-        Ok(reply) => reply.count,
+        Ok(response) => response.count,
         Err(failure) => return Err(inner.failed(failure, 0).await),
     };
     if objects > 0 && !options.adopt {
@@ -199,17 +203,17 @@ fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
 /// first server decides whether the cluster encrypts at all.
 async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let first = options.encryption.keys.first();
-    let mark = || -> Result<Vec<u8>, StoreError> {
+    let new_canary = || -> Result<Vec<u8>, StoreError> {
         if first.is_none() {
             return Ok(UNENCRYPTED_CANARY.to_vec());
         }
         let mut sealed = Vec::new();
-        let done = inner.form.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut sealed);
+        let done = inner.codec.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut sealed);
         done.map_err(|error| StoreError::io("encrypting a value", error))?;
         Ok(sealed)
     };
     if value(inner, CANARY_KEY).await?.is_none() {
-        commit(inner, &Txn::new().when(CANARY_KEY, Compare::Absent).put(CANARY_KEY, mark()?)).await?;
+        commit(inner, &Txn::new().when(CANARY_KEY, Compare::Absent).put(CANARY_KEY, new_canary()?)).await?;
     }
     let found = read(inner, CANARY_KEY).await?;
     let (sealed, revision) =
@@ -222,15 +226,16 @@ async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
             "this cluster encrypts nothing in etcd, and this server would; start it without encryption keys";
         return Err(StoreError::InvalidOptions(why.to_owned()));
     }
-    match inner.form.cipher.open(CANARY_KEY, &sealed) {
+    match inner.codec.cipher.open(CANARY_KEY, &sealed) {
         Ok(text) if text == CANARY_TEXT => {}
         Err(OpenError::UnknownKey(id)) => return Err(stranger(&format!("key {id}"))),
         Ok(_) | Err(OpenError::Damaged) => return Err(stranger("a different key with the same ID")),
     }
     // After a key rotation, the canary must not keep the old key in use.
     if !sealed.starts_with(&first.id.to_le_bytes()) {
-        let anew = Txn::new().when(CANARY_KEY, Compare::ModRevision(revision)).put(CANARY_KEY, mark()?);
-        commit(inner, &anew).await?;
+        let rewrite =
+            Txn::new().when(CANARY_KEY, Compare::ModRevision(revision)).put(CANARY_KEY, new_canary()?);
+        commit(inner, &rewrite).await?;
     }
     Ok(())
 }
@@ -247,8 +252,8 @@ async fn value(inner: &Inner, key: &str) -> Result<Option<bytes::Bytes>, StoreEr
 
 async fn read(inner: &Inner, key: &str) -> Result<Option<(bytes::Bytes, Revision)>, StoreError> {
     match inner.range(txn::get(key)).await {
-        Ok(reply) => {
-            let found = reply.kvs.into_iter().next();
+        Ok(response) => {
+            let found = response.kvs.into_iter().next();
             Ok(found.map(|found| (found.value, messages::revision(found.mod_revision))))
         }
         Err(failure) => Err(inner.failed(failure, 0).await),

@@ -116,8 +116,8 @@ impl Member {
 
     /// Makes the next call authenticate again. etcd cancels a watch with an expired token as if it were not permitted.
     pub(crate) fn discard_token(&self) {
-        if let Some((session, token)) =
-            self.session.as_ref().and_then(|session| Some((session, session.token()?)))
+        if let Some(session) = &self.session
+            && let Some(token) = session.token()
         {
             session.discard(&token);
         }

@@ -79,13 +79,13 @@ pub(crate) fn unchanged_since(key: &str, base: Revision) -> messages::Compare {
 }
 
 /// The values that a transaction read.
-pub(crate) fn read(reply: messages::TxnResponse) -> Vec<Option<KeyValue>> {
-    let ranges = reply.responses.into_iter().map(|response| response.range.unwrap_or_default());
+pub(crate) fn read(response: messages::TxnResponse) -> Vec<Option<KeyValue>> {
+    let ranges = response.responses.into_iter().map(|response| response.range.unwrap_or_default());
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
 /// The first condition that does not hold for the values that were read.
-pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &ValueCodec) -> Option<Outcome> {
+pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, codec: &ValueCodec) -> Option<Outcome> {
     for ((key, compare), found) in txn.compares.iter().zip(read) {
         let holds = match (compare, &found) {
             (Compare::Absent, found) => found.is_none(),
@@ -93,7 +93,7 @@ pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &ValueCodec
             (Compare::ModRevision(_), None) => false,
         };
         if !holds {
-            let current = found.and_then(|found| item(found, form));
+            let current = found.and_then(|found| item(found, codec));
             return Some(Outcome::Conflict { key: key.clone(), current });
         }
     }
@@ -112,13 +112,13 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
 }
 
 /// The plaintext of a stored value, or an [`unreadable`] marker.
-pub(crate) fn opened(key: &str, value: Bytes, form: &ValueCodec) -> Bytes {
+pub(crate) fn opened(key: &str, value: Bytes, codec: &ValueCodec) -> Bytes {
     // The value is a slice of a whole response, which a cached object would otherwise keep in memory.
     let value = Bytes::copy_from_slice(&value);
-    let opened = match &form.translate {
+    let opened = match &codec.translate {
         _ if value.starts_with(PROVIDER_PREFIX) => Ok(value),
-        _ if form.cipher.covers(key) => {
-            form.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
+        _ if codec.cipher.covers(key) => {
+            codec.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
                 // The id is not shown: if the value is plain text, it is the first bytes of a secret.
                 OpenError::UnknownKey(_) => "it is not encrypted with any of this server's keys".to_owned(),
                 OpenError::Damaged => "it does not decrypt".to_owned(),
@@ -131,10 +131,10 @@ pub(crate) fn opened(key: &str, value: Bytes, form: &ValueCodec) -> Bytes {
 }
 
 /// A key and its value; `None` if the key is not text.
-pub(crate) fn item(found: KeyValue, form: &ValueCodec) -> Option<Item> {
+pub(crate) fn item(found: KeyValue, codec: &ValueCodec) -> Option<Item> {
     let mod_revision = revision(found.mod_revision);
     let key = text(found.key)?;
-    let value = opened(&key, found.value, form);
+    let value = opened(&key, found.value, codec);
     Some(Item { key, value, mod_revision })
 }
 
@@ -159,8 +159,8 @@ mod tests {
         };
         let cipher = Cipher::new(&encryption, system_random()).expect("valid");
         let txn = Txn::new().put("/s/a", "hunter2").put("/p/a", "open");
-        let form = ValueCodec { cipher, translate: None };
-        let sent = request(&txn, &form.cipher, &Bytes::from_static(b"n")).expect("encrypted");
+        let codec = ValueCodec { cipher, translate: None };
+        let sent = request(&txn, &codec.cipher, &Bytes::from_static(b"n")).expect("encrypted");
         let values: Vec<Bytes> = sent
             .success
             .iter()
@@ -172,24 +172,24 @@ mod tests {
         assert!(!String::from_utf8_lossy(&values[0]).contains("hunter2"));
         assert_eq!(values[1..], ["open", "n"]);
         let kept = KeyValue { key: "/s/a".into(), value: values[0].clone(), mod_revision: 7, version: 1 };
-        assert_eq!(item(kept.clone(), &form).expect("opened").value, "hunter2");
+        assert_eq!(item(kept.clone(), &codec).expect("opened").value, "hunter2");
         let moved = KeyValue { key: "/s/b".into(), ..kept };
-        let moved = item(moved, &form).expect("a text key").value;
+        let moved = item(moved, &codec).expect("a text key").value;
         assert_eq!(unreadable::reason(&moved), Some("it does not decrypt"), "values cannot be swapped");
     }
 
     #[test]
     fn the_first_failed_comparison_is_reported() {
         let cipher = Cipher::new(&Encryption::default(), system_random()).expect("valid");
-        let form = ValueCodec { cipher, translate: None };
+        let codec = ValueCodec { cipher, translate: None };
         let found = |key: &str, mod_revision| {
             Some(KeyValue { key: key.into(), value: "v".into(), mod_revision, version: 1 })
         };
         let txn = Txn::new().when("/a", Compare::ModRevision(3)).when("/b", Compare::Absent);
-        let reported = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &form);
+        let reported = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &codec);
         let current = Some(Item { key: "/b".into(), value: "v".into(), mod_revision: 9 });
         assert_eq!(reported, Some(Outcome::Conflict { key: "/b".into(), current }));
-        let reported = conflict(&txn, vec![None, None, None], &form);
+        let reported = conflict(&txn, vec![None, None, None], &codec);
         assert_eq!(reported, Some(Outcome::Conflict { key: "/a".into(), current: None }));
     }
 }

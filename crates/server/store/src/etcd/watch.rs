@@ -27,19 +27,19 @@ const RETRY_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// A watch that begins after a revision which is known to be readable.
 pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch {
-    let follower = ResumingWatch {
+    let watch = ResumingWatch {
         inner,
         prefix: prefix.into(),
         after,
         stream: None,
-        held: Vec::new(),
+        incomplete: Vec::new(),
         backoff: RETRY_BACKOFF,
         start_timeout: WATCH_START_TIMEOUT,
     };
-    Watch::new(stream::unfold(Some(follower), |follower| async move {
-        let mut follower = follower?;
-        match follower.next().await {
-            Ok(batch) => Some((Ok(batch), Some(follower))),
+    Watch::new(stream::unfold(Some(watch), |watch| async move {
+        let mut watch = watch?;
+        match watch.next().await {
+            Ok(batch) => Some((Ok(batch), Some(watch))),
             Err(error) => Some((Err(error), None)),
         }
     }))
@@ -52,7 +52,7 @@ struct ResumingWatch {
     after: Revision,
     stream: Option<(Member, tonic::Streaming<WatchResponse>)>,
     /// Events of a revision that may not be complete.
-    held: Vec<messages::Event>,
+    incomplete: Vec<messages::Event>,
     backoff: Backoff,
     start_timeout: Duration,
 }
@@ -101,7 +101,7 @@ impl ResumingWatch {
 
     async fn connect(&mut self) {
         // The new watch delivers the held events again.
-        self.held.clear();
+        self.incomplete.clear();
         let member = self.inner.cluster.preferred().clone();
         let create = everything_after(&self.inner, self.after);
         let begun = tokio::time::timeout(self.start_timeout, member.watch(create)).await;
@@ -132,17 +132,18 @@ impl ResumingWatch {
 
     /// Returns the complete transactions. In a fragment, the last one may be incomplete.
     fn take(&mut self, events: Vec<messages::Event>, fragment: bool) -> Option<Batch> {
-        self.held.extend(events);
-        let at = |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| revision(kv.mod_revision));
-        let last = self.held.last().map(at)?;
-        let whole = if fragment {
-            self.held.iter().position(|event| at(event) == last).unwrap_or(0)
+        self.incomplete.extend(events);
+        let revision_of =
+            |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| revision(kv.mod_revision));
+        let last = self.incomplete.last().map(revision_of)?;
+        let complete_events = if fragment {
+            self.incomplete.iter().position(|event| revision_of(event) == last).unwrap_or(0)
         } else {
-            self.held.len()
+            self.incomplete.len()
         };
-        let reached = at(&self.held[whole.checked_sub(1)?]);
+        let reached = revision_of(&self.incomplete[complete_events.checked_sub(1)?]);
         let mut reported = Vec::new();
-        for event in self.held.drain(..whole) {
+        for event in self.incomplete.drain(..complete_events) {
             reported.extend(translate(event, &self.prefix, &self.inner));
         }
         self.after = reached;
@@ -166,7 +167,7 @@ fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Even
     }
     let at = revision(kv.mod_revision);
     let key = txn::text(kv.key)?;
-    let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.form)) };
+    let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.codec)) };
     Some(Event { revision: at, key, value })
 }
 
@@ -182,7 +183,8 @@ pub(crate) enum Search {
 /// The first revision after `base` that wrote this value to this key.
 pub(crate) async fn find(
     inner: &Inner,
-    (key, value): (&str, &[u8]),
+    key: &str,
+    value: &[u8],
     base: Revision,
     search: Search,
     deadline: Instant,
@@ -216,6 +218,6 @@ pub(crate) async fn find(
             }
         }
     };
-    let late = |_| Err(Failure::Unknown("timed out reading etcd's history".to_owned()));
-    tokio::time::timeout_at(deadline, search).await.unwrap_or_else(late)
+    let timed_out = |_| Err(Failure::Unknown("timed out reading etcd's history".to_owned()));
+    tokio::time::timeout_at(deadline, search).await.unwrap_or_else(timed_out)
 }

@@ -27,28 +27,32 @@ pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]
     let words = LazyCell::new(|| Words::of(base));
     // `expected` is where the base continues if the current difference replaces as many bytes as it has.
     let mut at = 0;
-    let mut literal = 0;
+    let mut literal_start = 0;
     let mut expected = 0;
     while let Some(word) = word_at(value, at) {
-        if out.len() + at - literal > limit {
+        if out.len() + at - literal_start > limit {
             return None;
         }
-        let in_place = if at == literal { resumes_after(value, at, base, expected) } else { None };
+        let in_place = if at == literal_start { resumes_after(value, at, base, expected) } else { None };
         at += in_place.unwrap_or(0);
         let Some(from) = in_place.map(|skipped| expected + skipped).or_else(|| words.find(word, expected))
         else {
-            (at, expected) = (at + 1, expected + 1);
+            at += 1;
+            expected += 1;
             continue;
         };
-        let before = value[literal..at].iter().rev().zip(base[..from].iter().rev());
+        // The match may begin before the word that was found, which shortens the literal.
+        let before = value[literal_start..at].iter().rev().zip(base[..from].iter().rev());
         let back = before.take_while(|(a, b)| a == b).count();
         let length = common_prefix(&value[at..], &base[from..]);
-        put_literal(&mut out, &value[literal..at - back]);
+        put_literal(&mut out, &value[literal_start..at - back]);
         put_length(&mut out, back + length);
         out.extend_from_slice(&((from - back) as u16).to_le_bytes());
-        (at, literal, expected) = (at + length, at + length, from + length);
+        at += length;
+        literal_start = at;
+        expected = from + length;
     }
-    put_literal(&mut out, &value[literal..]);
+    put_literal(&mut out, &value[literal_start..]);
     (out.len() <= limit).then(|| out.as_slice().into())
 }
 
@@ -101,7 +105,8 @@ impl<'a> Iterator for Pieces<'a> {
         self.rest = rest;
         if let Some((length, [low, high, rest @ ..])) = split_length(rest) {
             let from = usize::from(u16::from_le_bytes([*low, *high]));
-            (self.copy, self.rest) = (Some(&self.base[from..from + length]), rest);
+            self.copy = Some(&self.base[from..from + length]);
+            self.rest = rest;
         }
         Some(literal)
     }

@@ -38,7 +38,10 @@ const SECRETS: &str = "/registry/secrets/";
 enum Form {
     Whole(Bytes),
     /// The base is whole.
-    Delta(Packed, Box<[u8]>),
+    Delta {
+        base: Packed,
+        delta: Box<[u8]>,
+    },
 }
 
 /// An immutable value in memory. Clones share it.
@@ -57,7 +60,7 @@ impl Packed {
     pub fn size(&self) -> usize {
         match &*self.0 {
             Form::Whole(value) => value.len(),
-            Form::Delta(_, delta) => delta::expanded_len(delta),
+            Form::Delta { delta, .. } => delta::expanded_len(delta),
         }
     }
 
@@ -65,7 +68,7 @@ impl Packed {
     pub fn footprint(&self) -> usize {
         match &*self.0 {
             Form::Whole(value) => value.len(),
-            Form::Delta(_, delta) => delta.len() + delta::expanded_len(delta) / 8,
+            Form::Delta { delta, .. } => delta.len() + delta::expanded_len(delta) / 8,
         }
     }
 
@@ -74,7 +77,7 @@ impl Packed {
     pub fn as_whole(&self) -> Option<&Bytes> {
         match &*self.0 {
             Form::Whole(value) => Some(value),
-            Form::Delta(..) => None,
+            Form::Delta { .. } => None,
         }
     }
 
@@ -105,7 +108,8 @@ impl Packed {
                     out.put_slice(&piece[..gap.start - offset]);
                 }
                 let passed = (gap.end - offset).min(piece.len());
-                (piece, offset) = (&piece[passed..], offset + passed);
+                piece = &piece[passed..];
+                offset += passed;
                 if offset == gap.end {
                     gap = next_gap();
                 }
@@ -138,7 +142,7 @@ impl Packed {
     fn pieces(&self) -> Pieces<'_> {
         match &*self.0 {
             Form::Whole(value) => Pieces::of_whole(value),
-            Form::Delta(base, delta) => Pieces::of_delta(base.base_bytes(), delta),
+            Form::Delta { base, delta } => Pieces::of_delta(base.base_bytes(), delta),
         }
     }
 
@@ -146,7 +150,7 @@ impl Packed {
     fn base(&self) -> &Packed {
         match &*self.0 {
             Form::Whole(_) => self,
-            Form::Delta(base, _) => base,
+            Form::Delta { base, .. } => base,
         }
     }
 
@@ -237,7 +241,8 @@ fn fingerprint_slots(value: &[u8]) -> [usize; 2] {
     for byte in value {
         window = (window << 8) | u64::from(*byte);
         let hash = (window ^ 0x5bd1_e995_c6a4_a793).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (smallest, largest) = (smallest.min(hash), largest.max(hash));
+        smallest = smallest.min(hash);
+        largest = largest.max(hash);
     }
     [smallest, largest].map(|hash| crc32fast::hash(&hash.to_le_bytes()) as usize % FAMILY_SLOTS)
 }
@@ -265,7 +270,7 @@ fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Pa
             continue;
         }
         if let Some(delta) = delta::encode(base.base_bytes(), &value, limit) {
-            return Packed(Arc::new(Form::Delta(base.clone(), delta)));
+            return Packed(Arc::new(Form::Delta { base: base.clone(), delta }));
         }
         tried.push(base);
     }

@@ -31,21 +31,27 @@ struct Entries {
 }
 
 impl Entries {
-    fn change(&mut self, key: &Arc<ObjectKey>, slot: &Arc<Slot>, states: [Option<&dyn Untyped>; 2]) {
-        let [before, mut now] =
-            states.map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
-        if before == now {
+    fn change(
+        &mut self,
+        key: &Arc<ObjectKey>,
+        slot: &Arc<Slot>,
+        old: Option<&dyn Untyped>,
+        new: Option<&dyn Untyped>,
+    ) {
+        let old_values = old.map(&self.values).unwrap_or_default();
+        let mut new_values = new.map(&self.values).unwrap_or_default();
+        if old_values == new_values {
             return;
         }
-        now.stable_sort();
-        for value in before.iter().filter(|value| now.binary_search(value).is_err()) {
+        new_values.stable_sort();
+        for value in old_values.iter().filter(|value| new_values.binary_search(value).is_err()) {
             let Some(objects) = self.objects.get_mut(value.as_str()) else { continue };
             objects.remove(key);
             if objects.is_empty() {
                 self.objects.remove(value.as_str());
             }
         }
-        for value in now {
+        for value in new_values {
             self.objects.entry(value.into()).or_default().insert(key.clone(), slot.clone());
         }
     }
@@ -88,7 +94,7 @@ impl Cache {
             }
         };
         for index in &mut self.indices {
-            index.change(&key, &slot, [old.as_deref(), Some(&*new)]);
+            index.change(&key, &slot, old.as_deref(), Some(&*new));
         }
         old
     }
@@ -98,7 +104,7 @@ impl Cache {
         let (key, slot) = self.objects.remove_entry(key)?;
         let old = slot.current().get();
         for index in &mut self.indices {
-            index.change(&key, &slot, [Some(&*old), None]);
+            index.change(&key, &slot, Some(&*old), None);
         }
         Some(old)
     }
@@ -108,7 +114,7 @@ impl Cache {
         let mut entries = Entries { values, objects: HashMap::new() };
         for (key, slot) in &self.objects {
             let object = slot.current().get();
-            entries.change(key, slot, [None, Some(&*object)]);
+            entries.change(key, slot, None, Some(&*object));
         }
         self.indices.push(entries);
         self.indices.len() - 1

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use anyhow::Result;
 use http::HeaderMap;
 use k8s_openapi::api::authentication::v1::UserInfo;
 use percent_encoding::percent_decode_str;
@@ -48,18 +49,16 @@ impl Clients {
     ///
     /// # Errors
     /// A bundle has no CA certificate.
-    pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<Clients, String> {
+    pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<Clients> {
         let certificates = |pem: Option<&[u8]>| {
-            let found =
-                CertificateDer::pem_slice_iter(pem.unwrap_or_default()).collect::<Result<Vec<_>, _>>();
-            found.map_err(|error| error.to_string())
+            CertificateDer::pem_slice_iter(pem.unwrap_or_default()).collect::<Result<Vec<_>, _>>()
         };
-        let own = certificates(users)?;
-        let others = certificates(front_proxies)?;
-        let all = [own.clone(), others.clone()].concat();
+        let user_cas = certificates(users)?;
+        let front_proxy_cas = certificates(front_proxies)?;
+        let all = [user_cas.clone(), front_proxy_cas.clone()].concat();
         Ok(Clients {
-            users: users.map(|_| verifier(own)).transpose()?,
-            front_proxies: front_proxies.map(|_| verifier(others)).transpose()?,
+            users: users.map(|_| verifier(user_cas)).transpose()?,
+            front_proxies: front_proxies.map(|_| verifier(front_proxy_cas)).transpose()?,
             proxy_names: Vec::new(),
             all: users.or(front_proxies).map(|_| verifier(all)).transpose()?,
         })
@@ -78,31 +77,33 @@ impl Clients {
 
     /// Authenticates a certificate chain.
     pub(crate) fn of(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Client {
-        let Some((own, others)) = chain.split_first() else { return Client::Unknown };
-        let signed = |by: &Option<Arc<dyn ClientCertVerifier>>| {
-            by.as_ref().is_some_and(|by| by.verify_client_cert(own, others, now).is_ok())
+        let Some((leaf, intermediates)) = chain.split_first() else { return Client::Unknown };
+        let is_signed_by = |by: &Option<Arc<dyn ClientCertVerifier>>| {
+            by.as_ref().is_some_and(|by| by.verify_client_cert(leaf, intermediates, now).is_ok())
         };
         let is_named = || {
             self.proxy_names.is_empty()
-                || holder(own).username.is_some_and(|name| self.proxy_names.contains(&name))
+                || holder(leaf).username.is_some_and(|name| self.proxy_names.contains(&name))
         };
-        match () {
-            () if signed(&self.front_proxies) && is_named() => Client::FrontProxy,
-            () if signed(&self.users) => Client::User(holder(own)),
-            () => Client::Unknown,
+        if is_signed_by(&self.front_proxies) && is_named() {
+            Client::FrontProxy
+        } else if is_signed_by(&self.users) {
+            Client::User(holder(leaf))
+        } else {
+            Client::Unknown
         }
     }
 }
 
-fn verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>, String> {
+fn verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
-        roots.add(authority).map_err(|error| error.to_string())?;
+        roots.add(authority)?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
     // A client without a certificate may have a token.
-    builder.allow_unauthenticated().build().map_err(|error| error.to_string())
+    Ok(builder.allow_unauthenticated().build()?)
 }
 
 impl Client {

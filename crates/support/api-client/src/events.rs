@@ -182,7 +182,8 @@ impl Correlator {
             }
         }
         if let Some(series) = all.iter_mut().find(|series| series.note == note) {
-            (series.count, series.last) = (series.count.saturating_add(1), record.at);
+            series.count = series.count.saturating_add(1);
+            series.last = record.at;
             return *series;
         }
         // The random part separates events of several components in one millisecond.
@@ -194,10 +195,13 @@ impl Correlator {
 
     fn forget_oldest(&mut self) {
         if self.topics.len() > MAX_TOPICS {
-            let age = |all: &Vec<Series>| all.iter().map(|series| (series.last, series.stamp)).max();
+            // Half are forgotten at once, so that the sort is rare.
+            let age = |topic_series: &Vec<Series>| {
+                topic_series.iter().map(|series| (series.last, series.stamp)).max()
+            };
             let mut ages: Vec<_> = self.topics.values().map(age).collect();
             ages.stable_sort();
-            self.topics.retain(|_, all| age(all) >= ages[MAX_TOPICS / 2]);
+            self.topics.retain(|_, topic_series| age(topic_series) >= ages[MAX_TOPICS / 2]);
         }
     }
 }
@@ -212,17 +216,18 @@ struct Writer {
 impl Writer {
     async fn run(self, mut records: mpsc::Receiver<Box<Record>>) {
         let mut correlator = Correlator::default();
-        let mut taken = Vec::new();
-        while records.recv_many(&mut taken, MAX_CONCURRENT_WRITES).await > 0 {
+        let mut batch = Vec::new();
+        while records.recv_many(&mut batch, MAX_CONCURRENT_WRITES).await > 0 {
             // Each series is written once, with its latest record.
-            let known = correlator.stamp;
+            let last_written_stamp = correlator.stamp;
             let mut due = BTreeMap::new();
-            for record in taken.drain(..) {
+            for record in batch.drain(..) {
                 let series = correlator.count(&record, &self.entropy);
                 due.insert(series.stamp, (series, record));
             }
-            let writes =
-                due.into_values().map(|(series, record)| self.write(series, *record, series.stamp <= known));
+            let writes = due
+                .into_values()
+                .map(|(series, record)| self.write(series, *record, series.stamp <= last_written_stamp));
             for error in join_all(writes).await.into_iter().filter_map(Result::err) {
                 // Events are best effort, and an event about this failure would recurse.
                 tracing::debug!(%error, "failed to write an event");
@@ -230,14 +235,14 @@ impl Writer {
         }
     }
 
-    async fn write(&self, series: Series, record: Record, known: bool) -> kube::Result<()> {
+    async fn write(&self, series: Series, record: Record, was_written: bool) -> kube::Result<()> {
         self.limiter.acquire().await;
         let Record { object, kind, reason, note, .. } = record;
         let note = if series.note.is_some() { note } else { shortened(format!("{COMBINED_PREFIX}{note}")) };
         let api: Api<Event> =
             Api::namespaced(self.client.clone(), object.namespace.as_deref().unwrap_or("default"));
         let name = event_name(object.name.as_deref().unwrap_or("object"), series.stamp);
-        if known {
+        if was_written {
             let patch = serde_json::json!({"count": series.count, "lastTimestamp": Time(series.last), "message": note});
             match api.merge(&name, patch).await {
                 // It has expired, or was never written.

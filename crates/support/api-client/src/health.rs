@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -70,7 +71,7 @@ impl Tls<'_> {
 
     /// Like [`Tls::build`], with a choice of TLS versions, cipher suites and HTTP versions.
     pub fn build_with(self, options: &TlsOptions, only_http1: bool) -> Result<Secured, HealthError> {
-        secured(self, options, only_http1).map_err(HealthError::Tls)
+        secured(self, options, only_http1).map_err(|error| HealthError::Tls(error.to_string()))
     }
 }
 
@@ -179,17 +180,11 @@ impl Server {
     }
 }
 
-fn secured(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<Secured, String> {
-    let chain = CertificateDer::pem_slice_iter(tls.chain)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| error.to_string())?;
-    let key = PrivateKeyDer::from_pem_slice(tls.key).map_err(|error| error.to_string())?;
-    let mut config = options
-        .builder()
-        .map_err(|error| error.to_string())?
-        .with_client_cert_verifier(tls.clients.verifier())
-        .with_single_cert(chain, key)
-        .map_err(|error| error.to_string())?;
+fn secured(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<Secured> {
+    let chain = CertificateDer::pem_slice_iter(tls.chain).collect::<Result<Vec<_>, _>>()?;
+    let key = PrivateKeyDer::from_pem_slice(tls.key)?;
+    let mut config =
+        options.builder()?.with_client_cert_verifier(tls.clients.verifier()).with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
     Ok(Secured { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
@@ -248,9 +243,9 @@ async fn respond<B>(
     }
     let known = peer.user(request.headers());
     match tokio::time::timeout(REVIEW_TIMEOUT, may_read(client, path, known, request.headers())).await {
-        Ok(Ok(Allowed::Yes)) => content(),
-        Ok(Ok(Allowed::Unknown)) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
-        Ok(Ok(Allowed::No(user))) => {
+        Ok(Ok(Decision::Allowed)) => content(),
+        Ok(Ok(Decision::Unauthenticated)) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
+        Ok(Ok(Decision::Forbidden { user })) => {
             text(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path={path})\n"))
         }
         Ok(Err(error)) => {
@@ -261,10 +256,10 @@ async fn respond<B>(
     }
 }
 
-enum Allowed {
-    Yes,
-    No(String),
-    Unknown,
+enum Decision {
+    Allowed,
+    Forbidden { user: String },
+    Unauthenticated,
 }
 
 /// Authorizes a GET of `path` for the user of the client certificate, or else of the bearer token.
@@ -273,21 +268,25 @@ async fn may_read(
     path: &str,
     known: Option<UserInfo>,
     headers: &HeaderMap,
-) -> kube::Result<Allowed> {
+) -> kube::Result<Decision> {
     let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
     let user = match (known, header.and_then(|header| header.strip_prefix("Bearer "))) {
         (Some(user), _) => Some(user),
         (None, Some(token)) => reviews::whose(client, token).await?,
         (None, None) => None,
     };
-    let Some(user) = user else { return Ok(Allowed::Unknown) };
+    let Some(user) = user else { return Ok(Decision::Unauthenticated) };
     let wanted = NonResourceAttributes { path: Some(path.to_owned()), verb: Some("get".to_owned()) };
     let allowed = reviews::may(client, &user, Wanted::Path(wanted)).await?;
-    Ok(if allowed { Allowed::Yes } else { Allowed::No(user.username.unwrap_or_default()) })
+    Ok(if allowed {
+        Decision::Allowed
+    } else {
+        Decision::Forbidden { user: user.username.unwrap_or_default() }
+    })
 }
 
-fn text(status: StatusCode, words: impl Into<Bytes>) -> TextResponse {
-    let mut response = Response::new(Full::new(words.into()));
+fn text(status: StatusCode, body: impl Into<Bytes>) -> TextResponse {
+    let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let plain = http::HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(http::header::CONTENT_TYPE, plain);

@@ -33,9 +33,15 @@ pub enum IdentityError {
 /// The current certificate and key, if there are any yet.
 #[derive(Default)]
 pub struct Identity {
-    current: watch::Sender<(u64, Option<Arc<CertifiedKey>>)>,
+    current: watch::Sender<VersionedKey>,
     files: Option<Reloading<Arc<CertifiedKey>>>,
     authority: Mutex<Option<Arc<[u8]>>>,
+}
+
+#[derive(Default)]
+struct VersionedKey {
+    version: u64,
+    key: Option<Arc<CertifiedKey>>,
 }
 
 impl std::fmt::Debug for Identity {
@@ -61,7 +67,7 @@ impl Identity {
             };
             certified_key(&read(&paths[0])?, &read(&paths[1])?)
         })?;
-        let current = watch::Sender::new((1, Some(files.get())));
+        let current = watch::Sender::new(VersionedKey { version: 1, key: Some(files.get()) });
         Ok(Arc::new(Identity { current, files: Some(files), authority: Mutex::default() }))
     }
 
@@ -74,7 +80,7 @@ impl Identity {
     /// Makes the clients with this identity verify the API server against another CA bundle, on new connections.
     pub fn replace_authority(&self, bundle: &[u8]) {
         *self.authority.lock().unwrap_or_else(PoisonError::into_inner) = Some(bundle.into());
-        self.current.send_modify(|current| current.0 += 1);
+        self.current.send_modify(|current| current.version += 1);
     }
 
     /// The bundle of [`Identity::replace_authority`], if it was called.
@@ -85,18 +91,18 @@ impl Identity {
     /// How often the certificate was replaced.
     pub fn version(&self) -> u64 {
         self.reload();
-        self.current.borrow().0
+        self.current.borrow().version
     }
 
     /// Waits until the certificate of this version has been replaced.
     pub(crate) async fn replaced(&self, version: u64) {
         let mut changes = self.current.subscribe();
-        changes.wait_for(|current| current.0 != version).await.expect("self holds the sender");
+        changes.wait_for(|current| current.version != version).await.expect("self holds the sender");
     }
 
     fn current(&self) -> Option<Arc<CertifiedKey>> {
         self.reload();
-        self.current.borrow().1.clone()
+        self.current.borrow().key.clone()
     }
 
     fn reload(&self) {
@@ -106,7 +112,10 @@ impl Identity {
     }
 
     fn set(&self, key: Arc<CertifiedKey>) {
-        self.current.send_modify(|current| *current = (current.0 + 1, Some(key)));
+        self.current.send_modify(|current| {
+            current.version += 1;
+            current.key = Some(key);
+        });
     }
 }
 

@@ -2,10 +2,15 @@
 //!
 //! The entries are decoded by kube. Its file reader is not used: it does not bound YAML aliases, rejects entries that
 //! kubectl accepts, and takes a proxy from the environment, which would reroute the API traffic of existing nodes.
+//!
+//! Webhooks have their own reader in `http_client`, with other rules. Here the server is always verified against the file's
+//! CA, a user has exactly one kind of credentials, `token` overrides `tokenFile`, `exec` plugins run, and unsupported fields
+//! only cause a warning.
 
 use std::path::{Path, PathBuf};
 
 use api_machinery::decode;
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kube::config::{AuthInfo, Cluster, ExecAuthCluster, ExecConfig};
@@ -26,12 +31,28 @@ const UNSUPPORTED: [&str; 8] = [
 
 /// A kubeconfig is unreadable or invalid.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct KubeconfigError(String);
+pub enum KubeconfigError {
+    /// The kubeconfig, or a file that it names, cannot be read.
+    #[error("cannot read {path}: {error}")]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        error: std::io::Error,
+    },
+    /// The kubeconfig is invalid.
+    #[error("{path}: {problem}")]
+    Invalid {
+        /// The kubeconfig.
+        path: PathBuf,
+        /// What is wrong with it.
+        problem: String,
+    },
+}
 
 impl KubeconfigError {
     pub(crate) fn new(path: &Path, problem: impl std::fmt::Display) -> Self {
-        Self(format!("{}: {problem}", path.display()))
+        Self::Invalid { path: path.to_owned(), problem: problem.to_string() }
     }
 }
 
@@ -65,7 +86,10 @@ pub(crate) enum Credentials {
     Token(String),
     TokenFile(PathBuf),
     /// The certificate and the key, in PEM.
-    Certificate(Vec<u8>, Vec<u8>),
+    Certificate {
+        certificate: Vec<u8>,
+        key: Vec<u8>,
+    },
     Exec(Exec),
 }
 
@@ -111,8 +135,7 @@ impl Kubeconfig {
                 .ok_or_else(|| invalid(format!("current context {name:?} not found")))
         });
         let context = context.transpose()?;
-        let select =
-            |kind| entry(&file, kind, context.map(|context| context[kind].as_str().unwrap_or_default()));
+        let select = |kind| entry(&file, kind, context.map(|context| context[kind].str_or_empty()));
         let cluster = select("cluster").ok_or_else(|| invalid("no cluster found".to_owned()))?;
         let user = select("user").unwrap_or(&Value::Null);
         let ignored =
@@ -137,7 +160,7 @@ impl Kubeconfig {
             if let Some(command) = exec.command.as_mut().filter(|command| command.contains('/')) {
                 *command = resolve(path, command).to_string_lossy().into_owned();
             }
-            let mut extensions = extensions.as_array().into_iter().flatten();
+            let mut extensions = extensions.array_or_empty().iter();
             let config =
                 extensions.find(|extension| extension["name"] == "client.authentication.k8s.io/exec");
             exec.cluster = Some(ExecAuthCluster {
@@ -176,7 +199,7 @@ impl Kubeconfig {
             (Some(token), ..) => Ok(Credentials::Token(token.to_owned())),
             (_, Some(file), _) => Ok(Credentials::TokenFile(resolve(&self.path, file))),
             (.., Some(exec)) if !has_certificate => Ok(Credentials::Exec(Exec(Box::new(exec.clone())))),
-            _ => self.certificate().map(|(certificate, key)| Credentials::Certificate(certificate, key)),
+            _ => self.certificate().map(|(certificate, key)| Credentials::Certificate { certificate, key }),
         }
     }
 }
@@ -184,8 +207,7 @@ impl Kubeconfig {
 /// The cluster, user or context of this name, or the first one.
 fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
     let mut entries = file[format!("{kind}s")].as_array()?.iter();
-    let found =
-        entries.find(|entry| name.is_none_or(|name| entry["name"].as_str().unwrap_or_default() == name));
+    let found = entries.find(|entry| name.is_none_or(|name| entry["name"].str_or_empty() == name));
     Some(&found?[kind])
 }
 
@@ -211,7 +233,7 @@ fn resolve(kubeconfig: &Path, file: &str) -> PathBuf {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
-    std::fs::read(path).map_err(|error| KubeconfigError(format!("cannot read {}: {error}", path.display())))
+    std::fs::read(path).map_err(|error| KubeconfigError::Unreadable { path: path.to_owned(), error })
 }
 
 /// The value of `FIELD-data`, or the contents of the file that `FIELD` names.

@@ -182,7 +182,8 @@ impl Candidate {
             }
             Ok(Err(kube::Error::Api(status))) if status.code == 409 => Attempt::Unknown,
             Ok(Err(error)) => {
-                if !std::mem::replace(&mut self.failing, true) {
+                if !self.failing {
+                    self.failing = true;
                     tracing::warn!(lease = self.name, %error, "failed to update the lease; retrying");
                 }
                 Attempt::Unknown
@@ -248,17 +249,22 @@ impl Candidate {
 
     fn held(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = MicroTime(self.context.clock.now());
-        let mine = before.is_some_and(|before| before.holder_identity.as_deref() == Some(&self.identity));
+        let is_renewal =
+            before.is_some_and(|before| before.holder_identity.as_deref() == Some(&self.identity));
         let transitions = before.and_then(|before| before.lease_transitions).unwrap_or(0);
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from(self.timing.duration.as_secs()).ok(),
             acquire_time: before
-                .filter(|_| mine)
+                .filter(|_| is_renewal)
                 .and_then(|before| before.acquire_time.clone())
                 .or(Some(now.clone())),
             renew_time: Some(now),
-            lease_transitions: Some(if mine || before.is_none() { transitions } else { transitions + 1 }),
+            lease_transitions: Some(if is_renewal || before.is_none() {
+                transitions
+            } else {
+                transitions + 1
+            }),
             ..LeaseSpec::default()
         }
     }

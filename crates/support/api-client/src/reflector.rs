@@ -187,14 +187,14 @@ impl Shared {
             let object = stored.get();
             let key = object.key();
             let known = self.cache().get(&key);
-            let same = known.map(|known| known.get()).is_some_and(|known| {
+            let is_unchanged = known.map(|known| known.get()).is_some_and(|known| {
                 known.object_meta().resource_version == object.object_meta().resource_version
                     && known.object_meta().uid == object.object_meta().uid
             });
             // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
-            if !same && self.packer.packs() && !*self.synced.borrow() {
+            if !is_unchanged && self.packer.packs() && !*self.synced.borrow() {
                 self.apply(&key, Some(stored), 0);
-            } else if !same {
+            } else if !is_unchanged {
                 self.packer.track(&stored);
                 listing.changed.push((key.clone(), stored));
             }
@@ -205,10 +205,11 @@ impl Shared {
     /// Replaces the cache with a list, and delivers the additions, updates and deletions.
     fn replace(&self, Listing { seen, undecodable, changed }: Listing, revision: u64) {
         let handlers = self.handlers();
-        let gone: Vec<ObjectKey> = self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
+        let deleted: Vec<ObjectKey> =
+            self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
         let changed = changed.into_iter().map(|(key, stored)| (key, Some(stored)));
         let mut changes = Vec::new();
-        for (key, new) in changed.chain(gone.into_iter().map(|key| (key, None))) {
+        for (key, new) in changed.chain(deleted.into_iter().map(|key| (key, None))) {
             let old = self.cache().get(&key);
             self.store(&key, new.clone());
             changes.push([old, new]);
@@ -266,14 +267,14 @@ impl Reflector {
     async fn run(&self) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         // A successful list does not reset this one: its watch may expire at once again.
-        let mut relist = backoff.clone();
+        let mut relist_backoff = backoff.clone();
         loop {
             let mut version = self.list_until_done(&mut backoff).await;
             loop {
                 let began = Instant::now();
                 let watch_end = self.watch(&mut version).await;
                 match watch_end {
-                    WatchEnd::Expired => break relist.wait().await,
+                    WatchEnd::Expired => break relist_backoff.wait().await,
                     WatchEnd::Ended if began.elapsed() > Duration::from_secs(1) => {}
                     WatchEnd::Ended => backoff.wait().await,
                     // Resuming would meet the same event again.

@@ -48,7 +48,7 @@ impl Accounts {
         let pool = ConnectionPool::anonymous(&config.endpoint)?;
         Ok(Self(Arc::new(move |name: &str| {
             let accounts = Api::namespaced(client.clone(), NAMESPACE);
-            let account = Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() });
+            let account = Arc::new(Account { accounts, name: name.to_owned(), cached: Mutex::default() });
             pool.client(move || {
                 let account = account.clone();
                 async move { account.authorization().await }
@@ -70,14 +70,14 @@ impl Accounts {
 pub(crate) struct Account {
     accounts: Api<ServiceAccount>,
     name: String,
-    held: Mutex<Option<(HeaderValue, Instant)>>,
+    cached: Mutex<Option<(HeaderValue, Instant)>>,
 }
 
 impl Account {
     /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
-        let mut held = self.held.lock().await;
-        if let Some((header, started_at)) = &*held
+        let mut cached = self.cached.lock().await;
+        if let Some((header, started_at)) = &*cached
             && started_at.elapsed() < RENEW_AFTER
         {
             return Ok(header.clone());
@@ -93,7 +93,7 @@ impl Account {
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
             .map_err(|error| kube::Error::Service(error.into()))?;
         header.set_sensitive(true);
-        *held = Some((header.clone(), started_at));
+        *cached = Some((header.clone(), started_at));
         Ok(header)
     }
 
@@ -119,7 +119,7 @@ impl Account {
         let account = ServiceAccount { metadata, ..ServiceAccount::default() };
         match self.accounts.create(&PostParams::default(), &account).await {
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-            made => made.map(drop),
+            created => created.map(drop),
         }
     }
 }
@@ -144,9 +144,9 @@ mod tests {
             let mut requested = log.lock().expect("no test panicked");
             requested
                 .push(request.uri().path().trim_start_matches("/api/v1/namespaces/kube-system/").to_owned());
-            let made = requested.iter().any(|path| path == "serviceaccounts");
+            let created = requested.iter().any(|path| path == "serviceaccounts");
             let token = requested.last().is_some_and(|path| path.ends_with("/token"));
-            let (code, response) = match (token, made) {
+            let (code, response) = match (token, created) {
                 (true, false) => {
                     (404, json!({"status": "Failure", "reason": "NotFound", "message": "", "code": 404}))
                 }
@@ -167,7 +167,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_token_is_requested_when_missing_or_old() {
         let (accounts, requested) = api();
-        let account = Account { accounts, name: "a".to_owned(), held: Mutex::default() };
+        let account = Account { accounts, name: "a".to_owned(), cached: Mutex::default() };
         let now = async || account.authorization().await.expect("a token");
         assert_eq!(now().await, "Bearer t3", "after the account was made");
         tokio::time::advance(RENEW_AFTER / 2).await;

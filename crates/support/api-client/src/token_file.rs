@@ -12,30 +12,32 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct TokenFile {
     path: PathBuf,
-    held: Mutex<Option<(HeaderValue, Instant)>>,
+    cached: Mutex<Option<(HeaderValue, Instant)>>,
 }
 
 impl TokenFile {
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path, held: Mutex::default() }
+        Self { path, cached: Mutex::default() }
     }
 
     /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
-        let mut held = self.held.lock().await;
-        if let Some((header, read)) = &*held
+        let mut cached = self.cached.lock().await;
+        if let Some((header, read)) = &*cached
             && read.elapsed() < REREAD_INTERVAL
         {
             return Ok(header.clone());
         }
-        let wrong = |why: String| kube::Error::Service(format!("{}: {why}", self.path.display()).into());
-        let text = tokio::fs::read_to_string(&self.path).await.map_err(|error| wrong(error.to_string()))?;
+        let token_error =
+            |why: String| kube::Error::Service(format!("{}: {why}", self.path.display()).into());
+        let text =
+            tokio::fs::read_to_string(&self.path).await.map_err(|error| token_error(error.to_string()))?;
         let token = Some(text.trim()).filter(|token| !token.is_empty());
-        let token = token.ok_or_else(|| wrong("the token file is empty".to_owned()))?;
+        let token = token.ok_or_else(|| token_error("the token file is empty".to_owned()))?;
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
-            .map_err(|_| wrong("the token is not a valid header value".to_owned()))?;
+            .map_err(|_| token_error("the token is not a valid header value".to_owned()))?;
         header.set_sensitive(true);
-        *held = Some((header.clone(), Instant::now()));
+        *cached = Some((header.clone(), Instant::now()));
         Ok(header)
     }
 }

@@ -31,16 +31,17 @@ struct Shared<T> {
 
 struct State<T> {
     ready: VecDeque<T>,
-    /// The keys in `ready` or `again`, and when they were added.
+    /// The keys in `ready` or `dirty`, and when they were added.
     queued: BTreeMap<T, Instant>,
     /// The keys that are being processed, and since when.
-    working: BTreeMap<T, Instant>,
+    processing: BTreeMap<T, Instant>,
     /// Keys that were added during processing.
-    again: BTreeSet<T>,
+    dirty: BTreeSet<T>,
     delayed: BTreeSet<(Instant, T)>,
+    /// The entries of `delayed`, by key.
     due: BTreeMap<T, Instant>,
     /// Keys that are not processed before a time.
-    resting: BTreeMap<T, Instant>,
+    held_back: BTreeMap<T, Instant>,
     failures: BTreeMap<T, u32>,
     max_backoff: Duration,
     closed: bool,
@@ -53,7 +54,7 @@ impl<T: Send> Queue for Shared<T> {
         if state.closed {
             return Backlog::default();
         }
-        let ages = || state.working.values().map(Instant::elapsed);
+        let ages = || state.processing.values().map(Instant::elapsed);
         Backlog {
             depth: state.queued.len(),
             unfinished: ages().sum(),
@@ -79,11 +80,11 @@ impl<T: Ord + Clone> WorkQueue<T> {
         let state = State {
             ready: VecDeque::new(),
             queued: BTreeMap::new(),
-            working: BTreeMap::new(),
-            again: BTreeSet::new(),
+            processing: BTreeMap::new(),
+            dirty: BTreeSet::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
-            resting: BTreeMap::new(),
+            held_back: BTreeMap::new(),
             failures: BTreeMap::new(),
             max_backoff,
             closed: false,
@@ -120,8 +121,8 @@ impl<T: Ord + Clone> WorkQueue<T> {
     pub fn rest(&self, key: &T, time: Duration) {
         let mut state = self.state();
         let now = Instant::now();
-        state.resting.retain(|_, until| *until > now);
-        state.resting.insert(key.clone(), now + time);
+        state.held_back.retain(|_, until| *until > now);
+        state.held_back.insert(key.clone(), now + time);
     }
 
     /// Queues a key after a delay, unless it is due earlier already.
@@ -182,6 +183,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
                     return None;
                 }
                 if let Some(key) = state.take() {
+                    // Another worker must take the next key, or take over the timer.
                     if !state.ready.is_empty() || !state.delayed.is_empty() {
                         self.shared.changed.notify_one();
                     }
@@ -203,10 +205,13 @@ impl<T: Ord + Clone> WorkQueue<T> {
     /// Finishes processing a key, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &T) {
         let mut state = self.state();
-        if let (Some(started), Some(metrics)) = (state.working.remove(key), state.metrics) {
+        let started = state.processing.remove(key);
+        if let Some(started) = started
+            && let Some(metrics) = state.metrics
+        {
             metrics.work_duration.observe_duration(started.elapsed());
         }
-        if let Some(key) = state.again.take(key) {
+        if let Some(key) = state.dirty.take(key) {
             state.ready.push_back(key);
             drop(state);
             self.shared.changed.notify_one();
@@ -224,7 +229,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
 impl<T: Ord + Clone> State<T> {
     /// Returns whether a worker must be woken.
     fn add(&mut self, key: T) -> bool {
-        if let Some(until) = self.resting.get(&key).copied().filter(|until| *until > Instant::now()) {
+        if let Some(until) = self.held_back.get(&key).copied().filter(|until| *until > Instant::now()) {
             return self.delay(key, until);
         }
         if let Some(due) = self.due.remove(&key) {
@@ -237,8 +242,8 @@ impl<T: Ord + Clone> State<T> {
         if let Some(metrics) = self.metrics {
             metrics.adds.inc();
         }
-        if self.working.contains_key(&key) {
-            self.again.insert(key);
+        if self.processing.contains_key(&key) {
+            self.dirty.insert(key);
             return false;
         }
         self.ready.push_back(key);
@@ -250,11 +255,12 @@ impl<T: Ord + Clone> State<T> {
         if self.queued.contains_key(&key) {
             return false;
         }
-        match self.due.get(&key) {
-            Some(earlier) if *earlier <= due => return false,
-            Some(later) => self.delayed.remove(&(*later, key.clone())),
-            None => false,
-        };
+        if let Some(&scheduled) = self.due.get(&key) {
+            if scheduled <= due {
+                return false;
+            }
+            self.delayed.remove(&(scheduled, key.clone()));
+        }
         self.due.insert(key.clone(), due);
         self.delayed.insert((due, key));
         self.delayed.first().is_some_and(|(first, _)| *first == due)
@@ -272,10 +278,13 @@ impl<T: Ord + Clone> State<T> {
     fn take(&mut self) -> Option<T> {
         let key = self.ready.pop_front()?;
         let now = Instant::now();
-        if let (Some(added), Some(metrics)) = (self.queued.remove(&key), self.metrics) {
+        let added = self.queued.remove(&key);
+        if let Some(added) = added
+            && let Some(metrics) = self.metrics
+        {
             metrics.queue_duration.observe_duration(now - added);
         }
-        self.working.insert(key.clone(), now);
+        self.processing.insert(key.clone(), now);
         Some(key)
     }
 }

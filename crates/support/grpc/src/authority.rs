@@ -33,7 +33,7 @@ pub(crate) fn localized(stream: UnixStream) -> impl AsyncRead + AsyncWrite + Unp
 /// Splits a client's half of an HTTP/2 connection into frames, and rewrites the authority.
 #[derive(Debug, Default)]
 pub struct Frames {
-    begun: bool,
+    has_read_preface: bool,
 }
 
 impl Decoder for Frames {
@@ -41,9 +41,9 @@ impl Decoder for Frames {
     type Error = io::Error;
 
     fn decode(&mut self, bytes: &mut BytesMut) -> io::Result<Option<Bytes>> {
-        if !self.begun {
-            self.begun = bytes.len() >= PREFACE;
-            return Ok(self.begun.then(|| bytes.split_to(PREFACE).freeze()));
+        if !self.has_read_preface {
+            self.has_read_preface = bytes.len() >= PREFACE;
+            return Ok(self.has_read_preface.then(|| bytes.split_to(PREFACE).freeze()));
         }
         let Some(&[a, b, c, kind, flags, ..]) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
@@ -107,9 +107,9 @@ fn value(block: &[u8]) -> Option<(usize, usize)> {
 
 /// Reads an HPACK integer with a prefix of `bits` bits.
 fn number(rest: &mut &[u8], bits: u32) -> Option<usize> {
-    let most = (1_usize << bits) - 1;
-    let mut value = usize::from(rest.try_get_u8().ok()?) & most;
-    if value < most {
+    let prefix_max = (1_usize << bits) - 1;
+    let mut value = usize::from(rest.try_get_u8().ok()?) & prefix_max;
+    if value < prefix_max {
         return Some(value);
     }
     for shift in [0, 7, 14] {

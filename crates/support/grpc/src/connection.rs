@@ -186,12 +186,12 @@ async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioI
 
 /// An error with its causes, since tonic itself only says "transport error".
 fn chain(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        words.push_str(": ");
-        words.push_str(&inner.to_string());
+        message.push_str(": ");
+        message.push_str(&inner.to_string());
         cause = inner.source();
     }
-    words
+    message
 }

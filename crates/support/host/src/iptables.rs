@@ -55,7 +55,7 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
 }
 
 /// The script that deletes the selected chains of a listing and every jump to them; `None` if there are none.
-pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
+pub fn removal(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option<String> {
     let mut script = String::new();
     let mut any = false;
     for table in saved.split_inclusive("COMMIT\n") {
@@ -63,7 +63,7 @@ pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
         let chains: BTreeSet<&str> = table
             .lines()
             .filter_map(|line| line.strip_prefix(':')?.split(' ').next())
-            .filter(|chain| ours(chain))
+            .filter(|chain| is_selected(chain))
             .collect_btree();
         if chains.is_empty() {
             continue;
@@ -73,15 +73,19 @@ pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
         line(name);
         for rule in table.lines().filter_map(|line| line.strip_prefix("-A ")) {
             let mut words = rule.split(' ');
-            let foreign = words.next().is_some_and(|chain| !ours(chain));
+            let foreign = words.next().is_some_and(|chain| !is_selected(chain));
             let leads_here = words.any(|word| chains.contains(word));
             if foreign && leads_here {
                 line(&format!("-D {rule}"));
             }
         }
         // Flushed first, since they refer to each other.
-        chains.iter().for_each(|chain| line(&format!("-F {chain}")));
-        chains.iter().for_each(|chain| line(&format!("-X {chain}")));
+        for chain in &chains {
+            line(&format!("-F {chain}"));
+        }
+        for chain in &chains {
+            line(&format!("-X {chain}"));
+        }
         line("COMMIT");
     }
     any.then_some(script)
@@ -93,18 +97,18 @@ mod tests {
 
     #[test]
     fn removal_deletes_only_selected_chains_and_their_jumps() {
-        let ours = |chain: &str| chain.starts_with("CNI-HOSTPORT-");
+        let is_selected = |chain: &str| chain.starts_with("CNI-HOSTPORT-");
         let saved = "*filter\n:INPUT ACCEPT [0:0]\n-A INPUT -j ACCEPT\nCOMMIT\n*nat\n:PREROUTING ACCEPT [0:0]\n\
                      :CNI-HOSTPORT-DNAT - [0:0]\n:CNI-HOSTPORT-MASQ - [0:0]\n:MINE - [0:0]\n\
                      -A PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT\n-A PREROUTING -j MINE\n\
                      -A CNI-HOSTPORT-DNAT -j CNI-HOSTPORT-MASQ\n-A MINE -j RETURN\nCOMMIT\n";
         assert_eq!(
-            removal(saved, ours).as_deref(),
+            removal(saved, is_selected).as_deref(),
             Some(
                 "*nat\n-D PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT\n-F CNI-HOSTPORT-DNAT\n\
                  -F CNI-HOSTPORT-MASQ\n-X CNI-HOSTPORT-DNAT\n-X CNI-HOSTPORT-MASQ\nCOMMIT\n"
             )
         );
-        assert_eq!(removal("*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", ours), None);
+        assert_eq!(removal("*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", is_selected), None);
     }
 }

@@ -125,9 +125,9 @@ fn unexpected_reply() -> io::Error {
 #[async_trait]
 impl Inhibitor for Logind {
     async fn hold(&mut self) -> io::Result<()> {
-        let words = ["shutdown", "kubelet", "Kubelet needs time to handle node shutdown", "delay"];
-        let words = words.map(|text| Value::Text(text.to_owned()));
-        let response = self.bus.call(MANAGER, "Inhibit", words.into()).await?;
+        let arguments = ["shutdown", "kubelet", "Kubelet needs time to handle node shutdown", "delay"];
+        let arguments = arguments.map(|text| Value::Text(text.to_owned()));
+        let response = self.bus.call(MANAGER, "Inhibit", arguments.into()).await?;
         let lock = response.descriptors.into_iter().next();
         self.lock = Some(lock.ok_or_else(unexpected_reply)?);
         Ok(())

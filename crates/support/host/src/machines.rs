@@ -22,18 +22,18 @@ pub fn start<A: Into<OsString>>(
     arguments: impl IntoIterator<Item = A>,
     log: &Path,
 ) -> Result<Identity, ProcessError> {
-    let how = ["--fork", "--kill-child", "--mount-proc", "--propagation", "private", "--"];
-    let words = NAMESPACE_FLAGS.into_iter().chain(how).map(OsString::from);
-    let words = words.chain([program.into()]).chain(arguments.into_iter().map(Into::into));
-    Daemon::new("unshare", log).args(words).spawn()
+    let options = ["--fork", "--kill-child", "--mount-proc", "--propagation", "private", "--"];
+    let command_line = NAMESPACE_FLAGS.into_iter().chain(options).map(OsString::from);
+    let command_line = command_line.chain([program.into()]).chain(arguments.into_iter().map(Into::into));
+    Daemon::new("unshare", log).args(command_line).spawn()
 }
 
 /// A command that runs inside a machine, in its root directory.
 #[must_use]
-pub fn inside<A: Into<OsString>>(first: Identity, words: impl IntoIterator<Item = A>) -> Command {
-    let target = format!("--target={}", first.pid);
-    let how = [target.as_str(), "--wd=/"].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
-    Command::new("nsenter").args(how).args(words)
+pub fn inside<A: Into<OsString>>(init: Identity, command_line: impl IntoIterator<Item = A>) -> Command {
+    let target = format!("--target={}", init.pid);
+    let options = [target.as_str(), "--wd=/"].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
+    Command::new("nsenter").args(options).args(command_line)
 }
 
 /// Replaces this process with the command, keeping the terminal. Returns only on failure.
@@ -44,22 +44,22 @@ pub fn become_command(command: &Command) -> io::Error {
     std::process::Command::new(&command.program).args(&command.args).envs(&command.env).exec()
 }
 
-/// The processes whose arguments, program included, satisfy `is`. Zombies have no arguments.
-pub fn find(is: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
+/// The processes whose arguments, program included, satisfy `matches`. Zombies have no arguments.
+pub fn find(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        found.extend(Identity::of(pid).filter(|identity| is(&identity.arguments())));
+        found.extend(Identity::of(pid).filter(|identity| matches(&identity.arguments())));
     }
     found.stable_sort_by_key(|identity| identity.pid);
     Ok(found)
 }
 
 /// The processes of a machine other than its init.
-pub fn others_of(first: Identity) -> io::Result<Vec<Identity>> {
-    let own = namespace(first, "pid");
+pub fn others_of(init: Identity) -> io::Result<Vec<Identity>> {
+    let own = namespace(init, "pid");
     let mut all = find(|_| true)?;
-    all.retain(|other| *other != first && own.is_some() && namespace(*other, "pid") == own);
+    all.retain(|other| *other != init && own.is_some() && namespace(*other, "pid") == own);
     Ok(all)
 }
 
@@ -144,12 +144,12 @@ mod tests {
     async fn a_later_network_namespace_is_not_taken_for_an_earlier_one() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let log = directory.path().join("log");
-        let first = isolated(&log).await.expect("this test needs root, to create a network namespace");
-        let open = || Networks::of(&[first]).expect("the namespace opens");
-        assert_eq!(open().into_processes().expect("/proc is readable"), [first]);
+        let init = isolated(&log).await.expect("this test needs root, to create a network namespace");
+        let open = || Networks::of(&[init]).expect("the namespace opens");
+        assert_eq!(open().into_processes().expect("/proc is readable"), [init]);
         let networks = open();
-        first.kill().expect("killed");
-        first.exited().await.expect("it exits");
+        init.kill().expect("killed");
+        init.exited().await.expect("it exits");
         let mut later = Vec::new();
         for _ in 0..10 {
             // The kernel destroys a namespace in the background.

@@ -113,15 +113,15 @@ pub fn unmount_under(mounts: &dyn Mounts, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Bind-mounts `relative` under `root` at `place`, replacing any mount there, as for a subPath. Symlinks, even ones
+/// Bind-mounts `relative` under `root` at `mount_point`, replacing any mount there, as for a subPath. Symlinks, even ones
 /// created concurrently, cannot lead outside `root`. Missing directories are created.
-pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, place: &Path) -> io::Result<()> {
+pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, mount_point: &Path) -> io::Result<()> {
     let target = crate::files::open_beneath(root, relative)?;
-    if mounts.under(place)?.iter().any(|at| at == place) {
-        mounts.unmount(place)?;
+    if mounts.under(mount_point)?.iter().any(|at| at == mount_point) {
+        mounts.unmount(mount_point)?;
     }
-    crate::files::make_mount_point(&target, place)?;
-    mounts.bind(&crate::files::descriptor_path(&target), place)
+    crate::files::make_mount_point(&target, mount_point)?;
+    mounts.bind(&crate::files::descriptor_path(&target), mount_point)
 }
 
 /// One line of the mount table.

@@ -91,11 +91,11 @@ fn device_lines(text: &str) -> Vec<LinkStats> {
         let (name, numbers) = line.split_once(':')?;
         let numbers = numbers.split_ascii_whitespace().map(|word| word.parse().ok());
         let numbers = numbers.collect::<Option<Vec<u64>>>()?;
-        let passed = |from: usize| {
+        let counters = |from: usize| {
             let &[bytes, packets, errors, dropped] = numbers.get(from..from + 4)? else { return None };
             Some(LinkCounters { bytes, packets, errors, dropped })
         };
-        Some(LinkStats { link: name.trim().to_owned(), received: passed(0)?, sent: passed(8)? })
+        Some(LinkStats { link: name.trim().to_owned(), received: counters(0)?, sent: counters(8)? })
     };
     text.lines().filter_map(line).collect()
 }
@@ -108,28 +108,28 @@ const IPV6_SYSCTLS: [(&str, &str); 2] =
     [("net/ipv6/conf/all/forwarding", "1"), ("net/bridge/bridge-nf-call-ip6tables", "1")];
 
 /// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
-pub async fn hold(held: &NodeRanges) -> Result<(), NetworkError> {
+pub async fn hold(ranges: &NodeRanges) -> Result<(), NetworkError> {
     if !Path::new("/proc/sys/net/bridge").exists() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
-    let pods = parse_cidrs(&held.pods)?;
-    let services = parse_cidrs(&held.services)?;
-    let has = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
-    if has(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").exists() {
+    let pods = parse_cidrs(&ranges.pods)?;
+    let services = parse_cidrs(&ranges.services)?;
+    let has_family = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
+    if has_family(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").exists() {
         return Err(NetworkError::Ipv6Disabled);
     }
     let link = || SERVICE_LINK.to_owned();
     let mut changes: Vec<_> = pods.iter().copied().map(Change::ReplaceUnreachableRoute).collect();
     changes.extend([Change::AddBridge(link()), Change::SetUp(link()), Change::SetUp("lo".to_owned())]);
-    changes.extend(held.local.iter().map(|address| Change::ReplaceAddress(link(), (*address).into())));
+    changes.extend(ranges.local.iter().map(|address| Change::ReplaceAddress(link(), (*address).into())));
     changes.extend(services.iter().map(|net| Change::ReplaceLinkRoute(link(), *net)));
     links::apply(changes).await?;
-    if has(IpFamily::V6) {
+    if has_family(IpFamily::V6) {
         keep_router_advertisements().await?;
-        IPV6_SYSCTLS.into_iter().try_for_each(set_sysctl)?;
+        set_sysctls(&IPV6_SYSCTLS)?;
     }
-    if has(IpFamily::V4) {
-        SYSCTLS.into_iter().try_for_each(set_sysctl)?;
+    if has_family(IpFamily::V4) {
+        set_sysctls(&SYSCTLS)?;
     }
     Ok(())
 }
@@ -137,13 +137,13 @@ pub async fn hold(held: &NodeRanges) -> Result<(), NetworkError> {
 /// With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, and a host that has its default
 /// route from them loses it. Links to pods and containers are left out: their peers must not become routers.
 async fn keep_router_advertisements() -> Result<(), NetworkError> {
-    let is = |name: &str, value: &str| {
+    let sysctl_is = |name: &str, value: &str| {
         std::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
     };
     for link in links::all().await?.iter().filter(|link| !links::is_internal(&link.name)) {
         let name = |setting: &str| format!("net/ipv6/conf/{}/{setting}", link.name);
-        if is(&name("accept_ra"), "1") && is(&name("forwarding"), "0") {
-            set_sysctl((&name("accept_ra"), "2"))?;
+        if sysctl_is(&name("accept_ra"), "1") && sysctl_is(&name("forwarding"), "0") {
+            set_sysctl(&name("accept_ra"), "2")?;
         }
     }
     Ok(())
@@ -162,8 +162,16 @@ pub fn parse_cidr(text: &str) -> Option<IpNet> {
     IpNet::new(address.parse().ok()?, length.parse().ok()?).ok()
 }
 
+/// Sets sysctls in order, until one fails.
+pub(crate) fn set_sysctls(sysctls: &[(&str, &'static str)]) -> Result<(), SysctlError> {
+    for (name, value) in sysctls {
+        set_sysctl(name, value)?;
+    }
+    Ok(())
+}
+
 /// Sets a sysctl, given by its path below `/proc/sys`.
-pub(crate) fn set_sysctl((name, value): (&str, &'static str)) -> Result<(), SysctlError> {
+fn set_sysctl(name: &str, value: &'static str) -> Result<(), SysctlError> {
     std::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {
         name: name.to_owned(),
         value,

@@ -65,7 +65,7 @@ pub struct NftProgram {
     stop: CancellationToken,
     connection: Mutex<Option<Arc<Connection>>>,
     /// PIDs of the most recent `nft` runs, whose changes monitors ignore.
-    own: Arc<Mutex<VecDeque<u32>>>,
+    own_pids: Arc<Mutex<VecDeque<u32>>>,
     _stop_on_drop: DropGuard,
 }
 
@@ -74,12 +74,18 @@ impl NftProgram {
     pub fn new(tasks: TaskTracker) -> Self {
         let stop = CancellationToken::new();
         let connection = Mutex::default();
-        Self { tasks, stop: stop.clone(), connection, own: Arc::default(), _stop_on_drop: stop.drop_guard() }
+        Self {
+            tasks,
+            stop: stop.clone(),
+            connection,
+            own_pids: Arc::default(),
+            _stop_on_drop: stop.drop_guard(),
+        }
     }
 
     /// Makes monitors ignore the changes of a child process such as `iptables-restore`.
     pub fn disregard(&self, process: u32) {
-        remember(&self.own, Some(process));
+        remember(&self.own_pids, Some(process));
     }
 
     fn connection(&self) -> Result<Arc<Connection>, NftError> {
@@ -103,11 +109,11 @@ fn nft(arguments: &[&str]) -> tokio::process::Command {
 
 const MAX_OWN_PIDS: usize = 64;
 
-fn remember(own: &Mutex<VecDeque<u32>>, process: Option<u32>) {
-    let mut own = lock(own);
-    own.extend(process);
-    while own.len() > MAX_OWN_PIDS {
-        own.pop_front();
+fn remember(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
+    let mut own_pids = lock(own_pids);
+    own_pids.extend(process);
+    while own_pids.len() > MAX_OWN_PIDS {
+        own_pids.pop_front();
     }
 }
 
@@ -120,7 +126,7 @@ impl Nft for NftProgram {
     async fn apply(&self, script: &str) -> Result<(), NftError> {
         let mut child =
             nft(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn().map_err(NftError::Start)?;
-        remember(&self.own, child.id());
+        remember(&self.own_pids, child.id());
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
         }
@@ -138,12 +144,8 @@ impl Nft for NftProgram {
         if output.status.success() {
             return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }
-        let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
-        if complaint.contains("No such file or directory") {
-            Ok(None)
-        } else {
-            Err(NftError::Refused(complaint))
-        }
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if stderr.contains("No such file or directory") { Ok(None) } else { Err(NftError::Refused(stderr)) }
     }
 
     async fn change(
@@ -164,16 +166,16 @@ impl Nft for NftProgram {
         let port = self.connection()?.port();
         let (sender, receiver) = mpsc::channel(1);
         let stop = self.stop.clone();
-        let own = self.own.clone();
+        let own_pids = self.own_pids.clone();
         self.tasks.spawn_boxed(async move {
             let follow = async {
                 loop {
                     let external = match monitor.next().await {
                         Ok(None) => true,
-                        Ok(Some(touches)) => touches.iter().any(|touch| {
-                            tables.contains(&touch.table)
-                                && touch.by != port
-                                && !lock(&own).contains(&touch.by)
+                        Ok(Some(events)) => events.iter().any(|event| {
+                            tables.contains(&event.table)
+                                && event.by != port
+                                && !lock(&own_pids).contains(&event.by)
                         }),
                         Err(error) => {
                             tracing::warn!(%error, "failed to monitor nftables changes");

@@ -64,7 +64,11 @@ impl ResolvConf {
                 }
                 "domain" => parsed.searches = search_domains(values.take(1)),
                 "search" => parsed.searches = search_domains(values),
-                "options" => values.for_each(|option| set_option(&mut parsed.options, option)),
+                "options" => {
+                    for option in values {
+                        set_option(&mut parsed.options, option);
+                    }
+                }
                 _ => {}
             }
         }

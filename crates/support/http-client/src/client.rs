@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_machinery::field::go_quote;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 use crate::dial;
 use crate::error::CallError;
 use crate::exchange::{self, Body, Driver};
-use crate::tls::{describe_tls_error, tls_config};
+use crate::tls::{TlsConfigError, describe_tls_error, tls_config};
 
 /// Further calls wait, within their timeout.
 const MAX_CONCURRENT_CALLS: usize = 128;
@@ -33,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An HTTP and HTTPS client for requests and responses that fit in memory. It honours `HTTPS_PROXY` and `NO_PROXY`.
 pub struct Client {
     /// If unset, the system's CAs are loaded on first use.
-    tls: OnceLock<Result<Arc<ClientConfig>, String>>,
+    tls: OnceLock<Result<Arc<ClientConfig>, TlsConfigError>>,
     server_name: Option<String>,
     proxies: Matcher,
     idle: Mutex<Vec<Connection>>,
@@ -49,6 +50,7 @@ struct Connection {
 }
 
 enum Failure {
+    /// No response headers arrived, as when the server has closed an idle connection.
     NoResponse(String),
     Broken(String),
     TooLarge,
@@ -62,7 +64,7 @@ impl std::fmt::Debug for Client {
 
 impl Client {
     /// A client that trusts these CAs (in PEM), or the system's if there are none.
-    pub fn new(authorities: &[u8]) -> Result<Client, String> {
+    pub fn new(authorities: &[u8]) -> Result<Client, TlsConfigError> {
         let tls = (!authorities.is_empty()).then(|| tls_config(authorities)).transpose()?;
         Ok(Client::with(tls, None, Matcher::from_env()))
     }
@@ -110,7 +112,10 @@ impl Client {
             let is_new = reused.is_none();
             let mut connection = match reused.take() {
                 Some(connection) => connection,
-                None => self.connect(request.uri()).await.map_err(Failure::Broken)?,
+                None => self
+                    .connect(request.uri())
+                    .await
+                    .map_err(|error| Failure::Broken(format!("{error:#}")))?,
             };
             match connection.round_trip(request, limit).await {
                 Err(Failure::NoResponse(_)) if !is_new => {}
@@ -139,19 +144,21 @@ impl Client {
         (&mut connection.driver).now_or_never().is_none().then_some(connection)
     }
 
-    async fn connect(&self, url: &Uri) -> Result<Connection, String> {
+    async fn connect(&self, url: &Uri) -> anyhow::Result<Connection> {
         if !matches!(url.scheme_str(), Some("http" | "https")) {
-            return Err(format!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default()));
+            bail!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default());
         }
         let mut stream: Stream = Box::new(dial::connect(url, &self.proxies).await?);
         if dial::is_https(url) {
             let config = self.tls.get_or_init(|| tls_config(&[]).map(Arc::new)).clone()?;
             let name = self.server_name.as_deref().unwrap_or(dial::host(url));
-            let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("{name}: {error}"))?;
-            stream =
-                exchange::secure(stream, config, name).await.map_err(|error| describe_tls_error(&error))?;
+            let name = ServerName::try_from(name.to_owned()).map_err(|error| anyhow!("{name}: {error}"))?;
+            stream = exchange::secure(stream, config, name)
+                .await
+                .map_err(|error| anyhow!(describe_tls_error(&error)))?;
         }
-        let (sender, driver) = exchange::open(stream).await.map_err(|error| error.to_string())?;
+        // Only the message is kept: the caller prints an error with all its sources.
+        let (sender, driver) = exchange::open(stream).await.map_err(|error| anyhow!("{error}"))?;
         Ok(Connection { origin: origin(url), sender, driver, used: Instant::now() })
     }
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use http::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
@@ -28,36 +29,37 @@ fn port(url: &Uri) -> u16 {
 }
 
 /// Connects to the host of a URL. Only HTTPS to other machines uses a proxy.
-pub async fn connect(url: &Uri, proxies: &Matcher) -> Result<TcpStream, String> {
+pub async fn connect(url: &Uri, proxies: &Matcher) -> Result<TcpStream> {
     let is_local = host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     match proxies.intercept(url).filter(|_| is_https(url) && !is_local) {
-        Some(proxy) => tunnel(&proxy, url).await.map_err(|why| format!("proxyconnect tcp: {why}")),
+        Some(proxy) => tunnel(&proxy, url).await.context("proxyconnect tcp"),
         None => dial(url).await,
     }
 }
 
 /// Connects to the first reachable address.
-async fn dial(url: &Uri) -> Result<TcpStream, String> {
+async fn dial(url: &Uri) -> Result<TcpStream> {
     let host = host(url);
     let found = tokio::net::lookup_host((host, port(url))).await;
-    let addresses = found.map_err(|error| format!("dial tcp: lookup {host}: {error}"))?;
+    let addresses = found.with_context(|| format!("dial tcp: lookup {host}"))?;
     let mut why = format!("dial tcp: lookup {host}: no such host");
     for address in addresses.take(MAX_ADDRESSES).collect::<Vec<_>>() {
         let cause = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
-                return stream.set_nodelay(true).map(|()| stream).map_err(|error| error.to_string());
+                stream.set_nodelay(true)?;
+                return Ok(stream);
             }
             Ok(Err(error)) => dial_error(&error),
             Err(_) => TIMEOUT.to_owned(),
         };
         why = format!("dial tcp {address}: {cause}");
     }
-    Err(why)
+    bail!(why)
 }
 
-async fn tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream, String> {
+async fn tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
     if proxy.uri().scheme_str() != Some("http") {
-        return Err("only http:// proxies are supported".to_owned());
+        bail!("only http:// proxies are supported");
     }
     let mut stream = dial(proxy.uri()).await?;
     let target = format!("{}:{}", url.host().unwrap_or_default(), port(url));
@@ -65,15 +67,15 @@ async fn tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream, String> {
     let credentials =
         credentials.map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default();
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{credentials}\r\n");
-    stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+    stream.write_all(request.as_bytes()).await?;
     // Byte by byte, so that nothing after the header is consumed.
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") && head.len() < MAX_PROXY_RESPONSE_BYTES {
-        head.push(stream.read_u8().await.map_err(|error| error.to_string())?);
+        head.push(stream.read_u8().await?);
     }
     let head = String::from_utf8_lossy(&head);
     match head.split_whitespace().nth(1) {
         Some("200") => Ok(stream),
-        _ => Err(format!("the proxy responded with {:?}", head.lines().next().unwrap_or_default())),
+        _ => bail!("the proxy responded with {:?}", head.lines().next().unwrap_or_default()),
     }
 }

@@ -85,33 +85,33 @@ pub async fn exchange(
     request: Request<Body>,
     timeout: Duration,
 ) -> Result<Exchanged, ExchangeError> {
-    let requested = request.headers().contains_key(http::header::UPGRADE);
+    let wants_upgrade = request.headers().contains_key(http::header::UPGRADE);
     let exchanging = async {
         let (mut sender, mut connection) = open(stream).await?;
-        let mut reply = pin!(sender.send_request(request));
-        let reply = tokio::select! {
-            reply = reply.as_mut() => reply?,
+        let mut response = pin!(sender.send_request(request));
+        let response = tokio::select! {
+            response = response.as_mut() => response?,
             // The connection closed; the response future has the result or the cause.
-            _ = &mut connection => reply.await?,
+            _ = &mut connection => response.await?,
         };
-        if reply.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let (parts, incoming) = reply.into_parts();
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            let (parts, incoming) = response.into_parts();
             let body = StreamedBody { incoming, connection };
             return Ok(Exchanged {
                 response: Response::from_parts(parts, body.boxed_unsync()),
                 upgraded: None,
             });
         }
-        if !requested {
+        if !wants_upgrade {
             return Err(ExchangeError::Unasked);
         }
-        let mut reply = reply.map(|_| full(Bytes::new()));
-        let mut upgrade = hyper::upgrade::on(&mut reply);
+        let mut response = response.map(|_| full(Bytes::new()));
+        let mut upgrade = hyper::upgrade::on(&mut response);
         let upgraded = tokio::select! {
             upgraded = &mut upgrade => upgraded?,
             _ = &mut connection => upgrade.await?,
         };
-        Ok(Exchanged { response: reply, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
+        Ok(Exchanged { response, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
     };
     tokio::time::timeout(timeout, exchanging).await.map_err(|_| ExchangeError::Timeout)?
 }

@@ -1,7 +1,13 @@
 //! Reads the kubeconfig of a webhook: its cluster is the remote service, and its user is the API server.
+//!
+//! This is not `api_client::kubeconfig`, because the same file means something else for a webhook. Here the server may be
+//! plain HTTP or unverified, the CA and the user are optional, a certificate is sent together with a token or a password,
+//! `tokenFile` overrides `token`, and `exec` is an error. A context without a cluster name selects the first cluster.
 
 use std::path::Path;
 
+use anyhow::{Context as _, Result, anyhow, bail};
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
@@ -20,15 +26,16 @@ pub struct Kubeconfig {
     pub server_name: Option<String>,
     pub proxy: Option<String>,
     /// The client certificate and its key, in PEM; both empty if there is none.
-    pub certificate: (Vec<u8>, Vec<u8>),
+    pub client_certificate: Vec<u8>,
+    pub client_key: Vec<u8>,
     pub authorization: Option<HeaderValue>,
 }
 
 impl Kubeconfig {
     /// Selects the current context, or the first cluster and user if there is none.
-    pub fn read(path: &Path) -> Result<Kubeconfig, String> {
-        let bytes = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
-        let file = api_machinery::decode::yaml(&bytes, None).map_err(|error| error.to_string())?.value;
+    pub fn read(path: &Path) -> Result<Kubeconfig> {
+        let bytes = std::fs::read(path).context("cannot read the file")?;
+        let file = api_machinery::decode::yaml(&bytes, None)?.value;
         let context =
             text(&file, "current-context").map(|name| entry(&file, "context", Some(name))).transpose()?;
         let cluster = entry(&file, "cluster", context.and_then(|context| text(context, "cluster")))?;
@@ -40,9 +47,7 @@ impl Kubeconfig {
         let user = user.unwrap_or(&Value::Null);
         if let Some(field) = UNSUPPORTED.iter().find(|field| !user[**field].is_null() && user[**field] != "")
         {
-            return Err(format!(
-                "user.{field} is not supported for webhooks: use a client certificate or a token"
-            ));
+            bail!("user.{field} is not supported for webhooks: use a client certificate or a token");
         }
         let config = Kubeconfig {
             url: server(cluster)?,
@@ -50,17 +55,16 @@ impl Kubeconfig {
             insecure: cluster["insecure-skip-tls-verify"] == true,
             server_name: text(cluster, "tls-server-name").map(str::to_owned),
             proxy: text(cluster, "proxy-url").map(str::to_owned),
-            certificate: (contents(path, user, "client-certificate")?, contents(path, user, "client-key")?),
+            client_certificate: contents(path, user, "client-certificate")?,
+            client_key: contents(path, user, "client-key")?,
             authorization: authorization(path, user)?,
         };
         if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
-            return Err(
-                "specifying a root certificates file with the insecure flag is not allowed".to_owned()
-            );
+            bail!("specifying a root certificates file with the insecure flag is not allowed");
         }
         if config.proxy.as_ref().is_some_and(|proxy| !proxy.starts_with("http://") || !is_https(&config.url))
         {
-            return Err("cluster.proxy-url must start with http://, and needs an https:// server".to_owned());
+            bail!("cluster.proxy-url must start with http://, and needs an https:// server");
         }
         Ok(config)
     }
@@ -71,41 +75,39 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 }
 
 /// The cluster, user or context of this name, or the first one.
-fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value, String> {
-    let mut entries = file[format!("{kind}s")].as_array().into_iter().flatten();
+fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value> {
+    let mut entries = file[format!("{kind}s")].array_or_empty().iter();
     let found = entries.find(|entry| name.is_none() || text(entry, "name") == name);
     let missing = || name.map_or(format!("no {kind} found"), |name| format!("{kind} {name:?} not found"));
-    found.map(|entry| &entry[kind]).ok_or_else(missing)
+    found.map(|entry| &entry[kind]).with_context(missing)
 }
 
-fn server(cluster: &Value) -> Result<Uri, String> {
-    let url = text(cluster, "server").ok_or("the cluster has no server")?.parse::<Uri>().ok();
+fn server(cluster: &Value) -> Result<Uri> {
+    let url = text(cluster, "server").context("the cluster has no server")?.parse::<Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    let url = url.ok_or("cluster.server must be an https:// or http:// URL")?;
+    let url = url.context("cluster.server must be an https:// or http:// URL")?;
     if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-        return Err(
-            "cluster.server must not contain a password: set user.username and user.password".to_owned()
-        );
+        bail!("cluster.server must not contain a password: set user.username and user.password");
     }
     Ok(url)
 }
 
 /// The decoded `FIELD-data`, or the file that `FIELD` names, relative to the kubeconfig.
-fn contents(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>, String> {
+fn contents(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>> {
     if let Some(data) = text(object, &format!("{field}-data")) {
         let data: String = data.split_whitespace().collect();
-        return STANDARD.decode(data).map_err(|_| format!("{field}-data is not valid base64"));
+        return STANDARD.decode(data).map_err(|_| anyhow!("{field}-data is not valid base64"));
     }
     let Some(name) = text(object, field) else { return Ok(Vec::new()) };
     let file = path.with_file_name("").join(name);
-    std::fs::read(&file).map_err(|error| format!("{field}: cannot read {}: {error}", file.display()))
+    std::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
 }
 
-fn authorization(path: &Path, user: &Value) -> Result<Option<HeaderValue>, String> {
+fn authorization(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {
     if let Some(field) =
         ["token", "password"].iter().find(|field| !user[**field].is_null() && !user[**field].is_string())
     {
-        return Err(format!("user.{field} must be a string: put it in quotes"));
+        bail!("user.{field} must be a string: put it in quotes");
     }
     let from_file = String::from_utf8_lossy(&contents(path, user, "tokenFile")?).trim().to_owned();
     let token = Some(from_file.as_str()).filter(|token| !token.is_empty()).or(text(user, "token"));
@@ -119,8 +121,8 @@ fn authorization(path: &Path, user: &Value) -> Result<Option<HeaderValue>, Strin
         }
         (None, None) => return Ok(None),
     };
-    let mut header =
-        HeaderValue::from_str(&header).map_err(|_| "the user's token is not a valid header value")?;
+    let mut header = HeaderValue::from_str(&header)
+        .map_err(|_| anyhow!("the user's token is not a valid header value"))?;
     header.set_sensitive(true);
     Ok(Some(header))
 }
@@ -136,7 +138,9 @@ mod tests {
         std::fs::write(directory.path().join("token"), "secret\n").expect("written");
         let read = |text: &str| {
             std::fs::write(&path, text).expect("written");
-            Kubeconfig::read(&path).map(|config| (config.url.to_string(), config.authorization))
+            Kubeconfig::read(&path)
+                .map(|config| (config.url.to_string(), config.authorization))
+                .map_err(|error| format!("{error:#}"))
         };
         let two = "clusters: [{name: a, cluster: {server: 'http://a/x'}}, {name: b, cluster: {server: 'https://b/y'}}]\n\
                    users: [{name: u, user: {tokenFile: token}}]\ncontexts: [{name: c, context: {cluster: b}}]\n";

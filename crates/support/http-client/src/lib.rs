@@ -14,5 +14,5 @@ mod webhook;
 
 pub use client::Client;
 pub use error::{CallError, status_message};
-pub use tls::{describe_tls_error, tls_config};
+pub use tls::{TlsConfigError, describe_tls_error, tls_config};
 pub use webhook::Webhook;

@@ -21,11 +21,22 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
+/// Why there is no TLS configuration.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TlsConfigError {
+    /// The CA bundle is unreadable, or has no usable certificate.
+    #[error("unable to load root certificates: {0}")]
+    RootCertificates(String),
+    /// rustls rejects the protocol versions.
+    #[error(transparent)]
+    Rustls(#[from] rustls::Error),
+}
+
 /// A TLS configuration that trusts these CAs (in PEM), or the system's if there are none.
-pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
+pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, TlsConfigError> {
     let mut roots = RootCertStore::empty();
     let mut listed = Vec::new();
-    let unusable = |why: &dyn std::fmt::Display| format!("unable to load root certificates: {why}");
+    let unusable = |why: &dyn std::fmt::Display| TlsConfigError::RootCertificates(why.to_string());
     if authorities.is_empty() {
         let named = std::env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty());
         let found = SYSTEM_BUNDLES.into_iter().find(|file| std::path::Path::new(file).exists());
@@ -49,18 +60,18 @@ pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
 }
 
 /// A TLS configuration for `insecure-skip-tls-verify`.
-pub(crate) fn unverified_config() -> Result<ClientConfig, String> {
+pub(crate) fn unverified_config() -> Result<ClientConfig, TlsConfigError> {
     with_roots(None, Vec::new())
 }
 
 fn with_roots(
     roots: Option<RootCertStore>,
     listed: Vec<CertificateDer<'static>>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = Verifier { roots, listed, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?.dangerous();
+    let builder = builder?.dangerous();
     let mut config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
@@ -47,10 +48,9 @@ impl std::fmt::Debug for Webhook {
 
 impl Webhook {
     /// Reads and validates a kubeconfig, without connecting. The error starts with the path.
-    pub fn from_kubeconfig(path: &Path) -> Result<Webhook, String> {
-        let loaded = Kubeconfig::read(path)
-            .and_then(Loaded::new)
-            .map_err(|why| format!("{}: {why}", path.display()))?;
+    pub fn from_kubeconfig(path: &Path) -> Result<Webhook> {
+        let loaded =
+            Kubeconfig::read(path).and_then(Loaded::new).with_context(|| path.display().to_string())?;
         let Kubeconfig { url, insecure, authorization, .. } = &loaded.config;
         if !is_https(url) && authorization.is_some() {
             tracing::warn!(kubeconfig = %path.display(), "credentials are not sent to an http:// webhook");
@@ -97,6 +97,7 @@ impl Webhook {
                     *loaded = Arc::new(new);
                 }
                 Err(error) => {
+                    let error = format!("{error:#}");
                     tracing::error!(kubeconfig = %self.path.display(), error, "failed to reload; keeping the old kubeconfig")
                 }
             }
@@ -106,7 +107,7 @@ impl Webhook {
 }
 
 impl Loaded {
-    fn new(config: Kubeconfig) -> Result<Loaded, String> {
+    fn new(config: Kubeconfig) -> Result<Loaded> {
         let tls = is_https(&config.url).then(|| client_config(&config)).transpose()?;
         let proxies =
             config.proxy.clone().map_or_else(Matcher::from_env, |url| Matcher::builder().https(url).build());
@@ -114,16 +115,17 @@ impl Loaded {
     }
 }
 
-fn client_config(config: &Kubeconfig) -> Result<ClientConfig, String> {
+fn client_config(config: &Kubeconfig) -> Result<ClientConfig> {
     let mut tls = if config.insecure { unverified_config()? } else { tls_config(&config.authorities)? };
-    let (chain, key) = &config.certificate;
+    let Kubeconfig { client_certificate: chain, client_key: key, .. } = config;
     if !chain.is_empty() || !key.is_empty() {
         let chain: Option<Vec<_>> = CertificateDer::pem_slice_iter(chain).map(Result::ok).collect();
         let chain =
-            chain.filter(|chain| !chain.is_empty()).ok_or("client-certificate holds no PEM certificate")?;
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "client-key holds no PEM private key")?;
+            chain.filter(|chain| !chain.is_empty()).context("client-certificate holds no PEM certificate")?;
+        let key =
+            PrivateKeyDer::from_pem_slice(key).map_err(|_| anyhow!("client-key holds no PEM private key"))?;
         let identity = CertifiedKey::from_der(chain, key, tls.crypto_provider());
-        let identity = identity.map_err(|error| format!("client-certificate and client-key: {error}"))?;
+        let identity = identity.context("client-certificate and client-key")?;
         tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
     }
     Ok(tls)

@@ -72,7 +72,7 @@ impl<const N: usize> Counter<N> {
         help: &'static str,
         labels: &'static [&'static str; N],
     ) -> Self {
-        Self(Registered::new(registry, Family::new((name, help), Kind::Counter, labels, &[])))
+        Self(Registered::new(registry, Family::new(name, help, Kind::Counter, labels, &[])))
     }
 
     /// The series with these label values. It starts at zero.
@@ -117,7 +117,7 @@ impl<const N: usize> Gauge<N> {
         help: &'static str,
         labels: &'static [&'static str; N],
     ) -> Self {
-        Self(Registered::new(registry, Family::new((name, help), Kind::Gauge, labels, &[])))
+        Self(Registered::new(registry, Family::new(name, help, Kind::Gauge, labels, &[])))
     }
 
     /// The series with these label values. It starts at zero.
@@ -196,7 +196,7 @@ impl<const N: usize> Histogram<N> {
         labels: &'static [&'static str; N],
         buckets: &'static [f64],
     ) -> Self {
-        Self(Registered::new(registry, Family::new((name, help), Kind::Histogram, labels, buckets)))
+        Self(Registered::new(registry, Family::new(name, help, Kind::Histogram, labels, buckets)))
     }
 
     /// The series with these label values. It starts empty.

@@ -125,12 +125,14 @@ impl Page {
         registry.register_collector(Box::new(batch));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
         let mut lines = text.split_terminator('\n');
-        if let (Some(help), Some(declared), true) = (lines.next(), lines.next(), has_header) {
-            let declared = match kind {
-                Kind::Counter => declared.replace(" gauge", " counter"),
-                Kind::Gauge | Kind::Histogram => declared.to_owned(),
+        // Every batch is encoded with `# HELP` and `# TYPE`, and only a family's first batch keeps them.
+        let header = lines.next().zip(lines.next());
+        if has_header && let Some((help, type_line)) = header {
+            let type_line = match kind {
+                Kind::Counter => type_line.replace(" gauge", " counter"),
+                Kind::Gauge | Kind::Histogram => type_line.to_owned(),
             };
-            self.text.extend([help, "\n", &declared, "\n"]);
+            self.text.extend([help, "\n", &type_line, "\n"]);
         }
         for (line, time) in lines.zip(times.into_iter().chain(std::iter::repeat(None))) {
             self.text.push_str(line);

@@ -55,7 +55,9 @@ impl Registry {
 
     /// Removes the series with [`Lifetime::OfResource`](crate::Lifetime) whose group and resource no longer exist.
     pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
-        lock(&self.families).iter().for_each(|family| family.retain_resources(exists));
+        for family in lock(&self.families).iter() {
+            family.retain_resources(exists);
+        }
     }
 
     /// The current values, with those of the process. The caller may add further families.
@@ -69,7 +71,9 @@ impl Registry {
     pub fn page_without_process(&self) -> Page {
         let mut page = Page::default();
         let families = lock(&self.families).clone();
-        families.into_iter().flat_map(Family::chunks).for_each(|chunk| page.append(chunk));
+        for chunk in families.into_iter().flat_map(Family::chunks) {
+            page.append(chunk);
+        }
         self.collect(&mut page);
         page
     }
@@ -87,6 +91,8 @@ impl Registry {
 
     fn collect(&self, page: &mut Page) {
         let collectors = lock(&self.collectors).clone();
-        collectors.iter().filter_map(Weak::upgrade).for_each(|collector| collector.collect(page));
+        for collector in collectors.iter().filter_map(Weak::upgrade) {
+            collector.collect(page);
+        }
     }
 }

@@ -55,7 +55,8 @@ pub(crate) struct Family {
 
 impl Family {
     pub const fn new(
-        (name, help): (&'static str, &'static str),
+        name: &'static str,
+        help: &'static str,
         kind: Kind,
         labels: &'static [&'static str],
         buckets: &'static [f64],
@@ -112,7 +113,9 @@ impl Family {
             let label =
                 |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
             let is_kept = exists(label("group"), label("resource"));
-            self.len.fetch_sub(usize::from(!is_kept), Ordering::Relaxed);
+            if !is_kept {
+                self.len.fetch_sub(1, Ordering::Relaxed);
+            }
             is_kept
         });
     }

@@ -106,7 +106,7 @@ impl Input {
 #[derive(Default)]
 struct KubeletState {
     /// The kubelet has accepted all streams.
-    begun: bool,
+    streams_accepted: bool,
     ping: Option<u32>,
 }
 
@@ -145,9 +145,9 @@ async fn inputs(
             input.open.clear();
         }
         // Data sent before the kubelet has accepted a stream would be lost.
-        let begun = received.borrow().begun;
+        let streams_accepted = received.borrow().streams_accepted;
         tokio::select! {
-            part = from.next(), if begun => {
+            part = from.next(), if streams_accepted => {
                 let Some((first, mut bytes)) = part? else { return Ok(()) };
                 if let Some((channel, last)) = input.take(first, &mut bytes)? {
                     spdy::put_data(stream_of(channel), &bytes, last, &mut unsent);
@@ -172,13 +172,13 @@ async fn outputs(
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
-    let mut untaken: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect_btree();
+    let mut unaccepted: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect_btree();
     let mut open = streams.among([STDOUT, STDERR, STATUS]);
-    let begin = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
-    tokio::pin!(begin);
+    let creation_timeout = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
+    tokio::pin!(creation_timeout);
     // Clients wait for an initial empty message.
     to.send(&[&[open.first().copied().unwrap_or(STATUS)]]).await?;
-    let mut reported = false;
+    let mut has_sent_status = false;
     let mut why = "the connection to the kubelet closed before the command exited".to_owned();
     while !open.is_empty() {
         let frame = tokio::select! {
@@ -187,7 +187,7 @@ async fn outputs(
                 to.pong(&ping).await?;
                 continue;
             }
-            () = &mut begin, if !untaken.is_empty() => {
+            () = &mut creation_timeout, if !unaccepted.is_empty() => {
                 why = "timed out waiting for the kubelet to accept the streams".to_owned();
                 break;
             }
@@ -195,16 +195,16 @@ async fn outputs(
         let channel = |stream: u32| open.iter().copied().find(|channel| stream_of(*channel) == stream);
         match frame {
             Some(Ok(Frame::Reply(stream))) => {
-                untaken.remove(&stream);
+                unaccepted.remove(&stream);
                 report.send_if_modified(|received| {
-                    untaken.is_empty() && !std::mem::replace(&mut received.begun, true)
+                    unaccepted.is_empty() && !std::mem::replace(&mut received.streams_accepted, true)
                 });
             }
             Some(Ok(Frame::Data { stream, bytes, last })) => {
                 let Some(channel) = channel(stream) else { continue };
                 if !bytes.is_empty() {
                     to.send(&[&[channel], &bytes]).await?;
-                    reported |= channel == STATUS;
+                    has_sent_status |= channel == STATUS;
                 }
                 if last {
                     open.remove(&channel);
@@ -223,7 +223,7 @@ async fn outputs(
             None => break,
         }
     }
-    if !reported {
+    if !has_sent_status {
         to.send(&[&[STATUS], &ApiError::internal(why).to_bytes()]).await?;
     }
     Ok(())
@@ -268,8 +268,8 @@ mod tests {
     }
 
     /// The short messages that a client receives, with their channels, and the close reason.
-    fn reported(mut bytes: &[u8]) -> String {
-        let mut reported = String::new();
+    fn has_sent_status(mut bytes: &[u8]) -> String {
+        let mut has_sent_status = String::new();
         while let [code, length, rest @ ..] = bytes {
             let (length, rest) = match (length, rest) {
                 (126, [high, low, rest @ ..]) => (usize::from(u16::from_be_bytes([*high, *low])), rest),
@@ -279,15 +279,17 @@ mod tests {
             bytes = rest;
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             match (code, payload) {
-                (0x82, [channel, output @ ..]) => reported.push_str(&format!("{channel}:{} ", text(output))),
+                (0x82, [channel, output @ ..]) => {
+                    has_sent_status.push_str(&format!("{channel}:{} ", text(output)))
+                }
                 (0x88, [high, low, why @ ..]) => {
                     let code = u16::from_be_bytes([*high, *low]);
-                    reported.push_str(format!("{code} {}", text(why)).trim_end());
+                    has_sent_status.push_str(format!("{code} {}", text(why)).trim_end());
                 }
-                _ => reported.push_str(&format!("{code:x}:{} ", text(payload))),
+                _ => has_sent_status.push_str(&format!("{code:x}:{} ", text(payload))),
             }
         }
-        reported
+        has_sent_status
     }
 
     struct Case {
@@ -298,7 +300,7 @@ mod tests {
         awaited: &'static str,
         /// The kubelet's output before it closes the connection.
         kubelet: Vec<(u32, &'static str, bool)>,
-        reported: String,
+        has_sent_status: String,
     }
 
     async fn converse(case: Case) {
@@ -329,11 +331,11 @@ mod tests {
         let user = async {
             client.write_all(&case.client.concat()).await.expect("input");
             let (from, _to) = tokio::io::split(client);
-            reported(&all(from).await)
+            has_sent_status(&all(from).await)
         };
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), streams);
-        let ((), (), reported) = tokio::join!(carrying, node, user);
-        assert_eq!(reported, case.reported);
+        let ((), (), has_sent_status) = tokio::join!(carrying, node, user);
+        assert_eq!(has_sent_status, case.has_sent_status);
     }
 
     #[tokio::test(start_paused = true)]
@@ -353,21 +355,21 @@ mod tests {
                     (5, "", true),
                     (7, success, true),
                 ],
-                reported: format!("1: 1:out 2:err 3:{success} 1000"),
+                has_sent_status: format!("1: 1:out 2:err 3:{success} 1000"),
             },
             Case {
                 streams: TERMINAL,
                 client: vec![message(RESIZE, b"{}"), message(STDERR, b"?"), message(CLOSE, &[STDOUT])],
                 awaited: "9:{} ",
                 kubelet: vec![(3, "$ ", false), (1, "?", false), (99, "?", false), (7, success, false)],
-                reported: format!("1: 1:$  3:{success} 1000"),
+                has_sent_status: format!("1: 1:$  3:{success} 1000"),
             },
             Case {
                 streams: Streams::default(),
                 client: vec![message(STDIN, b"nobody asked")],
                 awaited: "",
                 kubelet: vec![],
-                reported: format!("3: 3:{lost} 1000"),
+                has_sent_status: format!("3: 3:{lost} 1000"),
             },
         ];
         for case in table {
@@ -398,11 +400,11 @@ mod tests {
             };
             let user = async {
                 client.write_all(&sent).await.expect("input");
-                reported(&all(client).await)
+                has_sent_status(&all(client).await)
             };
             let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
-            let ((), (), reported) = tokio::join!(carrying, node, user);
-            assert_eq!(reported, format!("1: {wanted}"));
+            let ((), (), has_sent_status) = tokio::join!(carrying, node, user);
+            assert_eq!(has_sent_status, format!("1: {wanted}"));
         }
     }
 
@@ -411,7 +413,10 @@ mod tests {
         let (client, of_client) = tokio::io::duplex(1 << 16);
         let (_kubelet, of_kubelet) = tokio::io::duplex(1 << 16);
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
-        let ((), reported) = tokio::join!(carrying, async { reported(&all(client).await) });
-        assert!(reported.contains("timed out waiting for the kubelet to accept the streams"), "{reported}");
+        let ((), has_sent_status) = tokio::join!(carrying, async { has_sent_status(&all(client).await) });
+        assert!(
+            has_sent_status.contains("timed out waiting for the kubelet to accept the streams"),
+            "{has_sent_status}"
+        );
     }
 }

@@ -23,7 +23,7 @@ const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-ver
 pub struct Translation {
     /// The server's part of the handshake.
     accept: HeaderValue,
-    what: Protocol,
+    protocol: Protocol,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Translation {
         if !upgrade::requested(&parts.headers).is_some_and(websocket) {
             return Ok(None);
         }
-        let what = match subresource {
+        let protocol = match subresource {
             "portforward" if tunneled(&parts.headers).next().is_some() => Protocol::Tunnel,
             "exec" | "attach"
                 if upgrade::websocket_protocols(&parts.headers)
@@ -52,14 +52,14 @@ impl Translation {
             }
             _ => return Ok(None),
         };
-        Ok(Some(Translation { accept: websocket::accept(&parts.method, &parts.headers)?, what }))
+        Ok(Some(Translation { accept: websocket::accept(&parts.method, &parts.headers)?, protocol }))
     }
 
     /// Turns the request to the kubelet into a SPDY upgrade.
     pub fn request<B>(&self, request: &mut Request<B>) {
         *request.method_mut() = Method::POST;
         let headers = request.headers_mut();
-        let protocols: Vec<HeaderValue> = match self.what {
+        let protocols: Vec<HeaderValue> = match self.protocol {
             Protocol::Commands(_) => vec![HeaderValue::from_static(remote_command::KUBELET_PROTOCOL)],
             Protocol::Tunnel => tunneled(headers).filter_map(|protocol| protocol.parse().ok()).collect(),
         };
@@ -83,11 +83,12 @@ impl Translation {
         if headers.get(UPGRADE).is_none_or(|protocol| protocol != SPDY) {
             return Err(ApiError::internal("unable to upgrade: missing upgrade headers in response"));
         }
-        let taken = headers.remove(SPDY_PROTOCOL);
-        let protocol = match self.what {
+        let negotiated = headers.remove(SPDY_PROTOCOL);
+        let protocol = match self.protocol {
             Protocol::Commands(_) => Some(HeaderValue::from_static(remote_command::CLIENT_PROTOCOL)),
-            Protocol::Tunnel => taken.and_then(|taken| {
-                HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), taken.as_bytes()].concat()).ok()
+            Protocol::Tunnel => negotiated.and_then(|negotiated| {
+                HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), negotiated.as_bytes()].concat())
+                    .ok()
             }),
         };
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
@@ -100,7 +101,7 @@ impl Translation {
 
     /// Relays both directions until one side closes.
     pub async fn carry(self, client: Stream, kubelet: Stream) {
-        match self.what {
+        match self.protocol {
             Protocol::Commands(streams) => remote_command::carry(client, kubelet, streams).await,
             Protocol::Tunnel => port_forward::carry(client, kubelet).await,
         }

@@ -152,7 +152,9 @@ impl Frames {
             }
             _ => return Err(FrameError::Broken("unknown opcode")),
         }
-        (self.rest, self.mask, self.unfinished) = (head.length, head.mask, !head.last);
+        self.rest = head.length;
+        self.mask = head.mask;
+        self.unfinished = !head.last;
         Ok(())
     }
 }
@@ -236,7 +238,9 @@ impl Receiver {
             match self.frames.next().await.transpose()? {
                 Some(Received::Part { first, bytes }) => return Ok(Some((first, bytes))),
                 // Only the sender can reply. Of several pings the last one counts.
-                Some(Received::Ping(ping)) => drop(self.pings.send_replace(ping)),
+                Some(Received::Ping(ping)) => {
+                    self.pings.send_replace(ping);
+                }
                 Some(Received::Close) | None => return Ok(None),
             }
         }

@@ -34,7 +34,11 @@ pub fn raise_open_file_limit(wanted: u64) -> u64 {
 }
 
 /// The source of a connection, and its user.
-type Owner = (IpAddr, Option<Arc<str>>);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Owner {
+    source: IpAddr,
+    user: Option<Arc<str>>,
+}
 
 /// An IPv6 host usually controls a whole /64.
 fn source(address: IpAddr) -> IpAddr {
@@ -95,7 +99,7 @@ struct State {
 
 impl State {
     fn pool(&mut self, owner: &Owner) -> &mut Pool {
-        if owner.1.is_some() { &mut self.authenticated } else { &mut self.unauthenticated }
+        if owner.user.is_some() { &mut self.authenticated } else { &mut self.unauthenticated }
     }
 
     fn len(&self) -> usize {
@@ -170,7 +174,7 @@ impl FairConnectionLimit {
         if let Some(Victim { owner, count, id }) = victim
             && let Some(evicted) = state.pool(&owner).remove(&owner, id)
         {
-            tracing::debug!(source = %owner.0, user = ?owner.1, count, "closing a connection at the connection limit");
+            tracing::debug!(source = %owner.source, user = ?owner.user, count, "closing a connection at the connection limit");
             state.closing += 1;
             evicted.notify_one();
         }
@@ -178,9 +182,9 @@ impl FairConnectionLimit {
         let source = source(address);
         let evicted = Arc::new(Notify::new());
         state.next_id += 1;
-        state.unauthenticated.insert((source, None), id, evicted.clone());
+        state.unauthenticated.insert(Owner { source, user: None }, id, evicted.clone());
         let limit = self.0.clone();
-        let owner = Mutex::new((source, None));
+        let owner = Mutex::new(Owner { source, user: None });
         let entry = Entry { limit, id, owner, authenticated: AtomicBool::new(false) };
         ConnectionSlot { handle: ConnectionHandle(Arc::new(entry)), evicted }
     }
@@ -213,7 +217,7 @@ impl ConnectionHandle {
         let mut state = self.0.limit.lock();
         let mut owner = self.0.owner.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(evicted) = state.unauthenticated.remove(&owner, self.0.id) {
-            owner.1 = Some(user.into());
+            owner.user = Some(user.into());
             state.authenticated.insert(owner.clone(), self.0.id, evicted);
             self.0.limit.changed.notify_one();
         }

@@ -45,6 +45,20 @@ const NEVER_OFFERED: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
+/// An invalid minimum version or list of cipher suites.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TlsOptionsError {
+    /// Go has no version of this name.
+    #[error("unknown TLS version {0:?}: use VersionTLS12 or VersionTLS13")]
+    UnknownVersion(String),
+    /// Go has no suite of this name.
+    #[error("unknown TLS cipher suite {0:?}")]
+    UnknownSuite(String),
+    /// The list has only these suites, which are never offered.
+    #[error("none of the TLS cipher suites is implemented: {0}")]
+    NoImplementedSuite(String),
+}
+
 /// What a TLS server offers. The default is TLS 1.2 and 1.3 with all implemented suites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
@@ -55,7 +69,7 @@ pub struct TlsOptions {
 
 impl TlsOptions {
     /// Validates Go's names; empty values are the defaults. Logs a warning for what is allowed but never offered.
-    pub fn new(min_version: &str, cipher_suites: &[String]) -> Result<TlsOptions, String> {
+    pub fn new(min_version: &str, cipher_suites: &[String]) -> Result<TlsOptions, TlsOptionsError> {
         match min_version {
             "" | "VersionTLS12" | "VersionTLS13" => {}
             "VersionTLS10" | "VersionTLS11" => {
@@ -64,7 +78,7 @@ impl TlsOptions {
                 );
             }
             _ => {
-                return Err(format!("unknown TLS version {min_version:?}: use VersionTLS12 or VersionTLS13"));
+                return Err(TlsOptionsError::UnknownVersion(min_version.to_owned()));
             }
         }
         let mut suites = Vec::new();
@@ -74,13 +88,13 @@ impl TlsOptions {
                 Some((_, suite)) => suites.push(*suite),
                 None if TLS13_SUITES.contains(&name) => {}
                 None if NEVER_OFFERED.contains(&name) => missing.push(name),
-                None => return Err(format!("unknown TLS cipher suite {name:?}")),
+                None => return Err(TlsOptionsError::UnknownSuite(name.to_owned())),
             }
         }
         if !missing.is_empty() {
             let names = missing.join(", ");
             if missing.len() == cipher_suites.len() {
-                return Err(format!("none of the TLS cipher suites is implemented: {names}"));
+                return Err(TlsOptionsError::NoImplementedSuite(names));
             }
             tracing::warn!("these TLS cipher suites are never offered: {names}");
         }
@@ -112,6 +126,7 @@ mod tests {
 
     fn options(version: &str, suites: &[&str]) -> Result<TlsOptions, String> {
         TlsOptions::new(version, &suites.iter().map(ToString::to_string).collect::<Vec<_>>())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

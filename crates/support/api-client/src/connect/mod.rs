@@ -82,10 +82,14 @@ pub fn for_component(
     let file = path.to_owned();
     let read = move || {
         let config = Kubeconfig::read(&file)?;
-        Ok::<_, ConnectError>((config.credentials()?, config.endpoint, config.ignored))
+        Ok::<_, ConnectError>(LoadedKubeconfig {
+            credentials: config.credentials()?,
+            endpoint: config.endpoint,
+            ignored: config.ignored,
+        })
     };
     let name = PathBuf::from(path);
-    let build = move |(credentials, endpoint, ignored): &(Credentials, Endpoint, Vec<&'static str>)| {
+    let build = move |LoadedKubeconfig { credentials, endpoint, ignored }: &LoadedKubeconfig| {
         for field in ignored {
             tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
         }
@@ -99,6 +103,14 @@ pub fn for_component(
         Reloading::fixed(build(&read()?)?)
     };
     Ok(client(move |request| sender.get()(request)))
+}
+
+/// What a reload compares: a kubeconfig, with the certificates and keys that it names.
+#[derive(PartialEq)]
+struct LoadedKubeconfig {
+    credentials: Credentials,
+    endpoint: Endpoint,
+    ignored: Vec<&'static str>,
 }
 
 /// A client for a kubeconfig that is not a single file. Its credentials are not reloaded.
@@ -133,7 +145,7 @@ fn sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, Conn
                 async move { file.authorization().await }
             })
         }
-        Credentials::Certificate(certificate, key) => {
+        Credentials::Certificate { certificate, key } => {
             let key = PrivateKeyDer::from_pem_slice(key);
             let key = key.map_err(|error| ConnectError::Invalid("client-key", error.to_string()))?;
             let chain = certificates("client-certificate", certificate)?;
@@ -168,15 +180,20 @@ struct ExecPlugin {
     session: tokio::sync::Mutex<Option<Arc<ExecSession>>>,
 }
 
-type ExecSession = (ConnectionPool, Option<AuthLayer>);
+struct ExecSession {
+    pool: ConnectionPool,
+    token: Option<AuthLayer>,
+}
 
 impl ExecPlugin {
     /// Runs the plugin. Blocks.
     fn log_in(&self) -> Result<ExecSession, BoxError> {
-        Ok(match self.config.auth_layer()? {
-            Some(token) => (ConnectionPool::anonymous(&self.endpoint)?, Some(token)),
-            None => (ConnectionPool::new(&self.endpoint, self.config.rustls_client_config()?)?, None),
-        })
+        let token = self.config.auth_layer()?;
+        let pool = match token {
+            Some(_) => ConnectionPool::anonymous(&self.endpoint)?,
+            None => ConnectionPool::new(&self.endpoint, self.config.rustls_client_config()?)?,
+        };
+        Ok(ExecSession { pool, token })
     }
 
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
@@ -184,11 +201,12 @@ impl ExecPlugin {
             Some(session) => session.clone(),
             missing => {
                 let plugin = self.clone();
-                missing.insert(Arc::new(small_code::spawn_blocking(move || plugin.log_in()).await??)).clone()
+                let session = small_code::spawn_blocking(move || plugin.log_in()).await??;
+                missing.insert(Arc::new(session)).clone()
             }
         };
-        let pool = session.0.clone();
-        let sending: ResponseFuture = match &session.1 {
+        let pool = session.pool.clone();
+        let sending: ResponseFuture = match &session.token {
             Some(token) => {
                 Box::pin(token.layer(tower::service_fn(move |request| pool.send(request))).oneshot(request))
             }

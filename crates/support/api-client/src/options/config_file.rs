@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use api_machinery::decode::yaml;
+use api_machinery::value_ext::ValueExt;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -21,13 +22,12 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         let (version, kind) = Self::TYPE_META;
         let invalid = || format!("invalid {kind}");
         let document: Value = yaml::from_str(text).with_context(invalid)?;
-        let [is_version, is_kind] =
-            ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
-        if is_version.is_empty() || is_kind.is_empty() {
+        let [found_version, found_kind] = ["apiVersion", "kind"].map(|field| document[field].str_or_empty());
+        if found_version.is_empty() || found_kind.is_empty() {
             bail!("not a {kind}: apiVersion or kind is missing: expected {version} {kind}");
         }
-        if (is_version, is_kind) != Self::TYPE_META {
-            bail!("found {is_version} {is_kind}, expected {version} {kind}");
+        if (found_version, found_kind) != Self::TYPE_META {
+            bail!("found {found_version} {found_kind}, expected {version} {kind}");
         }
         // Before the warnings below. Generated files say `text`, so that value selects nothing.
         if document["logging"]["format"] == "json" {

@@ -34,7 +34,9 @@ struct EmbeddedFlags<T: Args> {
 /// Parses the arguments of a flag such as `--kube-apiserver-arg`, logs their warnings and applies `v`.
 pub fn parse_args<T: Args>(program: &Program, args: &[String]) -> Result<T> {
     let (flags, warnings) = program.parse_args(args).map_err(anyhow::Error::msg)?;
-    warnings.iter().for_each(|warning| tracing::warn!("{}: {warning}", program.name));
+    for warning in &warnings {
+        tracing::warn!("{}: {warning}", program.name);
+    }
     extend_log_filter(&program.log_directives(args));
     Ok(flags)
 }

@@ -133,7 +133,7 @@ impl SecureServing {
         let users = read("--client-ca-file", &self.client_ca_file)?;
         let front_proxies = read("--requestheader-client-ca-file", &self.requestheader_client_ca_file)?;
         let clients = Clients::new(users.as_deref(), front_proxies.as_deref());
-        clients.map_err(anyhow::Error::msg).context("--client-ca-file, --requestheader-client-ca-file")
+        clients.context("--client-ca-file, --requestheader-client-ca-file")
     }
 
     /// The context for TokenReviews and SubjectAccessReviews.

@@ -150,7 +150,7 @@ async fn reply(
         Ok(Err(error)) => return no(StatusCode::BAD_GATEWAY, dial_error(&error)),
         Err(_) => return no(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
     };
-    drop(tasks.spawn_boxed(ended.run_until_cancelled_owned(carry(upgrade, stream, address))));
+    tasks.spawn_boxed(ended.run_until_cancelled_owned(carry(upgrade, stream, address)));
     Response::new(Full::default())
 }
 

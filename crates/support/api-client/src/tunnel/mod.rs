@@ -48,10 +48,10 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
         open.retain(|server, _| wanted.contains(server));
         for server in wanted {
             open.entry(server.clone()).or_insert_with(|| {
-                let end = context.shutdown.child_token();
-                let to = to(context.clone(), config.clone(), server, end.clone());
-                drop(context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(to)));
-                end.drop_guard()
+                let shutdown = context.shutdown.child_token();
+                let tunnel = to(context.clone(), config.clone(), server, shutdown.clone());
+                context.tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(tunnel));
+                shutdown.drop_guard()
             });
         }
         let changed = context.shutdown.run_until_cancelled(servers.changed()).await;
@@ -64,8 +64,8 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
     }
 }
 
-/// Keeps a tunnel to one server, until `end` is cancelled.
-async fn to(context: Context, config: Config, server: String, end: CancellationToken) {
+/// Keeps a tunnel to one server, until `shutdown` is cancelled.
+async fn to(context: Context, config: Config, server: String, shutdown: CancellationToken) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut reported = String::new();
     loop {
@@ -76,7 +76,7 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
                 reported.clear();
                 let targets = config.targets.clone();
                 let tasks = context.tasks.clone();
-                let stop = end.clone();
+                let stop = shutdown.clone();
                 let mut serving =
                     Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
                 tokio::select! {
@@ -87,7 +87,7 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
                             let why = serving.await;
                             tracing::debug!(why, "the tunnel with the old certificate closed");
                         };
-                        context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(draining));
+                        context.tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(draining));
                         continue;
                     }
                 }

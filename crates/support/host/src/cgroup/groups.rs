@@ -43,24 +43,24 @@ impl Driver {
         if self == Self::Cgroupfs {
             return group.to_owned();
         }
-        let mut place = String::new();
+        let mut path = String::new();
         let mut name = String::new();
         for part in group.split('/').filter(|part| !part.is_empty()) {
             if !name.is_empty() {
                 name.push('-');
             }
             name.push_str(&part.replace('-', "_"));
-            place.push_str(&format!("/{name}.slice"));
+            path.push_str(&format!("/{name}.slice"));
         }
-        place
+        path
     }
 
-    /// The path of containerd's cgroup for a container under `place`. Other runtimes use other names.
+    /// The path of containerd's cgroup for a container under `path`. Other runtimes use other names.
     #[must_use]
-    pub fn container(self, place: &str, id: &str) -> String {
+    pub fn container(self, path: &str, id: &str) -> String {
         match self {
-            Self::Cgroupfs => format!("{place}/{id}"),
-            Self::Systemd => format!("{place}/cri-containerd-{id}.scope"),
+            Self::Cgroupfs => format!("{path}/{id}"),
+            Self::Systemd => format!("{path}/cri-containerd-{id}.scope"),
         }
     }
 }
@@ -80,12 +80,12 @@ impl Groups {
         Self { hierarchy, driver, systemd: "/run/systemd/private".into() }
     }
 
-    /// Creates the cgroup at `place` and its parents if needed, and sets its limits.
-    pub async fn apply(&self, place: &str, limits: &Limits) -> io::Result<()> {
+    /// Creates the cgroup at `path` and its parents if needed, and sets its limits.
+    pub async fn apply(&self, path: &str, limits: &Limits) -> io::Result<()> {
         if self.driver == Driver::Cgroupfs {
-            return self.hierarchy.apply(place, limits);
+            return self.hierarchy.apply(path, limits);
         }
-        let name = slice(place)?;
+        let name = slice(path)?;
         let unified = matches!(self.hierarchy, Hierarchy::V2(_));
         let mut systemd = Systemd::connect(&self.systemd).await?;
         if !systemd.start(name, unified, limits).await? {
@@ -94,32 +94,31 @@ impl Groups {
             systemd.0.call(MANAGER, "SetUnitProperties", call).await?;
         }
         // systemd applies limits asynchronously, and a container may start before that.
-        self.hierarchy.limit(place, limits)
+        self.hierarchy.limit(path, limits)
     }
 
     /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
-    pub async fn remove(&self, place: &str) -> io::Result<()> {
+    pub async fn remove(&self, path: &str) -> io::Result<()> {
         if self.driver == Driver::Systemd {
-            if self.hierarchy.has_processes(place)? {
+            if self.hierarchy.has_processes(path)? {
                 // systemd would kill them asynchronously.
                 return Err(io::ErrorKind::ResourceBusy.into());
             }
-            Systemd::connect(&self.systemd).await?.stop(slice(place)?).await?;
+            Systemd::connect(&self.systemd).await?.stop(slice(path)?).await?;
         }
         // The runtime creates cgroups under controllers that systemd does not manage.
-        self.hierarchy.remove(place)
+        self.hierarchy.remove(path)
     }
 
     /// Kills the processes of the cgroup and its descendants, without waiting for them to exit.
-    pub fn kill(&self, place: &str) -> io::Result<()> {
-        self.hierarchy.kill(place)
+    pub fn kill(&self, path: &str) -> io::Result<()> {
+        self.hierarchy.kill(path)
     }
 }
 
-fn slice(place: &str) -> io::Result<&str> {
-    let name =
-        place.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));
-    name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {place}")))
+fn slice(path: &str) -> io::Result<&str> {
+    let name = path.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));
+    name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {path}")))
 }
 
 /// A connection to systemd's private socket, which serves root without a message bus.
@@ -136,21 +135,21 @@ impl Systemd {
         let mut wanted = properties(unified, limits);
         wanted.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
         wanted.push(property("DefaultDependencies", Value::Bool(false)));
-        let words = [name, "fail"].map(|word| Value::Text(word.to_owned()));
+        let arguments = [name, "fail"].map(|word| Value::Text(word.to_owned()));
         let lists = [Value::Structures("sv", wanted), Value::Structures("sa(sv)", Vec::new())];
-        self.job("StartTransientUnit", words.into_iter().chain(lists).collect(), "UnitExists").await
+        self.job("StartTransientUnit", arguments.into_iter().chain(lists).collect(), "UnitExists").await
     }
 
     /// Stops a slice, if it exists.
     async fn stop(&mut self, name: &str) -> io::Result<()> {
-        let words = [name, "replace"].map(|word| Value::Text(word.to_owned()));
-        self.job("StopUnit", words.into(), "NoSuchUnit").await.map(drop)
+        let arguments = [name, "replace"].map(|word| Value::Text(word.to_owned()));
+        self.job("StopUnit", arguments.into(), "NoSuchUnit").await.map(drop)
     }
 
-    /// Starts a job and waits for it. Returns false if systemd responds with the error `unless`.
-    async fn job(&mut self, method: &str, call: Vec<Value>, unless: &str) -> io::Result<bool> {
+    /// Starts a job and waits for it. Returns false if systemd responds with the error `tolerated_error`.
+    async fn job(&mut self, method: &str, call: Vec<Value>, tolerated_error: &str) -> io::Result<bool> {
         let response = match self.0.call(MANAGER, method, call).await {
-            Err(error) if is_refusal(&error, unless) => return Ok(false),
+            Err(error) if is_refusal(&error, tolerated_error) => return Ok(false),
             response => response?,
         };
         let done = async {
@@ -192,10 +191,10 @@ fn properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
     }
     if let Some(quota) = limits.cpu_quota {
         let period = if limits.cpu_period == 0 { PERIOD } else { limits.cpu_period };
-        let a_second =
+        let quota_per_second =
             u64::try_from(quota).map(|quota| (quota * SECOND / period).next_multiple_of(QUOTA_STEP));
         add(["CPUQuotaPeriodUSec"; 2], period);
-        add(["CPUQuotaPerSecUSec"; 2], a_second.unwrap_or(u64::MAX));
+        add(["CPUQuotaPerSecUSec"; 2], quota_per_second.unwrap_or(u64::MAX));
     }
     if let Some(bytes) = limits.memory {
         add(["MemoryMax", "MemoryLimit"], u64::try_from(bytes).unwrap_or(u64::MAX));
@@ -212,9 +211,9 @@ mod tests {
 
     #[test]
     fn slice_names_include_their_ancestors() {
-        let place = Driver::Systemd.place("/kubepods/burstable/pod1-2");
-        assert_eq!(place, "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod1_2.slice");
-        assert_eq!(slice(&place).expect("one"), "kubepods-burstable-pod1_2.slice");
+        let path = Driver::Systemd.place("/kubepods/burstable/pod1-2");
+        assert_eq!(path, "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod1_2.slice");
+        assert_eq!(slice(&path).expect("one"), "kubepods-burstable-pod1_2.slice");
         assert_eq!(Driver::Cgroupfs.place("/kubepods/pod1-2"), "/kubepods/pod1-2");
         for none in ["/kubepods", "/", "/a.slice/", ".slice"] {
             assert!(slice(none).is_err(), "{none}");

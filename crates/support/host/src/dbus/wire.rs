@@ -116,7 +116,9 @@ impl Message {
     /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
-        self.body.iter().for_each(|value| put(&mut body, value));
+        for value in &self.body {
+            put(&mut body, value);
+        }
         let mut fields = self.fields.clone();
         if !self.body.is_empty() {
             fields.insert(SIGNATURE, Value::Signature(self.body.iter().map(Value::code).collect()));
@@ -245,7 +247,9 @@ fn put(bytes: &mut Vec<u8>, value: &Value) {
             let start = bytes.len();
             for structure in structures {
                 align(bytes, 8);
-                structure.iter().for_each(|value| put(bytes, value));
+                for value in structure {
+                    put(bytes, value);
+                }
             }
             let listed = length(bytes.len() - start).to_le_bytes();
             bytes[before - 4..before].copy_from_slice(&listed);

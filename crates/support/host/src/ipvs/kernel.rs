@@ -20,7 +20,7 @@ use super::{
 };
 use crate::links::{self, RouteSocket};
 use crate::netlink::{self, Socket, messages};
-use crate::network::{SERVICE_LINK, set_sysctl};
+use crate::network::{SERVICE_LINK, set_sysctls};
 use crate::process;
 
 /// Required sysctls: conntrack, for masquerading; expiry of connections whose destination was deleted; expiry of
@@ -196,12 +196,12 @@ impl Kernel {
 impl Ipvs for Kernel {
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError> {
         self.server().await?;
-        SYSCTLS.into_iter().try_for_each(set_sysctl)?;
+        set_sysctls(&SYSCTLS)?;
         if before_5_9(&release()) {
-            set_sysctl(CONN_REUSE_MODE)?;
+            set_sysctls(&[CONN_REUSE_MODE])?;
         }
         if strict_arp {
-            STRICT_ARP.into_iter().try_for_each(set_sysctl)?;
+            set_sysctls(&STRICT_ARP)?;
         }
         if links::apply([links::Change::AddDummy(LINK.to_owned())]).await.is_err() {
             // Not every kernel has dummy links.

@@ -59,11 +59,20 @@ pub(crate) fn primary_address_of_any_family() -> Result<Option<IpAddr>, LinkErro
 }
 
 fn choose(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Option<&Candidate> {
-    let usable = || all.iter().filter(|one| !has_prefix(&one.link, &CLUSTER_LINKS));
-    let routed = usable().find(|one| Some(one.address) == source).map(|one| &one.link);
-    usable().filter(|one| IpFamily::of(one.address) == family).min_by_key(|one| {
-        let elsewhere = Some(&one.link) != routed;
-        (elsewhere, !one.up, is_internal(&one.link), !one.stable, Some(one.address) != source, one.address)
+    let usable = || all.iter().filter(|candidate| !has_prefix(&candidate.link, &CLUSTER_LINKS));
+    let routed =
+        usable().find(|candidate| Some(candidate.address) == source).map(|candidate| &candidate.link);
+    usable().filter(|candidate| IpFamily::of(candidate.address) == family).min_by_key(|candidate| {
+        let elsewhere = Some(&candidate.link) != routed;
+        // The preferences, strongest first; `false` wins.
+        (
+            elsewhere,
+            !candidate.up,
+            is_internal(&candidate.link),
+            !candidate.stable,
+            Some(candidate.address) != source,
+            candidate.address,
+        )
     })
 }
 
@@ -106,7 +115,8 @@ mod tests {
             Candidate { link: words[0].to_owned(), address: words[1].parse().unwrap(), up, stable }
         };
         let all: Vec<_> = entries.iter().map(candidate).collect();
-        choose(&all, family, source.map(|source| source.parse().unwrap())).map(|one| one.address.to_string())
+        choose(&all, family, source.map(|source| source.parse().unwrap()))
+            .map(|candidate| candidate.address.to_string())
     }
 
     #[test]

@@ -57,10 +57,26 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 const NEW_ELEMENTS: u16 = SUBSYSTEM << 8 | 12;
 const DELETE_ELEMENTS: u16 = SUBSYSTEM << 8 | 14;
+const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
 /// Elements in one message: an attribute's length is 16 bits.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 300;
 /// The multicast group `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUP: u32 = 1 << 6;
+
+// Attribute types and verdict codes, named as in the kernel's headers.
+const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
+const NFTA_SET_ELEM_LIST_SET: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_SET_ELEM_DATA: u16 = 2;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+const NF_DROP: i32 = 0;
+const NFT_JUMP: i32 = -3;
+const NFT_GOTO: i32 = -4;
 
 /// An nftables netlink socket, tied to the network namespace in which it was opened.
 pub struct Connection(Socket);
@@ -87,8 +103,8 @@ impl Connection {
 /// The messages of a transaction, and the last sequence number that is acknowledged.
 fn batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
-    let mut number = 0;
-    message(&mut batch, BATCH_BEGIN, REQUEST, number, (0, SUBSYSTEM), |_| {});
+    let mut sequence = 0;
+    message(&mut batch, BATCH_BEGIN, REQUEST, sequence, 0, SUBSYSTEM, |_| {});
     let alike = |one: &ElementChange, other: &ElementChange| {
         one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
     };
@@ -97,28 +113,36 @@ fn batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, 
             Change::Delete => (DELETE_ELEMENTS, REQUEST | ACK),
             _ => (NEW_ELEMENTS, REQUEST | ACK | CREATE),
         };
-        number += 1;
-        message(&mut batch, kind, flags, number, (family.select(IPV4, IPV6), 0), |out| {
-            attribute(out, 1, |out| text(out, table));
-            attribute(out, 2, |out| text(out, &group[0].map));
-            attribute(out, 3 | NESTED, |out| group.iter().for_each(|change| element(out, change)));
+        sequence += 1;
+        message(&mut batch, kind, flags, sequence, family.select(IPV4, IPV6), 0, |out| {
+            attribute(out, NFTA_SET_ELEM_LIST_TABLE, |out| text(out, table));
+            attribute(out, NFTA_SET_ELEM_LIST_SET, |out| text(out, &group[0].map));
+            attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NESTED, |out| {
+                for change in group {
+                    element(out, change);
+                }
+            });
         });
     }
-    message(&mut batch, BATCH_END, REQUEST, number + 1, (0, SUBSYSTEM), |_| {});
-    (batch, number)
+    message(&mut batch, BATCH_END, REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
+    (batch, sequence)
 }
 
 fn element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange) {
-    attribute(out, 1 | NESTED, |out| {
-        attribute(out, 1 | NESTED, |out| attribute(out, 1, |out| out.extend_from_slice(key)));
+    attribute(out, NFTA_LIST_ELEM | NESTED, |out| {
+        attribute(out, NFTA_SET_ELEM_KEY | NESTED, |out| {
+            attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(key))
+        });
         match change {
             Change::Delete | Change::Member => {}
             Change::Data(data) => {
-                attribute(out, 2 | NESTED, |out| attribute(out, 1, |out| out.extend_from_slice(data)));
+                attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
+                    attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(data))
+                });
             }
             Change::Verdict(verdict) => {
-                attribute(out, 2 | NESTED, |out| {
-                    attribute(out, 2 | NESTED, |out| verdict_body(out, verdict))
+                attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
+                    attribute(out, NFTA_DATA_VERDICT | NESTED, |out| verdict_body(out, verdict))
                 });
             }
         }
@@ -126,14 +150,14 @@ fn element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange)
 }
 
 fn verdict_body(out: &mut Vec<u8>, verdict: &Verdict) {
-    let (code, chain): (i32, _) = match verdict {
-        Verdict::Drop => (0, None),
-        Verdict::Jump(chain) => (-3, Some(chain)),
-        Verdict::Goto(chain) => (-4, Some(chain)),
+    let (code, chain) = match verdict {
+        Verdict::Drop => (NF_DROP, None),
+        Verdict::Jump(chain) => (NFT_JUMP, Some(chain)),
+        Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
     };
-    attribute(out, 1, |out| out.extend(code.to_be_bytes()));
+    attribute(out, NFTA_VERDICT_CODE, |out| out.extend(code.to_be_bytes()));
     if let Some(chain) = chain {
-        attribute(out, 2, |out| text(out, chain));
+        attribute(out, NFTA_VERDICT_CHAIN, |out| text(out, chain));
     }
 }
 
@@ -142,7 +166,8 @@ fn message(
     kind: u16,
     flags: u16,
     sequence: u32,
-    (family, resource): (u8, u16),
+    family: u8,
+    resource: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     netlink::message(out, kind, flags, sequence, |out| {
@@ -188,17 +213,17 @@ impl Monitor {
 
 /// In every message about a table or what is in it, the table's name is the attribute of kind 1.
 fn touches(bytes: &[u8]) -> Vec<TableEvent> {
-    let touch = |message: Message<'_>| {
+    let parse_event = |message: Message<'_>| {
         let (general, rest) = message.body.split_first_chunk::<4>()?;
         let (kind, name) = attributes(rest).next()?;
-        let about_elements_or_rules = message.kind >> 8 == SUBSYSTEM && message.kind != SUBSYSTEM << 8 | 15;
+        let about_elements_or_rules = message.kind >> 8 == SUBSYSTEM && message.kind != NEW_GENERATION;
         if kind != 1 || ![IPV4, IPV6, INET].contains(&general[0]) || !about_elements_or_rules {
             return None;
         }
         let name = name.split(|byte| *byte == 0).next()?;
         Some(TableEvent { by: message.port, table: String::from_utf8_lossy(name).into_owned() })
     };
-    messages(bytes).filter_map(touch).collect()
+    messages(bytes).filter_map(parse_event).collect()
 }
 
 #[cfg(test)]
@@ -213,7 +238,7 @@ mod tests {
             (NEW_ELEMENTS, 7, "bridge"),
             (SUBSYSTEM << 8 | 15, IPV4, "generation"),
         ] {
-            message(&mut bytes, kind, 0, 7, (family, 0), |out| attribute(out, 1, |out| text(out, table)));
+            message(&mut bytes, kind, 0, 7, family, 0, |out| attribute(out, 1, |out| text(out, table)));
         }
         bytes[12..16].copy_from_slice(&4711_u32.to_ne_bytes());
         assert_eq!(touches(&bytes), [TableEvent { by: 4711, table: "proxy".to_owned() }]);

@@ -21,9 +21,21 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct AuditConfig {
     pub(crate) policy: Arc<Policy>,
-    pub(crate) log: Option<(QueueSettings, LogSettings)>,
-    /// With the initial backoff.
-    pub(crate) webhook: Option<(QueueSettings, Arc<Webhook>, Duration)>,
+    pub(crate) log: Option<LogConfig>,
+    pub(crate) webhook: Option<WebhookConfig>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct LogConfig {
+    pub(crate) queue: QueueSettings,
+    pub(crate) log: LogSettings,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct WebhookConfig {
+    pub(crate) queue: QueueSettings,
+    pub(crate) webhook: Arc<Webhook>,
+    pub(crate) initial_backoff: Duration,
 }
 
 /// The policy and the backends.
@@ -39,13 +51,13 @@ impl Auditor {
     /// Opens the log and starts the backends.
     pub fn start(config: &AuditConfig, clock: Clock) -> Result<Arc<Auditor>> {
         let mut backends = Vec::new();
-        if let Some((queue, log)) = &config.log {
+        if let Some(LogConfig { queue, log }) = &config.log {
             let sink = LogSink::open(log.clone(), clock.clone());
             let sink =
                 sink.with_context(|| format!("--audit-log-path: cannot open {}", log.path.display()))?;
             backends.push(Backend::start("log", *queue, Box::new(sink)));
         }
-        if let Some((queue, webhook, initial_backoff)) = config.webhook.clone() {
+        if let Some(WebhookConfig { queue, webhook, initial_backoff }) = config.webhook.clone() {
             let sink = WebhookSink {
                 webhook,
                 initial_backoff,
@@ -54,6 +66,7 @@ impl Auditor {
             };
             backends.push(Backend::start("webhook", queue, Box::new(sink)));
         }
+        // A series is served only once it has been used.
         EVENTS.with([]).add(0);
         REJECTED.with([]).add(0);
         Ok(Arc::new(Auditor {

@@ -38,10 +38,16 @@ pub(crate) struct QueueSettings {
     pub(crate) max_batch_events: usize,
     pub(crate) max_batch_bytes: usize,
     pub(crate) max_wait: Duration,
-    /// Batches per second, and their burst.
-    pub(crate) throttle: Option<(f64, u32)>,
+    pub(crate) throttle: Option<Throttle>,
     /// Larger events are truncated.
     pub(crate) max_event_bytes: usize,
+}
+
+/// A limit on the rate of batches.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Throttle {
+    pub(crate) qps: f64,
+    pub(crate) burst: u32,
 }
 
 struct QueuedEvent {
@@ -136,7 +142,7 @@ impl Backend {
 
 async fn deliver(shared: Arc<Shared>, queue: mpsc::UnboundedReceiver<QueuedEvent>, mut sink: Box<dyn Sink>) {
     let mut batcher = Batcher { shared: &shared, queue, next: None };
-    let mut bucket = shared.settings.throttle.map(|(rate, burst)| TokenBucket::new(rate, burst));
+    let mut bucket = shared.settings.throttle.map(|Throttle { qps, burst }| TokenBucket::new(qps, burst));
     while let Some(batch) = batcher.next_batch().await {
         if let Some(bucket) = &mut bucket {
             shared.closing.run_until_cancelled(sleep(bucket.take())).await;
@@ -145,9 +151,13 @@ async fn deliver(shared: Arc<Shared>, queue: mpsc::UnboundedReceiver<QueuedEvent
             batch.into_iter().map(|event| (event.line, event.delivered)).unzip();
         let bytes: usize = lines.iter().map(String::len).sum();
         match sink.send(lines, &shared.closing).await {
-            // Most events have no waiter.
-            Ok(()) => receipts.into_iter().for_each(|receipt| receipt.send(()).unwrap_or_default()),
-            Err(error) => shared.losses.report(shared.name, receipts.len(), &error),
+            Ok(()) => {
+                for receipt in receipts {
+                    // Most events have no waiter.
+                    receipt.send(()).unwrap_or_default();
+                }
+            }
+            Err(error) => shared.losses.report(shared.name, receipts.len(), &format_args!("{error:#}")),
         }
         shared.usage.send_modify(|usage| usage.bytes -= bytes);
     }
@@ -229,8 +239,8 @@ mod tests {
             &'a mut self,
             events: Vec<String>,
             _: &'a CancellationToken,
-        ) -> BoxFuture<'a, Result<(), String>> {
-            Box::pin(async { mpsc::Sender::send(self, events).await.map_err(|error| error.to_string()) })
+        ) -> BoxFuture<'a, anyhow::Result<()>> {
+            Box::pin(async { mpsc::Sender::send(self, events).await.map_err(anyhow::Error::from) })
         }
     }
 
@@ -241,7 +251,7 @@ mod tests {
         max_batch_events: 3,
         max_batch_bytes: MAX_BATCH_BYTES,
         max_wait: Duration::from_secs(30),
-        throttle: Some((0.5, 1)),
+        throttle: Some(Throttle { qps: 0.5, burst: 1 }),
         max_event_bytes: usize::MAX,
     };
 

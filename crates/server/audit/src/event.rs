@@ -115,7 +115,7 @@ impl Event {
     }
 
     fn legacy(&self) -> String {
-        let or = |text: &str, absent: &str| go_quote(if text.is_empty() { absent } else { text });
+        let quote_or = |text: &str, absent: &str| go_quote(if text.is_empty() { absent } else { text });
         let groups =
             |user: &User| user.groups.iter().map(|group| go_quote(group)).collect::<Vec<_>>().join(",");
         let nobody = User::default();
@@ -127,16 +127,16 @@ impl Event {
             self.request_received_timestamp,
             go_quote(&self.audit_id),
             self.stage,
-            or(self.source_ips.first().map_or("", String::as_str), "<unknown>"),
+            quote_or(self.source_ips.first().map_or("", String::as_str), "<unknown>"),
             go_quote(&self.verb),
-            or(&self.user.username, "<none>"),
-            or(&groups(&self.user), "<none>"),
-            or(&impersonated.username, "<self>"),
-            or(&groups(impersonated), "<lookup>"),
+            quote_or(&self.user.username, "<none>"),
+            quote_or(&groups(&self.user), "<none>"),
+            quote_or(&impersonated.username, "<self>"),
+            quote_or(&groups(impersonated), "<lookup>"),
             go_quote(&self.user_agent),
-            or(self.object_ref.as_ref().map_or("", |object| object.namespace.as_str()), "<none>"),
+            quote_or(self.object_ref.as_ref().map_or("", |object| object.namespace.as_str()), "<none>"),
             go_quote(&self.request_uri),
-            or(&code.unwrap_or_default(), "<deferred>"),
+            quote_or(&code.unwrap_or_default(), "<deferred>"),
         )
     }
 }

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use api_machinery::decode::MAX_BYTES;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args, Command};
 use http_client::Webhook;
 
-use crate::auditor::AuditConfig;
-use crate::backend::{MAX_BATCH_BYTES, Mode, QueueSettings};
+use crate::auditor::{AuditConfig, LogConfig, WebhookConfig};
+use crate::backend::{MAX_BATCH_BYTES, Mode, QueueSettings, Throttle};
 use crate::event::Format;
 use crate::log_file::LogSettings;
 use crate::policy::{API_VERSION, Policy, Stage};
@@ -140,8 +140,10 @@ impl AuditFlags {
         let policy = policy.transpose()?;
         let log = self.log.settings()?;
         let webhook = self.webhook.settings()?;
-        let modes = [log.as_ref().map(|log| log.0.mode), webhook.as_ref().map(|webhook| webhook.0.mode)];
-        match (policy, modes != [None; 2]) {
+        let modes =
+            [log.as_ref().map(|log| log.queue.mode), webhook.as_ref().map(|webhook| webhook.queue.mode)];
+        let has_backend = log.is_some() || webhook.is_some();
+        match (policy, has_backend) {
             (Some(policy), true) => {
                 if modes.contains(&Some(Mode::BlockingStrict))
                     && policy.omit_stages.contains(&Stage::RequestReceived)
@@ -168,7 +170,7 @@ fn read_policy(path: &Path) -> Result<Policy> {
     let mut bytes = Vec::new();
     // The parser rejects a file that exceeds its limit.
     File::open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-    Policy::parse(&bytes).map_err(anyhow::Error::msg)
+    Policy::parse(&bytes)
 }
 
 /// Whether no flag differs from its default.
@@ -178,7 +180,7 @@ fn is_default<T: Args + PartialEq>(flags: &T) -> bool {
 }
 
 impl AuditLogFlags {
-    fn settings(&self) -> Result<Option<(QueueSettings, LogSettings)>> {
+    fn settings(&self) -> Result<Option<LogConfig>> {
         let Some(path) = self.audit_log_path.clone() else {
             if !is_default(self) {
                 tracing::warn!("the --audit-log-* flags have no effect without --audit-log-path");
@@ -197,24 +199,26 @@ impl AuditLogFlags {
             buffer_size: self.audit_log_batch_buffer_size,
             max_size: self.audit_log_batch_max_size,
             max_wait: self.audit_log_batch_max_wait,
-            throttle: self
-                .audit_log_batch_throttle_enable
-                .then_some((self.audit_log_batch_throttle_qps, self.audit_log_batch_throttle_burst)),
-            truncate: self
-                .audit_log_truncate_enabled
-                .then_some((self.audit_log_truncate_max_event_size, self.audit_log_truncate_max_batch_size)),
+            throttle: self.audit_log_batch_throttle_enable.then_some(Throttle {
+                qps: self.audit_log_batch_throttle_qps,
+                burst: self.audit_log_batch_throttle_burst,
+            }),
+            truncate: self.audit_log_truncate_enabled.then_some(SizeLimits {
+                max_event_bytes: self.audit_log_truncate_max_event_size,
+                max_batch_bytes: self.audit_log_truncate_max_batch_size,
+            }),
         };
         let mut queue = queue.settings("--audit-log", self.audit_log_format)?;
         if (1..MAX_BATCH_BYTES as u64).contains(&log.max_bytes) {
             // A batch goes into one file, with a newline for each event.
             queue.max_batch_bytes = queue.max_batch_bytes.min(log.max_bytes as usize / 2);
         }
-        Ok(Some((queue, log)))
+        Ok(Some(LogConfig { queue, log }))
     }
 }
 
 impl AuditWebhookFlags {
-    fn settings(&self) -> Result<Option<(QueueSettings, Arc<Webhook>, Duration)>> {
+    fn settings(&self) -> Result<Option<WebhookConfig>> {
         let Some(path) = &self.audit_webhook_config_file else {
             if !is_default(self) {
                 tracing::warn!(
@@ -228,18 +232,22 @@ impl AuditWebhookFlags {
             buffer_size: self.audit_webhook_batch_buffer_size,
             max_size: self.audit_webhook_batch_max_size,
             max_wait: self.audit_webhook_batch_max_wait,
-            throttle: self
-                .audit_webhook_batch_throttle_enable
-                .then_some((self.audit_webhook_batch_throttle_qps, self.audit_webhook_batch_throttle_burst)),
-            truncate: self.audit_webhook_truncate_enabled.then_some((
-                self.audit_webhook_truncate_max_event_size,
-                self.audit_webhook_truncate_max_batch_size,
-            )),
+            throttle: self.audit_webhook_batch_throttle_enable.then_some(Throttle {
+                qps: self.audit_webhook_batch_throttle_qps,
+                burst: self.audit_webhook_batch_throttle_burst,
+            }),
+            truncate: self.audit_webhook_truncate_enabled.then_some(SizeLimits {
+                max_event_bytes: self.audit_webhook_truncate_max_event_size,
+                max_batch_bytes: self.audit_webhook_truncate_max_batch_size,
+            }),
         };
         let queue = queue.settings("--audit-webhook", Format::Json)?;
-        let webhook = Webhook::from_kubeconfig(path)
-            .map_err(|error| anyhow!("--audit-webhook-config-file: {error}"))?;
-        Ok(Some((queue, Arc::new(webhook), self.audit_webhook_initial_backoff)))
+        let webhook = Webhook::from_kubeconfig(path).context("--audit-webhook-config-file")?;
+        Ok(Some(WebhookConfig {
+            queue,
+            webhook: Arc::new(webhook),
+            initial_backoff: self.audit_webhook_initial_backoff,
+        }))
     }
 }
 
@@ -249,15 +257,20 @@ struct QueueFlags {
     buffer_size: u32,
     max_size: u32,
     max_wait: Duration,
-    /// The rate and the burst.
-    throttle: Option<(f64, u32)>,
-    /// The limits on an event and on a batch.
-    truncate: Option<(usize, usize)>,
+    throttle: Option<Throttle>,
+    truncate: Option<SizeLimits>,
+}
+
+#[derive(Clone, Copy)]
+struct SizeLimits {
+    max_event_bytes: usize,
+    max_batch_bytes: usize,
 }
 
 impl QueueFlags {
     fn settings(&self, prefix: &str, format: Format) -> Result<QueueSettings> {
-        let (max_event_bytes, max_batch_bytes) = self.truncate.unwrap_or((usize::MAX, usize::MAX));
+        let unlimited = SizeLimits { max_event_bytes: usize::MAX, max_batch_bytes: usize::MAX };
+        let SizeLimits { max_event_bytes, max_batch_bytes } = self.truncate.unwrap_or(unlimited);
         ensure!(max_event_bytes > 0, "{prefix}-truncate-max-event-size must be a positive number");
         ensure!(
             max_batch_bytes >= max_event_bytes,
@@ -278,8 +291,8 @@ impl QueueFlags {
         }
         ensure!(self.buffer_size > 0, "{prefix}-batch-buffer-size must be a positive number");
         ensure!(self.max_size > 0, "{prefix}-batch-max-size must be a positive number");
-        if let Some((rate, burst)) = self.throttle {
-            ensure!(rate > 0.0 && rate.is_finite(), "{prefix}-batch-throttle-qps must be a positive number");
+        if let Some(Throttle { qps, burst }) = self.throttle {
+            ensure!(qps > 0.0 && qps.is_finite(), "{prefix}-batch-throttle-qps must be a positive number");
             ensure!(burst > 0, "{prefix}-batch-throttle-burst must be a positive number");
         }
         Ok(QueueSettings {

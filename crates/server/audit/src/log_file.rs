@@ -47,21 +47,25 @@ impl LogFile {
             return stdout.write_all(lines).and_then(|()| stdout.flush()).map(|()| false);
         };
         let settings = &self.settings;
-        let held = file.metadata()?;
+        let open_file = file.metadata()?;
         // A link such as `/dev/stdout` may lead to a regular file, but must not be renamed.
         let is_system = settings.path.starts_with("/dev") || settings.path.starts_with("/proc");
-        if !held.is_file() || (is_system && settings.path.is_symlink()) {
+        if !open_file.is_file() || (is_system && settings.path.is_symlink()) {
             return file.write_all(lines).map(|()| false);
         }
         // Another program, such as logrotate, may have moved or deleted it.
-        if !fs::metadata(&settings.path).is_ok_and(|found| found.ino() == held.ino()) {
+        if !fs::metadata(&settings.path).is_ok_and(|found| found.ino() == open_file.ino()) {
             *file = open(&settings.path)?;
         }
         let mut length = file.metadata()?.len();
         let mut rotated = false;
         if settings.max_bytes > 0 && length > 0 && length + lines.len() as u64 > settings.max_bytes {
             match fs::rename(&settings.path, settings.unused_backup_path(now)) {
-                Ok(()) => (*file, length, rotated) = (open(&settings.path)?, 0, true),
+                Ok(()) => {
+                    *file = open(&settings.path)?;
+                    length = 0;
+                    rotated = true;
+                }
                 Err(_) if self.is_rotation_failing => {}
                 Err(error) => {
                     tracing::error!(%error, path = %settings.path.display(), "failed to rotate the audit log; it keeps growing");
@@ -143,7 +147,10 @@ impl LogSettings {
         let mut count = 0;
         for (time, path) in self.backups()? {
             // After a crash a file may exist both plain and compressed.
-            count += usize::from(previous.replace(time) != Some(time));
+            if previous != Some(time) {
+                count += 1;
+            }
+            previous = Some(time);
             let age = now.as_second() - time.as_second();
             let is_old = self.max_age_days > 0 && age > i64::from(self.max_age_days) * 24 * 3600;
             if is_old || (self.max_backups > 0 && count > self.max_backups) {

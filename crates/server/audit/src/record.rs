@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::clock::rfc3339_micro;
+use api_machinery::value_ext::ValueExt;
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use http::request::Parts;
@@ -97,7 +98,8 @@ impl Record {
         let User { username, groups, .. } = &state.event.user;
         let selection = self.auditor.policy.select(username, groups, request);
         LEVELS.with([selection.level.as_str()]).inc();
-        (state.selection, state.event.level) = (Some(selection), selection.level);
+        state.selection = Some(selection);
+        state.event.level = selection.level;
     }
 
     /// A request that ends before authentication counts as one for a non-resource URL, without a user.
@@ -162,7 +164,7 @@ impl Record {
             [(namespace, "namespace"), (name, "name"), (uid, "uid"), (resource_version, "resourceVersion")]
         {
             if field.is_empty() {
-                *field = shorten(object["metadata"][key].as_str().unwrap_or_default(), MAX_TEXT_BYTES);
+                *field = shorten(object["metadata"][key].str_or_empty(), MAX_TEXT_BYTES);
             }
         }
     }
@@ -241,7 +243,8 @@ impl Record {
     /// Records the response's status code.
     pub fn set_code(&self, code: u16) {
         let status = &mut self.state().event.response_status;
-        (status["metadata"], status["code"]) = (json!({}), code.into());
+        status["metadata"] = json!({});
+        status["code"] = code.into();
     }
 
     /// Notes that serving the request panicked.
@@ -268,8 +271,10 @@ impl Record {
     async fn process(&self, stage: Stage) -> bool {
         let backends = &self.auditor.backends;
         let is_included = self.state().includes(stage);
-        for backend in backends.iter().filter(|_| is_included) {
-            backend.wait_for_capacity().await;
+        if is_included {
+            for backend in backends {
+                backend.wait_for_capacity().await;
+            }
         }
         let receipts = self.emit(&mut self.state(), stage, true);
         let mut is_stored = true;
@@ -297,7 +302,8 @@ impl Record {
         // As upstream, `ResponseStarted` is the only event of a request that fails authentication.
         if matches!(stage, Stage::ResponseComplete | Stage::Panic) || state.is_unauthenticated {
             state.is_finished = true;
-            (state.event.request_object, state.event.response_object) = (None, None);
+            state.event.request_object = None;
+            state.event.response_object = None;
             self.auditor.list_bytes.fetch_sub(std::mem::take(&mut state.list_bytes), Ordering::Relaxed);
         }
         receipts

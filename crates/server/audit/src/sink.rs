@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -24,7 +25,7 @@ pub(crate) trait Sink: Send {
         &'a mut self,
         events: Vec<String>,
         closing: &'a CancellationToken,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    ) -> BoxFuture<'a, Result<()>>;
 }
 
 /// Writes on blocking threads, so that a stalled disk or pipe does not stop the server's other work.
@@ -57,11 +58,7 @@ impl LogSink {
 }
 
 impl Sink for LogSink {
-    fn send<'a>(
-        &'a mut self,
-        events: Vec<String>,
-        _: &'a CancellationToken,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    fn send<'a>(&'a mut self, events: Vec<String>, _: &'a CancellationToken) -> BoxFuture<'a, Result<()>> {
         let file = self.file.clone();
         let now = self.clock.now();
         let append = move || {
@@ -69,8 +66,9 @@ impl Sink for LogSink {
             file.lock().unwrap_or_else(PoisonError::into_inner).append(lines.as_bytes(), now)
         };
         Box::pin(async move {
-            let appended = spawn_blocking(append).await.map_err(|error| error.to_string())?;
-            if appended.map_err(|error| format!("cannot write to --audit-log-path: {error}"))? {
+            let appended = spawn_blocking(append).await?;
+            let was_rotated = appended.context("cannot write to --audit-log-path")?;
+            if was_rotated {
                 self.start_clean_up();
             }
             Ok(())
@@ -92,7 +90,7 @@ impl Sink for WebhookSink {
         &'a mut self,
         events: Vec<String>,
         closing: &'a CancellationToken,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<()>> {
         let items = events.join(",");
         let list = format!(
             r#"{{"kind":"EventList","apiVersion":"{API_VERSION}","metadata":{{}},"items":[{items}]}}"#
@@ -105,7 +103,7 @@ impl Sink for WebhookSink {
                 attempts -= 1;
                 if attempts == 0 || closing.is_cancelled() {
                     self.is_failing = true;
-                    return Err(error.to_string());
+                    return Err(error.into());
                 }
                 tracing::warn!(%error, ?backoff, "failed to send audit events to the webhook; retrying");
                 closing.run_until_cancelled(tokio::time::sleep(backoff)).await;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail};
 use api_machinery::field::{Errors, Path};
 use cel::types::{Schema, Type};
 use cel::value::Value;
@@ -85,18 +86,18 @@ impl Expression {
         self.program.selects(self.variable.name, field)
     }
 
-    pub fn evaluate<'a>(&'a self, input: &'a Json) -> Result<Value<'a>, String> {
+    pub fn evaluate<'a>(&'a self, input: &'a Json) -> Result<Value<'a>> {
         let Variable { name, schema } = &self.variable;
         let schema = Some(&**schema).filter(|schema| matches!(schema.ty, Type::Object(_)));
         let variables = Variables(vec![(*name, Value::from_json(input, schema))]);
         let result = self.program.evaluate(&variables, PER_CALL_LIMIT).result;
-        result.map_err(|error| format!("expression '{}' resulted in error: {error}", self.source))
+        result.map_err(|error| anyhow!("expression '{}' resulted in error: {error}", self.source))
     }
 
-    pub fn is_true(&self, input: &Json) -> Result<bool, String> {
+    pub fn is_true(&self, input: &Json) -> Result<bool> {
         match self.evaluate(input)? {
             Value::Bool(value) => Ok(value),
-            _ => Err("validation expression must return a boolean".to_owned()),
+            _ => bail!("validation expression must return a boolean"),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, FieldError, aggregate};
@@ -17,51 +18,56 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORTED_ERRORS: usize = 32;
 
 /// The text of a file, without its byte order mark.
-pub fn read(path: &Path) -> Result<String, String> {
+pub fn read(path: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| format!("cannot read the file: {error}"))? as u64 > MAX_FILE_BYTES {
-        return Err("the file is larger than 1 MiB".to_owned());
+    let length = read.context("cannot read the file")?;
+    if length as u64 > MAX_FILE_BYTES {
+        bail!("the file is larger than 1 MiB");
     }
-    Ok(yaml::text(&bytes).map_err(|error| error.to_string())?.into_owned())
+    Ok(yaml::text(&bytes)?.into_owned())
 }
 
 /// Checks `apiVersion` and `kind`.
-pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<(), String> {
+pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<()> {
     let version = api_version.strip_prefix("apiserver.config.k8s.io/");
     if kind == expected && matches!(version, Some("v1" | "v1beta1" | "v1alpha1")) {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "expected apiVersion apiserver.config.k8s.io/v1 and kind {expected}, found {api_version:?} and {kind:?}"
-    ))
+    )
 }
 
 /// Fails with all errors, each with the line in `text` of its field or of the nearest parent.
-pub fn report(errors: &Errors, text: &str) -> Result<(), String> {
+pub fn report(errors: &Errors, text: &str) -> Result<()> {
     let describe = |error: &FieldError| {
         // Upstream's paths leave out the field `webhook`.
         let mut path = error.field.clone();
-        let mut below = error.field.replacen("].", "].webhook.", 1);
+        let mut path_with_webhook = error.field.replacen("].", "].webhook.", 1);
         loop {
-            if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &below)) {
+            if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &path_with_webhook))
+            {
                 return format!("line {line}: {error}");
             }
             let Some(end) = path.rfind(['.', '[']) else { return error.to_string() };
             path.truncate(end);
-            below.truncate(below.rfind(['.', '[']).unwrap_or_default());
+            path_with_webhook.truncate(path_with_webhook.rfind(['.', '[']).unwrap_or_default());
         }
     };
     let messages: Vec<String> = errors.iter().take(MAX_REPORTED_ERRORS).map(describe).collect();
-    if messages.is_empty() { Ok(()) } else { Err(aggregate(&messages)) }
+    if messages.is_empty() { Ok(()) } else { bail!(aggregate(&messages)) }
 }
 
 /// The count and the last time of reloads, by status.
-pub type ReloadMetrics = (&'static Counter<1>, &'static Gauge<1>);
+pub struct ReloadMetrics {
+    pub count: &'static Counter<1>,
+    pub last_time: &'static Gauge<1>,
+}
 
 /// Builds a value from a file's text, given the current value if there is one.
-type Builder<T> = Box<dyn Fn(&str, Option<&T>) -> Result<T, String> + Send>;
+type Builder<T> = Box<dyn Fn(&str, Option<&T>) -> Result<T> + Send>;
 
 /// A value that is rebuilt when its file changes. While the file is invalid, the last good value stays in use.
 pub struct Reloading<T>(Mutex<State<T>>);
@@ -92,11 +98,11 @@ impl<T> Reloading<T> {
         path: &Path,
         metrics: Option<ReloadMetrics>,
         build: Builder<T>,
-    ) -> Result<Self, String> {
-        let with_name = |why: String| format!("{flag}: {}: {why}", path.display());
-        let loaded = read(path).map_err(with_name)?;
-        let value = Arc::new(build(&loaded, None).map_err(with_name)?);
-        let absolute = std::path::absolute(path).map_err(|error| with_name(error.to_string()))?;
+    ) -> Result<Self> {
+        let flag_and_path = || format!("{flag}: {}", path.display());
+        let loaded = read(path).with_context(flag_and_path)?;
+        let value = Arc::new(build(&loaded, None).with_context(flag_and_path)?);
+        let absolute = std::path::absolute(path).with_context(flag_and_path)?;
         let source =
             Source { flag, path: absolute, metrics, loaded, checked: Instant::now(), last_error: None };
         Ok(Reloading(Mutex::new(State { value, source: path.is_file().then_some((source, build)) })))
@@ -119,14 +125,19 @@ impl<T> Reloading<T> {
 
 impl Source {
     /// Calls `apply` if a check is due and the text differs from the one that is in use.
-    fn check(&mut self, apply: &mut dyn FnMut(&str) -> Result<(), String>) {
+    fn check(&mut self, apply: &mut dyn FnMut(&str) -> Result<()>) {
         if self.checked.elapsed() < CHECK_INTERVAL {
             return;
         }
         let last_error = self.last_error.take();
-        match read(&self.path)
-            .and_then(|text| if text == self.loaded { Ok(None) } else { apply(&text).map(|()| Some(text)) })
-        {
+        let new_text = read(&self.path).and_then(|text| {
+            if text == self.loaded {
+                return Ok(None);
+            }
+            apply(&text)?;
+            Ok(Some(text))
+        });
+        match new_text {
             Ok(None) => {}
             Ok(Some(text)) => {
                 tracing::info!(flag = self.flag, file = %self.path.display(), "reloaded the configuration");
@@ -134,6 +145,7 @@ impl Source {
                 self.record("success");
             }
             Err(error) => {
+                let error = format!("{error:#}");
                 if last_error.as_ref() != Some(&error) {
                     let file = self.path.display();
                     tracing::error!(flag = self.flag, %file, error, "failed to reload; keeping the old configuration");
@@ -146,9 +158,9 @@ impl Source {
     }
 
     fn record(&self, status: &str) {
-        if let Some((count, time)) = self.metrics {
+        if let Some(ReloadMetrics { count, last_time }) = self.metrics {
             count.with([status]).inc();
-            time.with([status]).set(Clock::system().now().as_second() as f64);
+            last_time.with([status]).set(Clock::system().now().as_second() as f64);
         }
     }
 }
@@ -162,12 +174,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("number");
         let load = || {
-            Reloading::<u8>::load(
-                "--flag",
-                &path,
-                None,
-                Box::new(|text, _| text.parse().map_err(|_| "no".to_owned())),
-            )
+            Reloading::<u8>::load("--flag", &path, None, Box::new(|text, _| text.parse().context("no")))
+                .map_err(|error| format!("{error:#}"))
         };
         assert!(load().is_err_and(|error| error.starts_with("--flag: /") && error.contains("cannot read")));
         std::fs::write(&path, "1").expect("written");

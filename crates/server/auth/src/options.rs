@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args};
 use instrumentation::{API_SERVER, Counter, Gauge};
@@ -13,7 +14,7 @@ use crate::authn::{
     TokenWebhook,
 };
 use crate::authz::{self, AbacPolicy, Authorizers, Chain, Link, Mode, WebhookAuthorizer, WebhookSettings};
-use crate::file::{self, Reloading};
+use crate::file::{self, ReloadMetrics, Reloading};
 
 const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
@@ -135,19 +136,19 @@ fn text(flag: &Option<String>) -> &str {
 
 impl SignInFlags {
     /// Validates the flags and loads their files. `disallowed` are the issuers of service account tokens.
-    pub fn load(&self, disallowed: &[String]) -> Result<SignIn, String> {
+    pub fn load(&self, disallowed: &[String]) -> Result<SignIn> {
         let authorizers = self.authorizers()?;
         let issuers = self.issuers(disallowed)?;
-        let anonymous = match (
-            issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone()),
-            self.anonymous_auth,
-        ) {
+        let from_file = issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone());
+        let anonymous = match (from_file, self.anonymous_auth) {
             (Some(_), Some(_)) => {
                 let why = "--anonymous-auth flag cannot be set when anonymous field is configured in authentication configuration file";
-                return Err(format!("anonymous: Forbidden: {why}"));
+                bail!("anonymous: Forbidden: {why}");
             }
             (Some(Anonymous::Everywhere), None) if authorizers.has("AlwaysAllow") => {
-                return Err("anonymous: Forbidden: with the AlwaysAllow authorizer, anonymous access needs conditions".to_owned());
+                bail!(
+                    "anonymous: Forbidden: with the AlwaysAllow authorizer, anonymous access needs conditions"
+                );
             }
             (Some(configured), None) => configured,
             (None, Some(false)) => Anonymous::Disabled,
@@ -173,7 +174,7 @@ impl SignInFlags {
         Ok(SignIn { authentication: Arc::new(authentication), authorizers: Arc::new(authorizers) })
     }
 
-    fn issuers(&self, disallowed: &[String]) -> Result<Option<Reloading<Issuers>>, String> {
+    fn issuers(&self, disallowed: &[String]) -> Result<Option<Reloading<Issuers>>> {
         let texts = [
             &self.oidc_issuer_url,
             &self.oidc_client_id,
@@ -189,11 +190,12 @@ impl SignInFlags {
         match (&self.authentication_config, has_flags) {
             (None, false) => Ok(None),
             (Some(_), true) => {
-                Err("authentication-config file and oidc-* flags are mutually exclusive".to_owned())
+                bail!("authentication-config file and oidc-* flags are mutually exclusive")
             }
             (Some(path), false) => {
                 let disallowed = disallowed.to_vec();
-                let metrics = (&AUTHENTICATION_RELOADS, &AUTHENTICATION_RELOADED);
+                let metrics =
+                    ReloadMetrics { count: &AUTHENTICATION_RELOADS, last_time: &AUTHENTICATION_RELOADED };
                 let parse =
                     move |text: &str, previous: Option<&Issuers>| Issuers::parse(text, &disallowed, previous);
                 Reloading::load("--authentication-config", path, Some(metrics), Box::new(parse)).map(Some)
@@ -202,28 +204,28 @@ impl SignInFlags {
                 let algorithms = Some(self.oidc_signing_algs.clone()).filter(|list| !list.is_empty());
                 let issuers =
                     Issuers::single(self.oidc()?, algorithms.unwrap_or(vec!["RS256".to_owned()]), disallowed);
-                Ok(Some(Reloading::fixed(issuers.map_err(|why| format!("--oidc-*: {why}"))?)))
+                Ok(Some(Reloading::fixed(issuers.context("--oidc-*")?)))
             }
         }
     }
 
-    fn oidc(&self) -> Result<JwtAuthenticator, String> {
+    fn oidc(&self) -> Result<JwtAuthenticator> {
         let url = text(&self.oidc_issuer_url);
         let client = text(&self.oidc_client_id);
         if url.is_empty() || client.is_empty() {
-            return Err(
+            bail!(
                 "oidc-issuer-url and oidc-client-id must be specified together when any oidc-* flags are set"
-                    .to_owned(),
             );
         }
         let mut config = JwtAuthenticator::default();
-        (config.issuer.url, config.issuer.audiences) = (url.to_owned(), vec![client.to_owned()]);
+        config.issuer.url = url.to_owned();
+        config.issuer.audiences = vec![client.to_owned()];
         if let Some(path) = &self.oidc_ca_file {
             // An empty file must not select the system's CAs.
             let pem = file::read(path)
-                .and_then(|pem| if pem.is_empty() { Err("the file is empty".to_owned()) } else { Ok(pem) });
+                .and_then(|pem| if pem.is_empty() { bail!("the file is empty") } else { Ok(pem) });
             config.issuer.certificate_authority =
-                pem.map_err(|why| format!("--oidc-ca-file: {}: {why}", path.display()))?;
+                pem.with_context(|| format!("--oidc-ca-file: {}", path.display()))?;
         }
         let claim = self.oidc_username_claim.as_deref().unwrap_or("sub");
         let prefix = match text(&self.oidc_username_prefix) {
@@ -243,7 +245,7 @@ impl SignInFlags {
         }
         for required in &self.oidc_required_claim {
             let (claim, value) =
-                required.split_once('=').ok_or("--oidc-required-claim: expected CLAIM=VALUE")?;
+                required.split_once('=').context("--oidc-required-claim: expected CLAIM=VALUE")?;
             let claim = claim.trim().to_owned();
             let required_value = value.trim().to_owned();
             config.claim_validation_rules.push(ClaimRule { claim, required_value, ..ClaimRule::default() });
@@ -251,7 +253,7 @@ impl SignInFlags {
         Ok(config)
     }
 
-    fn token_webhook(&self) -> Result<Option<TokenWebhook>, String> {
+    fn token_webhook(&self) -> Result<Option<TokenWebhook>> {
         let version = self.authentication_token_webhook_version.as_deref();
         let ttl = self.authentication_token_webhook_cache_ttl;
         let flag = "--authentication-token-webhook-config-file";
@@ -263,32 +265,31 @@ impl SignInFlags {
         };
         let webhook =
             TokenWebhook::new(path, version.unwrap_or("v1beta1"), ttl.unwrap_or(Duration::from_secs(120)));
-        webhook.map(Some).map_err(|why| format!("{flag}: {why}"))
+        webhook.map(Some).context(flag)
     }
 
-    fn authorizers(&self) -> Result<Authorizers, String> {
+    fn authorizers(&self) -> Result<Authorizers> {
         let read_policy = |path: &PathBuf| {
             let policy = file::read(path).and_then(|text| AbacPolicy::parse(&text));
-            policy
-                .map(Arc::new)
-                .map_err(|why| format!("--authorization-policy-file: {}: {why}", path.display()))
+            policy.map(Arc::new).with_context(|| format!("--authorization-policy-file: {}", path.display()))
         };
         let abac = self.authorization_policy_file.as_ref().map(read_policy).transpose()?;
-        let is_tuned = self.authorization_webhook_version.is_some()
+        let has_webhook_options = self.authorization_webhook_version.is_some()
             || self.authorization_webhook_cache_authorized_ttl.is_some()
             || self.authorization_webhook_cache_unauthorized_ttl.is_some();
         let modes = &self.authorization_mode;
         let has_webhook = self.authorization_webhook_config_file.is_some();
         let authorizers = match &self.authorization_config {
-            Some(_) if is_tuned || has_webhook || !modes.is_empty() => {
+            Some(_) if has_webhook_options || has_webhook || !modes.is_empty() => {
                 let others = "--authorization-mode or --authorization-webhook-* flags";
-                return Err(format!("--authorization-config can not be specified when {others} are defined"));
+                bail!("--authorization-config can not be specified when {others} are defined");
             }
             Some(path) => {
                 let parse = move |text: &str, previous: Option<&Vec<Link>>| {
                     authz::parse(text, abac.as_ref(), previous.map(Vec::as_slice))
                 };
-                let metrics = Some((&AUTHORIZATION_RELOADS, &AUTHORIZATION_RELOADED));
+                let metrics =
+                    Some(ReloadMetrics { count: &AUTHORIZATION_RELOADS, last_time: &AUTHORIZATION_RELOADED });
                 Authorizers(Chain::File(Box::new(Reloading::load(
                     "--authorization-config",
                     path,
@@ -299,7 +300,7 @@ impl SignInFlags {
             None if modes.is_empty() => Authorizers::default(),
             None => {
                 if (1..modes.len()).any(|index| modes[..index].contains(&modes[index])) {
-                    return Err(format!("authorization-mode {modes:?} has mode specified more than once"));
+                    bail!("authorization-mode {modes:?} has mode specified more than once");
                 }
                 let link = |mode: &String| {
                     if mode == "Webhook" { self.webhook() } else { Link::of_type(mode, abac.as_ref()) }
@@ -308,23 +309,23 @@ impl SignInFlags {
             }
         };
         if self.authorization_policy_file.is_some() && !authorizers.has("ABAC") {
-            return Err("cannot specify --authorization-policy-file without mode ABAC".to_owned());
+            bail!("cannot specify --authorization-policy-file without mode ABAC");
         }
         if has_webhook && !authorizers.has("Webhook") {
-            return Err("cannot specify --authorization-webhook-config-file without mode Webhook".to_owned());
+            bail!("cannot specify --authorization-webhook-config-file without mode Webhook");
         }
-        if is_tuned && !has_webhook {
+        if has_webhook_options && !has_webhook {
             tracing::warn!("the --authorization-webhook-* flags have no effect without the mode Webhook");
         }
         Ok(authorizers)
     }
 
-    fn webhook(&self) -> Result<Link, String> {
+    fn webhook(&self) -> Result<Link> {
         let kubeconfig = self.authorization_webhook_config_file.clone();
         let webhook = WebhookAuthorizer::new(WebhookSettings {
             name: "default".to_owned(),
             kubeconfig: kubeconfig
-                .ok_or("authorization-mode Webhook's authorization config file not passed")?,
+                .context("authorization-mode Webhook's authorization config file not passed")?,
             version: self.authorization_webhook_version.as_deref().unwrap_or("v1beta1").to_owned(),
             timeout: Duration::from_secs(30),
             authorized_ttl: self
@@ -336,7 +337,7 @@ impl SignInFlags {
             denies_on_failure: false,
             conditions: Vec::new(),
         });
-        let webhook = webhook.map_err(|why| format!("--authorization-webhook-config-file: {why}"))?;
+        let webhook = webhook.context("--authorization-webhook-config-file")?;
         Ok(Link::new(Mode::Webhook(Box::new(webhook))))
     }
 }

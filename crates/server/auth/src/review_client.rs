@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use http_client::{CallError, Webhook};
 use serde_json::{Value, json};
@@ -25,24 +26,17 @@ const MAX_PROBES: usize = 4;
 const MAX_PENDING: usize = 1024;
 
 /// Why a review has no result.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReviewError {
-    Call(CallError),
+    #[error(transparent)]
+    Call(#[from] CallError),
     /// The response is not a review. The text does not quote it.
+    #[error("invalid response from the webhook: {0}")]
     Malformed(String),
+    #[error("the webhook is not responding")]
     Stalled,
+    #[error("too many calls to the webhook are pending")]
     Overloaded,
-}
-
-impl std::fmt::Display for ReviewError {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ReviewError::Call(error) => write!(formatter, "{error}"),
-            ReviewError::Malformed(why) => write!(formatter, "invalid response from the webhook: {why}"),
-            ReviewError::Stalled => formatter.write_str("the webhook is not responding"),
-            ReviewError::Overloaded => formatter.write_str("too many calls to the webhook are pending"),
-        }
-    }
 }
 
 /// The `status` of the response, or why there is none.
@@ -65,9 +59,8 @@ impl ReviewClient {
         api_version: String,
         kind: &'static str,
         timeout: Duration,
-    ) -> Result<Self, String> {
-        let path =
-            std::path::absolute(kubeconfig).map_err(|error| format!("{}: {error}", kubeconfig.display()))?;
+    ) -> Result<Self> {
+        let path = std::path::absolute(kubeconfig).with_context(|| kubeconfig.display().to_string())?;
         Ok(ReviewClient {
             webhook: Webhook::from_kubeconfig(&path)?,
             api_version,
@@ -119,7 +112,7 @@ impl ReviewClient {
         };
         let stalled = result.is_err() && started.elapsed() >= self.timeout.min(STALL_TIME);
         self.stalled.store(stalled, Ordering::Relaxed);
-        status(&result.map_err(ReviewError::Call)?, self.kind).map(Arc::new).map_err(ReviewError::Malformed)
+        status(&result?, self.kind).map(Arc::new)
     }
 }
 
@@ -133,11 +126,12 @@ fn is_transient(error: &CallError) -> bool {
 }
 
 /// The `status` of a response, which is null if there is none.
-fn status(response: &[u8], kind: &str) -> Result<Value, String> {
-    let review = serde_json::from_slice(response).map_err(|_| "the body is not JSON")?;
-    let Value::Object(mut review) = review else { return Err("the body is not a JSON object".to_owned()) };
+fn status(response: &[u8], kind: &str) -> Result<Value, ReviewError> {
+    let malformed = |why: &str| ReviewError::Malformed(why.to_owned());
+    let review = serde_json::from_slice(response).map_err(|_| malformed("the body is not JSON"))?;
+    let Value::Object(mut review) = review else { return Err(malformed("the body is not a JSON object")) };
     if review.get("kind").is_some_and(|found| found != kind && found != "") {
-        return Err(format!("the kind is not {kind}"));
+        return Err(malformed(&format!("the kind is not {kind}")));
     }
     Ok(review.remove("status").unwrap_or_default())
 }

@@ -90,7 +90,11 @@ impl TestServer {
 
     pub fn load(&self, flags: &str) -> Result<SignIn, String> {
         let command = Command::try_parse_from(self.expand(&format!("test {flags}")).split_whitespace());
-        command.map_err(|error| error.to_string())?.flags.load(&["https://cluster".to_owned()])
+        command
+            .map_err(|error| error.to_string())?
+            .flags
+            .load(&["https://cluster".to_owned()])
+            .map_err(|error| format!("{error:#}"))
     }
 }
 

@@ -4,6 +4,8 @@ use aes::{Aes128, Aes192, Aes256};
 use aes_gcm::AesGcm;
 use aes_gcm::aead::consts::U12;
 use aes_gcm::aead::{Aead as _, KeyInit as _, Payload};
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockCipher, BlockDecryptMut, BlockEncryptMut, KeyIvInit as _};
 use crypto_secretbox::XSalsa20Poly1305;
@@ -40,17 +42,11 @@ impl Algorithm {
     }
 
     /// Encrypts a value. Only AES-GCM authenticates the `context`.
-    pub fn encrypt(
-        self,
-        key: &[u8],
-        context: &str,
-        value: &[u8],
-        random: &store::Random,
-    ) -> Result<Vec<u8>, String> {
+    pub fn encrypt(self, key: &[u8], context: &str, value: &[u8], random: &store::Random) -> Result<Vec<u8>> {
         let mut nonce = vec![0; self.nonce_length()];
-        random(&mut nonce).map_err(|error| error.to_string())?;
+        random(&mut nonce)?;
         let ciphertext = self.apply(Direction::Encrypt, key, &nonce, context, value);
-        Ok([nonce, ciphertext.ok_or("the key is invalid")?].concat())
+        Ok([nonce, ciphertext.context("the key is invalid")?].concat())
     }
 
     /// Decrypts a value; `None` if it is damaged or has another key.
@@ -90,6 +86,13 @@ impl Algorithm {
             }
         }
     }
+}
+
+/// A value that a provider has decrypted.
+pub struct Decrypted {
+    pub value: Bytes,
+    /// Whether a write would encrypt it differently.
+    pub is_stale: bool,
 }
 
 #[derive(Clone, Copy)]

@@ -6,6 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::decode::{self, yaml};
 use api_machinery::duration::parse_setting;
 use base64::Engine as _;
@@ -59,33 +60,32 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     /// Reads a file. With `reload`, a store applies later changes of it.
-    pub fn read(path: &Path, reload: bool) -> Result<ConfigFile, String> {
+    pub fn read(path: &Path, reload: bool) -> Result<ConfigFile> {
         let mut bytes = Vec::new();
         std::fs::File::open(path)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+            .with_context(|| format!("cannot read {}", path.display()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(format!("{} is larger than {MAX_FILE_BYTES} bytes", path.display()));
+            bail!("{} is larger than {MAX_FILE_BYTES} bytes", path.display());
         }
         if reload && !path.is_file() {
-            return Err(format!("{} must be a regular file to be reloaded", path.display()));
+            bail!("{} must be a regular file to be reloaded", path.display());
         }
-        let configuration =
-            Configuration::parse(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
+        let configuration = Configuration::parse(&bytes).with_context(|| path.display().to_string())?;
         Ok(ConfigFile { path: path.to_owned(), reload, configuration })
     }
 }
 
 impl Configuration {
     /// Parses YAML or JSON.
-    pub fn parse(bytes: &[u8]) -> Result<Configuration, String> {
-        let text = yaml::text(bytes).map_err(|error| error.to_string())?;
-        let decoded = decode::yaml(bytes, None).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Configuration> {
+        let text = yaml::text(bytes)?;
+        let decoded = decode::yaml(bytes, None)?;
         if !decoded.findings.is_empty() {
-            return Err(yaml::strict_message(&decoded.findings));
+            bail!(yaml::strict_message(&decoded.findings));
         }
         if decoded.value.is_null() {
-            return Err("the file is empty".to_owned());
+            bail!("the file is empty");
         }
         document(&Field { path: String::new(), value: &decoded.value }).map_err(
             |Invalid { path, problem }| {
@@ -93,7 +93,7 @@ impl Configuration {
                 let parents = path.rmatch_indices(['.', '[']).map(|(end, _)| &path[..end]);
                 let line = std::iter::once(&*path).chain(parents).find_map(|path| yaml::line_of(&text, path));
                 let path = if path.is_empty() { "the document" } else { &path };
-                format!("line {}: {path}: {problem}", line.unwrap_or(1))
+                anyhow!("line {}: {path}: {problem}", line.unwrap_or(1))
             },
         )
     }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
 use crate::config::ConfigFile;
@@ -19,15 +20,12 @@ pub struct EncryptionFlags {
 
 impl EncryptionFlags {
     /// Reads and validates the file, if there is one.
-    pub fn load(&self) -> Result<Option<ConfigFile>, String> {
+    pub fn load(&self) -> Result<Option<ConfigFile>> {
         let reload = self.encryption_provider_config_automatic_reload;
         match &self.encryption_provider_config {
-            Some(path) => ConfigFile::read(path, reload)
-                .map(Some)
-                .map_err(|error| format!("--encryption-provider-config: {error}")),
-            None if reload => Err(
+            Some(path) => ConfigFile::read(path, reload).map(Some).context("--encryption-provider-config"),
+            None if reload => bail!(
                 "--encryption-provider-config-automatic-reload must be set with --encryption-provider-config"
-                    .to_owned(),
             ),
             None => Ok(None),
         }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use store::{PROVIDER_PREFIX, Random};
 use tokio::sync::Notify;
 
-use crate::ciphers::Algorithm;
+use crate::ciphers::{Algorithm, Decrypted};
 use crate::config::{Configuration, KmsConfig, ProviderConfig};
 use crate::kms::{self, Plugin};
 
@@ -29,15 +30,8 @@ struct Provider {
 
 enum Method {
     Identity,
-    Key(Algorithm, Vec<u8>),
+    Key { algorithm: Algorithm, key: Vec<u8> },
     Kms(Arc<Plugin>),
-}
-
-/// A value that a provider has decrypted.
-pub struct Decrypted {
-    pub value: Vec<u8>,
-    /// Whether a write would encrypt it differently.
-    pub is_stale: bool,
 }
 
 impl Providers {
@@ -57,7 +51,7 @@ impl Providers {
             ProviderConfig::Identity => Provider { prefix: String::new(), method: Method::Identity },
             ProviderConfig::Key { algorithm, name, secret } => Provider {
                 prefix: format!("{}{name}:", algorithm.prefix()),
-                method: Method::Key(*algorithm, secret.clone()),
+                method: Method::Key { algorithm: *algorithm, key: secret.clone() },
             },
             ProviderConfig::Kms(config) => Provider {
                 prefix: format!("{}{}:", kms::PREFIX, config.name),
@@ -87,10 +81,10 @@ impl Providers {
     }
 
     /// Why plugins are unhealthy, if any are.
-    pub fn health(&self) -> Result<(), String> {
+    pub fn failure_message(&self) -> Option<String> {
         let failure = |plugin: &Arc<Plugin>| Some(format!("{:?}: {}", plugin.config.name, plugin.failure()?));
         let failures: Vec<String> = self.plugins.iter().filter_map(failure).collect();
-        if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+        if failures.is_empty() { None } else { Some(failures.join("; ")) }
     }
 }
 
@@ -99,7 +93,7 @@ impl Provider {
     fn label(&self) -> &str {
         match &self.method {
             Method::Identity => "identity",
-            Method::Key(algorithm, _) => algorithm.prefix(),
+            Method::Key { algorithm, .. } => algorithm.prefix(),
             Method::Kms(_) => &self.prefix,
         }
     }
@@ -127,11 +121,11 @@ impl Chain {
     }
 
     /// The stored form of a value. `context` is its key in etcd.
-    pub fn encrypt(&self, context: &str, value: &Bytes, random: &Random) -> Result<Bytes, String> {
+    pub fn encrypt(&self, context: &str, value: &Bytes, random: &Random) -> Result<Bytes> {
         let Provider { prefix, method } = &self.0[0];
         let encrypted = match method {
             Method::Identity => return Ok(value.clone()),
-            Method::Key(algorithm, key) => algorithm.encrypt(key, context, value, random)?,
+            Method::Key { algorithm, key } => algorithm.encrypt(key, context, value, random)?,
             Method::Kms(plugin) => plugin.encrypt(context, value, random)?,
         };
         Ok([prefix.as_bytes(), &encrypted].concat().into())
@@ -145,20 +139,22 @@ impl Chain {
     }
 
     /// Decrypts a value that begins with [`PROVIDER_PREFIX`]. Several keys may have its name; all are tried.
-    pub async fn decrypt(&self, context: &str, stored: &Bytes) -> Result<Decrypted, String> {
+    pub async fn decrypt(&self, context: &str, stored: &Bytes) -> Result<Decrypted> {
         let mut failure = None;
         for (position, Provider { prefix, method }) in self.candidates(stored) {
             let encrypted = stored.slice(prefix.len()..);
             let outcome = match method {
                 Method::Identity => continue,
-                Method::Key(algorithm, key) => algorithm
+                Method::Key { algorithm, key } => algorithm
                     .decrypt(key, context, &encrypted)
-                    .map(|value| (value, false))
-                    .ok_or_else(|| "it does not decrypt with the key of its name".to_owned()),
+                    .map(|value| Decrypted { value: value.into(), is_stale: false })
+                    .context("it does not decrypt with the key of its name"),
                 Method::Kms(plugin) => plugin.decrypt(context, encrypted).await,
             };
             match outcome {
-                Ok((value, is_stale)) => return Ok(Decrypted { value, is_stale: is_stale || position > 0 }),
+                Ok(Decrypted { value, is_stale }) => {
+                    return Ok(Decrypted { value, is_stale: is_stale || position > 0 });
+                }
                 Err(error) => failure = Some(error),
             }
         }
@@ -167,15 +163,15 @@ impl Chain {
 }
 
 /// Why a value has no provider. Only its prefix is quoted: the provider, its version and the key's name.
-pub fn unknown_provider(stored: &[u8]) -> String {
+pub fn unknown_provider(stored: &[u8]) -> anyhow::Error {
     let header = &stored[PROVIDER_PREFIX.len().min(stored.len())..stored.len().min(100)];
     let parts: Vec<String> =
         header.split(|byte| *byte == b':').take(3).map(|part| part.escape_ascii().to_string()).collect();
     let name = parts.join(":");
     if name.starts_with("kms:v1:") {
-        return format!("it is encrypted at rest with {name}, and KMS v1 is not supported");
+        return anyhow!("it is encrypted at rest with {name}, and KMS v1 is not supported");
     }
-    format!(
+    anyhow!(
         "it is encrypted at rest with {name}, which --encryption-provider-config does not have for its resource"
     )
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
@@ -22,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
+use crate::ciphers::Decrypted;
 use crate::config::ConfigFile;
 use crate::metrics;
 use crate::providers::{Chain, Providers, unknown_provider};
@@ -158,31 +160,28 @@ impl Shared {
         }
         // Boxed, so that reads of other values do not carry the state of a gRPC call.
         *value = match Box::pin(self.decrypt(providers, key, value)).await {
-            Ok((plaintext, _)) => plaintext,
-            Err(reason) => {
-                self.undecrypted().extend(self.is_dynamic.then(|| key.clone()));
-                unreadable::marker(&reason)
+            Ok(decrypted) => decrypted.value,
+            Err(error) => {
+                if self.is_dynamic {
+                    self.undecrypted().insert(key.clone());
+                }
+                unreadable::marker(&format!("{error:#}"))
             }
         };
     }
 
     /// The plaintext of a stored value, and whether a write would encrypt it differently.
-    async fn decrypt(
-        &self,
-        providers: &Providers,
-        key: &str,
-        stored: &Bytes,
-    ) -> Result<(Bytes, bool), String> {
+    async fn decrypt(&self, providers: &Providers, key: &str, stored: &Bytes) -> Result<Decrypted> {
         let layout = &self.layout;
         let chain = self.chain(providers, key);
         if !stored.starts_with(PROVIDER_PREFIX) {
             let Some(chain) = chain.filter(|_| unreadable::reason(stored).is_none()) else {
-                return Ok((stored.clone(), false));
+                return Ok(Decrypted { value: stored.clone(), is_stale: false });
             };
             if chain.has_identity() || layout.self_encrypted.iter().any(|prefix| key.starts_with(prefix)) {
-                return Ok((stored.clone(), chain.encrypts()));
+                return Ok(Decrypted { value: stored.clone(), is_stale: chain.encrypts() });
             }
-            return Err("it is not encrypted, and its resource has no identity provider".to_owned());
+            bail!("it is not encrypted, and its resource has no identity provider");
         }
         let chain = chain.ok_or_else(|| unknown_provider(stored))?;
         let context = layout.context(key);
@@ -196,15 +195,19 @@ impl Shared {
             decrypted = Ok(moved);
         }
         layout.count(key, "from_storage", chain.label(stored), decrypted.is_ok());
-        let decrypted = decrypted?;
-        Ok(((layout.translate)(key, decrypted.value.into())?, decrypted.is_stale))
+        let Decrypted { value, is_stale } = decrypted?;
+        let value = (layout.translate)(key, value).map_err(anyhow::Error::msg)?;
+        Ok(Decrypted { value, is_stale })
     }
 
-    async fn probe(&self, providers: &Providers) -> Result<(), String> {
+    async fn probe(&self, providers: &Providers) -> Result<()> {
         for plugin in &providers.plugins {
             plugin.probe(PROBE_INTERVAL, &self.random).await;
         }
-        providers.health()
+        match providers.failure_message() {
+            Some(message) => bail!(message),
+            None => Ok(()),
+        }
     }
 
     /// Follows the file and the plugins, and recovers unreadable values.
@@ -216,14 +219,16 @@ impl Shared {
             let healthy_plugins = |providers: &Providers| {
                 providers.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
             };
-            let is_idle = !file.reload && self.providers().health().is_ok() && self.undecrypted().is_empty();
+            let is_idle =
+                !file.reload && self.providers().failure_message().is_none() && self.undecrypted().is_empty();
             tokio::select! {
                 () = tokio::time::sleep(if is_idle { PROBE_INTERVAL } else { CHECK_INTERVAL }) => {}
                 () = self.wake.notified() => {}
             }
             let mut has_changed = false;
             if file.reload {
-                let reloaded = self.reload(&file).await;
+                // Errors are compared as text, so that each is logged once.
+                let reloaded = self.reload(&file).await.map_err(|error| format!("{error:#}"));
                 has_changed = reloaded == Ok(true);
                 if let Some(error) =
                     reloaded.as_ref().err().filter(|error| Some(*error) != reload_error.as_ref())
@@ -240,7 +245,7 @@ impl Shared {
             let before = healthy_plugins(&providers);
             let key_ids = providers.key_ids();
             if let Err(error) = self.probe(&providers).await {
-                tracing::debug!(error, "KMS plugins are unhealthy");
+                tracing::debug!(error = error.to_string(), "KMS plugins are unhealthy");
             }
             if has_changed || providers.key_ids() != key_ids {
                 self.refresh_data_keys(&providers).await;
@@ -256,7 +261,7 @@ impl Shared {
     }
 
     /// Applies the file if it has changed. As upstream, it is refused while a plugin that it adds is unhealthy.
-    async fn reload(&self, file: &ConfigFile) -> Result<bool, String> {
+    async fn reload(&self, file: &ConfigFile) -> Result<bool> {
         let configuration = ConfigFile::read(&file.path, true)?.configuration;
         let current = self.providers();
         if configuration == current.configuration {
@@ -267,7 +272,7 @@ impl Shared {
             if !current.plugins.iter().any(|known| Arc::ptr_eq(known, plugin)) {
                 plugin.probe(Duration::ZERO, &self.random).await;
                 if let Some(failure) = plugin.failure() {
-                    return Err(format!("KMS provider {:?} is unhealthy: {failure}", plugin.config.name));
+                    bail!("KMS provider {:?} is unhealthy: {failure}", plugin.config.name);
                 }
             }
         }
@@ -284,9 +289,12 @@ impl Shared {
                 self.store.list(DATA_KEYS_PREFIX, ListOptions::default()).await?.items
             {
                 if let Some(chain) = self.chain(providers, &key)
-                    && let Ok((value, true)) = self.decrypt(providers, &key, &value).await
+                    && let Ok(Decrypted { value, is_stale: true }) =
+                        self.decrypt(providers, &key, &value).await
                 {
-                    let value = chain.encrypt(&key, &value, &self.random).map_err(StoreError::Encryption)?;
+                    let value = chain
+                        .encrypt(&key, &value, &self.random)
+                        .map_err(|error| StoreError::Encryption(format!("{error:#}")))?;
                     let txn =
                         Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key, value);
                     self.store.commit(txn).await?;
@@ -356,8 +364,8 @@ impl Store for EncryptedStore {
             {
                 let encrypted = chain.encrypt(&shared.layout.context(key), value, &shared.random);
                 shared.layout.count(key, "to_storage", chain.write_label(), encrypted.is_ok());
-                *value =
-                    encrypted.map_err(|error| StoreError::Encryption(format!("cannot encrypt: {error}")))?;
+                *value = encrypted
+                    .map_err(|error| StoreError::Encryption(format!("cannot encrypt: {error:#}")))?;
             }
         }
         let mut outcome = shared.store.commit(txn).await?;
@@ -406,7 +414,7 @@ impl Store for EncryptedStore {
         let providers = self.shared.providers();
         if shared.chain(&providers, key).is_some()
             && let Some(item) = shared.store.get(key).await?
-            && shared.decrypt(&providers, key, &item.value).await.is_ok_and(|(_, is_stale)| is_stale)
+            && shared.decrypt(&providers, key, &item.value).await.is_ok_and(|decrypted| decrypted.is_stale)
         {
             return Ok(true);
         }
@@ -414,7 +422,7 @@ impl Store for EncryptedStore {
     }
 
     fn encryption_health(&self) -> Option<Result<(), String>> {
-        self.shared.is_dynamic.then(|| self.shared.providers().health())
+        self.shared.is_dynamic.then(|| self.shared.providers().failure_message().map_or(Ok(()), Err))
     }
 
     async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {

@@ -91,7 +91,8 @@ fn errors_name_line_and_field_and_never_the_key() {
             "line 6: resources[1].resources[0]: resource \"secrets\" is masked",
         ),
     ] {
-        let error = Configuration::parse(format!("{HEADER}{rules}").as_bytes()).expect_err(expected);
+        let error =
+            Configuration::parse(format!("{HEADER}{rules}").as_bytes()).expect_err(expected).to_string();
         assert!(error.contains(expected) && !error.contains("YWF"), "{expected}: {error}");
     }
 }

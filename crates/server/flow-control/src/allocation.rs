@@ -106,12 +106,13 @@ pub fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
     let sum = |exempt: bool, of: &dyn Fn(&Claim) -> f64| -> f64 {
         claims.iter().filter(|claim| claim.exempt == exempt).map(of).sum()
     };
-    let all: f64 = claims.iter().map(|claim| f64::from(claim.bounds.nominal)).sum();
-    let available = all - sum(true, &Claim::floor);
+    let total_seats: f64 = claims.iter().map(|claim| f64::from(claim.bounds.nominal)).sum();
+    let available = total_seats - sum(true, &Claim::floor);
     let lowers = sum(false, &|claim| f64::from(claim.bounds.lower));
     let floors = sum(false, &Claim::floor);
+    // Bisects for the largest fraction of their targets at which the limited levels fit.
     let mut fraction = 0.0;
-    let mut too_large = all;
+    let mut too_large = total_seats;
     while available > floors && too_large - fraction > 1e-6 * too_large {
         let middle = (fraction + too_large) / 2.0;
         if sum(false, &|claim| claim.scaled(middle)) <= available {

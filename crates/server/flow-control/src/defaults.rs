@@ -11,14 +11,22 @@ pub const GLOBAL_DEFAULT: &str = "global-default";
 pub const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 const SCHEDULER: &str = "system:kube-scheduler";
 
-/// The suggested levels: name, shares, lendable percent, queues and hand size.
-const QUEUED_LEVELS: [(&str, u32, u32, u32, u32); 6] = [
-    ("system", 30, 33, 64, 6),
-    ("node-high", 40, 25, 64, 6),
-    ("leader-election", 10, 0, 16, 4),
-    ("workload-high", 40, 50, 128, 6),
-    ("workload-low", 100, 90, 128, 6),
-    (GLOBAL_DEFAULT, 20, 50, 128, 6),
+/// A suggested priority level.
+struct QueuedLevel {
+    name: &'static str,
+    shares: u32,
+    lendable_percent: u32,
+    queues: u32,
+    hand_size: u32,
+}
+
+const QUEUED_LEVELS: [QueuedLevel; 6] = [
+    QueuedLevel { name: "system", shares: 30, lendable_percent: 33, queues: 64, hand_size: 6 },
+    QueuedLevel { name: "node-high", shares: 40, lendable_percent: 25, queues: 64, hand_size: 6 },
+    QueuedLevel { name: "leader-election", shares: 10, lendable_percent: 0, queues: 16, hand_size: 4 },
+    QueuedLevel { name: "workload-high", shares: 40, lendable_percent: 50, queues: 128, hand_size: 6 },
+    QueuedLevel { name: "workload-low", shares: 100, lendable_percent: 90, queues: 128, hand_size: 6 },
+    QueuedLevel { name: GLOBAL_DEFAULT, shares: 20, lendable_percent: 50, queues: 128, hand_size: 6 },
 ];
 
 /// Whether the FlowSchema or the level with this name is in effect even if it is not stored.
@@ -33,8 +41,8 @@ fn object(kind: &str, name: &str, spec: Value) -> Value {
 
 pub fn levels() -> Vec<Value> {
     let level = |name: &str, spec: Value| object("PriorityLevelConfiguration", name, spec);
-    let limited = |shares: u32, lendable: u32, response: Value| {
-        let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response});
+    let limited = |shares: u32, lendable_percent: u32, response: Value| {
+        let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable_percent, "limitResponse": response});
         json!({"type": "Limited", "limited": limited})
     };
     let mut levels = vec![
@@ -44,9 +52,12 @@ pub fn levels() -> Vec<Value> {
         ),
         level(CATCH_ALL, limited(5, 0, json!({"type": "Reject"}))),
     ];
-    for (name, shares, lendable, queues, hand_size) in QUEUED_LEVELS {
+    for QueuedLevel { name, shares, lendable_percent, queues, hand_size } in QUEUED_LEVELS {
         let queuing = json!({"queues": queues, "handSize": hand_size, "queueLengthLimit": 50});
-        levels.push(level(name, limited(shares, lendable, json!({"type": "Queue", "queuing": queuing}))));
+        levels.push(level(
+            name,
+            limited(shares, lendable_percent, json!({"type": "Queue", "queuing": queuing})),
+        ));
     }
     levels
 }

@@ -102,22 +102,30 @@ impl Dispatcher {
             let spec = SchemaSpec::read(object);
             // A dangling FlowSchema matches nothing.
             let Some(level) = levels.configured.get(&spec.level).cloned() else { continue };
-            let uids = [uid(object), uid(configurations[spec.level.as_str()])];
+            let schema_uid = uid(object);
+            let level_uid = uid(configurations[spec.level.as_str()]);
             let (position, max_seats) =
                 level.with(|level| (level.register_schema(name), level.bounds.max_seats));
-            let (name, seed) = (name.to_owned(), hash(0, name));
-            classes.push(Arc::new(Class { name, spec, level, position, seed, max_seats, uids }));
+            classes.push(Arc::new(Class {
+                name: name.to_owned(),
+                spec,
+                level,
+                position,
+                seed: hash(0, name),
+                max_seats,
+                schema_uid,
+                level_uid,
+            }));
         }
         classes.stable_sort_by_key(|class| class.spec.precedence);
+        // Requests refer to statistics by position, so unused entries are marked for reuse and not removed.
         for (name, level) in &levels.configured {
             let is_used =
                 |schema: &str| classes.iter().any(|class| class.name == schema && class.spec.level == *name);
             level.with(|level| {
-                level
-                    .schemas
-                    .iter_mut()
-                    .filter(|schema| !is_used(&schema.name))
-                    .for_each(|schema| schema.name.clear());
+                for schema in level.schemas.iter_mut().filter(|schema| !is_used(&schema.name)) {
+                    schema.name.clear();
+                }
             });
         }
         *self.classes.write().unwrap_or_else(PoisonError::into_inner) = classes;
@@ -132,7 +140,10 @@ impl Dispatcher {
                 let state = Mutex::new(Level::new(spec, self.timer.now()));
                 Arc::new(SharedLevel { name: (*name).to_owned(), state, timer: self.timer.clone() })
             });
-            level.with(|level| (level.spec, level.bounds) = (spec, Bounds::of(&spec, self.seats, shares)));
+            level.with(|level| {
+                level.spec = spec;
+                level.bounds = Bounds::of(&spec, self.seats, shares);
+            });
             levels.configured.insert((*name).to_owned(), level);
         }
         levels.adjust();
@@ -170,7 +181,9 @@ impl Dispatcher {
         let mut levels = self.levels();
         let now = self.timer.now();
         if now >= *adjustment {
-            levels.all().for_each(|level| level.with(Level::end_period));
+            for level in levels.all() {
+                level.with(Level::end_period);
+            }
             levels.adjust();
             *adjustment = now + ADJUSTMENT_PERIOD;
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::defaults::{self, API_VERSION, AUTO_UPDATE, EXEMPT};
@@ -95,7 +96,7 @@ pub fn defaults(resource: Resource, stored: &[Arc<Value>]) -> Vec<Write> {
 
 /// The status to apply to a FlowSchema, unless its `Dangling` condition is up to date.
 pub fn status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Option<Value> {
-    let level = schema["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
+    let level = schema["spec"]["priorityLevelConfiguration"]["name"].str_or_empty();
     let (status, reason, outcome) = if levels.iter().any(|known| meta::name(known) == level) {
         ("False", "Found", "and it exists")
     } else {
@@ -104,7 +105,7 @@ pub fn status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Option<Value>
     let message =
         format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?} {outcome}");
     let mut condition = json!({"type": "Dangling", "status": status, "reason": reason, "message": message});
-    let mut conditions = schema["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = schema["status"]["conditions"].array_or_empty().iter();
     if conditions
         .any(|known| ["type", "status", "reason", "message"].iter().all(|key| known[key] == condition[key]))
     {

@@ -201,7 +201,8 @@ impl Level {
     }
 
     pub fn set_limit(&mut self, seats: u32) {
-        (self.set.response, self.set.limit) = (self.spec.response, seats);
+        self.set.response = self.spec.response;
+        self.set.limit = seats;
         self.dispatch();
     }
 
@@ -231,7 +232,9 @@ impl Level {
         let Demand { work, watches, unbounded } = demand;
         let statistics = &mut self.schemas[flow.schema];
         statistics.seats.observe(work.seats().into(), 1);
-        watches.into_iter().for_each(|count| statistics.watches.observe(count.into(), 1));
+        if let Some(count) = watches {
+            statistics.watches.observe(count.into(), 1);
+        }
         let id = self.free.last().copied().unwrap_or(self.records.len());
         let mutating = request.is_mutating();
         let (phase, queue) =
@@ -241,7 +244,9 @@ impl Level {
                     return Err(Rejected { retry_after: self.retry_after.reject(self.now) });
                 }
                 Arrival::Dispatched(queue) => {
-                    queue.into_iter().for_each(|_| statistics.queue_length.observe(1.0, 1));
+                    if queue.is_some() {
+                        statistics.queue_length.observe(1.0, 1);
+                    }
                     statistics.dispatch(work.seats(), 0);
                     self.executing[usize::from(mutating)] += 1;
                     (Phase::Executing, queue)
@@ -259,24 +264,18 @@ impl Level {
             self.free.pop().map(|id| std::mem::take(&mut self.records[id].details)).unwrap_or_default();
         write_details(&mut details, &flow, request);
         let serial = self.serial;
-        let schema = flow.schema;
-        let watch = request.verb == "watch";
-        let arrived = self.now;
-        let started = self.now;
-        let expires = None;
-        let waker = None;
         let record = Record {
             serial,
             phase,
-            schema,
+            schema: flow.schema,
             queue,
             work,
             mutating,
-            watch,
-            arrived,
-            started,
-            expires,
-            waker,
+            watch: request.verb == "watch",
+            arrived: self.now,
+            started: self.now,
+            expires: None,
+            waker: None,
             details,
         };
         match self.records.get_mut(id) {
@@ -291,14 +290,20 @@ impl Level {
         while let Some(next) = self.set.dispatch() {
             let id = match next {
                 Ok(id) => id,
-                Err(blocked) => return self.schemas[self.records[blocked].schema].no_accommodation += 1,
+                Err(blocked) => {
+                    self.schemas[self.records[blocked].schema].no_accommodation += 1;
+                    return;
+                }
             };
             self.stop_waiting(id);
             let record = &mut self.records[id];
-            (record.phase, record.started) = (Phase::Executing, self.now);
+            record.phase = Phase::Executing;
+            record.started = self.now;
             self.schemas[record.schema].dispatch(record.work.seats(), self.now - record.arrived);
             self.executing[usize::from(record.mutating)] += 1;
-            record.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = record.waker.take() {
+                waker.wake();
+            }
         }
     }
 
@@ -335,10 +340,11 @@ impl Level {
     fn cancel(&mut self, id: usize, reason: Reason) {
         self.stop_waiting(id);
         let record = &mut self.records[id];
-        (record.phase, record.waker) = (Phase::Free, None);
+        record.phase = Phase::Free;
+        record.waker = None;
         let statistics = &mut self.schemas[record.schema];
         statistics.rejected[reason as usize] += 1;
-        statistics.wait[0].observe(seconds(self.now - record.arrived), 1);
+        statistics.wait_until_rejection.observe(seconds(self.now - record.arrived), 1);
         self.set.cancel(record.queue.unwrap_or_default(), id);
         self.free.push(id);
         self.dispatch();
@@ -383,7 +389,9 @@ impl Level {
         let duration = self.now - record.started;
         let statistics = &mut self.schemas[record.schema];
         statistics.executing_requests -= 1;
-        statistics.execution[usize::from(record.watch)].observe(seconds(duration), 1);
+        let execution =
+            if record.watch { &mut statistics.watch_execution } else { &mut statistics.regular_execution };
+        execution.observe(seconds(duration), 1);
         self.executing[usize::from(record.mutating)] -= 1;
         record.phase = Phase::Lingering(duration);
         duration

@@ -68,9 +68,11 @@ const SCHEMA_SCALARS: [Scalar<SchemaStatistics>; 7] = [
 #[rustfmt::skip]
 const SCHEMA_HISTOGRAMS: [Distribution<SchemaStatistics>; 5] = [
     ("apiserver_flowcontrol_request_wait_duration_seconds", "[BETA] Time that requests spent in a queue.",
-        &[(Some(("execute", "false")), |schema| &schema.wait[0]), (Some(("execute", "true")), |schema| &schema.wait[1])]),
+        &[(Some(("execute", "false")), |schema| &schema.wait_until_rejection),
+          (Some(("execute", "true")), |schema| &schema.wait_until_dispatch)]),
     ("apiserver_flowcontrol_request_execution_seconds", "[ALPHA] Time for which requests held their seats.",
-        &[(Some(("type", "regular")), |schema| &schema.execution[0]), (Some(("type", "watch")), |schema| &schema.execution[1])]),
+        &[(Some(("type", "regular")), |schema| &schema.regular_execution),
+          (Some(("type", "watch")), |schema| &schema.watch_execution)]),
     ("apiserver_flowcontrol_request_queue_length_after_enqueue", "[ALPHA] Length of a queue after a request joined it.",
         &[(None, |schema| &schema.queue_length)]),
     ("apiserver_flowcontrol_work_estimated_seats", "[ALPHA] Estimated seats of requests.", &[(None, |schema| &schema.seats)]),
@@ -136,7 +138,9 @@ fn write_schemas(page: &mut Page, levels: &[Snapshot]) {
     for (name, help, series) in SCHEMA_HISTOGRAMS {
         page.family(name, Kind::Histogram, help);
         for (labels, schema) in &schemas {
-            series.iter().for_each(|(extra, read)| add_histogram(page, labels, *extra, read(schema)));
+            for (extra, read) in series {
+                add_histogram(page, labels, *extra, read(schema));
+            }
         }
     }
 }
@@ -147,11 +151,9 @@ impl Dispatcher {
         let mut totals = [[0; 2]; 2];
         for level in self.levels().all() {
             let counts = level.with(|level| [level.executing, level.waiting]);
-            totals
-                .as_flattened_mut()
-                .iter_mut()
-                .zip(counts.as_flattened())
-                .for_each(|(total, count)| *total += count);
+            for (total, count) in totals.as_flattened_mut().iter_mut().zip(counts.as_flattened()) {
+                *total += count;
+            }
         }
         totals
     }

@@ -69,7 +69,9 @@ impl Pacer {
             self.tasks.spawn_boxed(async move {
                 // Unlike a wake-up, this also lets the runtime poll for I/O.
                 yield_now().await;
-                pacer.charges.iter().for_each(|charge| charge.store(0, Ordering::Relaxed));
+                for charge in &pacer.charges {
+                    charge.store(0, Ordering::Relaxed);
+                }
                 pacer.total.store(0, Ordering::Relaxed);
             });
         }
@@ -130,7 +132,9 @@ impl Paced {
 
 impl Drop for Paced {
     fn drop(&mut self) {
-        self.turn.iter().for_each(JoinHandle::abort);
+        if let Some(turn) = &self.turn {
+            turn.abort();
+        }
     }
 }
 

@@ -69,6 +69,14 @@ impl Queue {
     }
 }
 
+/// The first request of a queue, with the virtual times at which it would start and finish.
+struct Candidate {
+    index: u32,
+    first: Waiting,
+    start: f64,
+    finish: f64,
+}
+
 /// The distinct queues of a flow.
 fn hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
     let mut sorted: Vec<u32> = Vec::with_capacity(queuing.hand_size as usize);
@@ -77,8 +85,10 @@ fn hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
         let mut card = (flow % remaining) as u32;
         let mut position = 0;
         flow /= remaining;
+        // `card` counts among the queues that are left, so those already dealt are skipped.
         while sorted.get(position).is_some_and(|taken| *taken <= card) {
-            (card, position) = (card + 1, position + 1);
+            card += 1;
+            position += 1;
         }
         sorted.insert(position, card);
         card
@@ -154,6 +164,7 @@ impl QueueSet {
             self.seats_in_use += work.seats();
             return Arrival::Dispatched(Some(first_card));
         }
+        // Floats that are not negative are ordered as their bits are.
         let load = |index: &u32| {
             self.queues.get(index).map_or((0, 0), |queue| (queue.waiting_work.to_bits(), queue.seats_in_use))
         };
@@ -176,11 +187,13 @@ impl QueueSet {
             return None;
         }
         let round = self.queues.range(self.last + 1..).chain(self.queues.range(..=self.last));
-        let finishes = round.filter_map(|(index, queue)| {
+        let candidates = round.filter_map(|(index, queue)| {
             let (start, work) = queue.virtual_start()?;
-            Some((start + work.total(ESTIMATED_DURATION), start, *index, *queue.waiting.front()?))
+            let finish = start + work.total(ESTIMATED_DURATION);
+            Some(Candidate { index: *index, first: *queue.waiting.front()?, start, finish })
         });
-        let (_, start, index, first) = finishes.min_by(|a, b| a.0.total_cmp(&b.0))?;
+        let Candidate { index, first, start, .. } =
+            candidates.min_by(|a, b| a.finish.total_cmp(&b.finish))?;
         if !self.fits(first.work) {
             return Some(Err(first.id));
         }

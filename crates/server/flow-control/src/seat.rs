@@ -67,8 +67,8 @@ pub struct Class {
     /// The hash of its name.
     pub(crate) seed: u64,
     pub(crate) max_seats: u32,
-    /// The UIDs of the FlowSchema and of the level.
-    pub(crate) uids: [HeaderValue; 2],
+    pub(crate) schema_uid: HeaderValue,
+    pub(crate) level_uid: HeaderValue,
 }
 
 impl Class {
@@ -79,8 +79,8 @@ impl Class {
 
     /// Adds the response headers that name the FlowSchema and the level. An aggregated server's own are kept.
     pub fn add_headers(&self, headers: &mut HeaderMap) {
-        headers.append(&SCHEMA_HEADER, self.uids[0].clone());
-        headers.append(&LEVEL_HEADER, self.uids[1].clone());
+        headers.append(&SCHEMA_HEADER, self.schema_uid.clone());
+        headers.append(&LEVEL_HEADER, self.level_uid.clone());
     }
 
     /// Takes a seat, or a position in a queue: see [`Seat::is_queued`].

@@ -1,5 +1,6 @@
 //! The specs of FlowSchemas and PriorityLevelConfigurations, read from validated objects, and request matching.
 
+use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::attributes::Attributes;
@@ -8,11 +9,11 @@ const ANY: &str = "*";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+    value.str_or_empty().to_owned()
 }
 
 fn each<T>(list: &Value, read: fn(&Value) -> T) -> Vec<T> {
-    list.as_array().into_iter().flatten().map(read).collect()
+    list.array_or_empty().iter().map(read).collect()
 }
 
 fn number(value: &Value) -> Option<u32> {
@@ -35,7 +36,7 @@ enum Subject {
 impl Subject {
     fn read(subject: &Value) -> Subject {
         let account = &subject["serviceAccount"];
-        let read = match subject["kind"].as_str() {
+        let parsed = match subject["kind"].as_str() {
             Some("Group") => Subject::Group(text(&subject["group"]["name"])),
             Some("ServiceAccount") => {
                 let prefix = format!("{SERVICE_ACCOUNT_PREFIX}{}:", text(&account["namespace"]));
@@ -46,10 +47,10 @@ impl Subject {
             }
             _ => Subject::User(text(&subject["user"]["name"])),
         };
-        if matches!(&read, Subject::User(name) | Subject::Group(name) if name == ANY) {
+        if matches!(&parsed, Subject::User(name) | Subject::Group(name) if name == ANY) {
             Subject::Any
         } else {
-            read
+            parsed
         }
     }
 

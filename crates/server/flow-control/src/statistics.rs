@@ -48,10 +48,10 @@ pub struct SchemaStatistics {
     pub waiting_seats: u32,
     pub executing_requests: u32,
     pub executing_seats: u32,
-    /// Of requests that were rejected, and that were dispatched.
-    pub wait: [Histogram; 2],
-    /// Of regular requests, and of watches.
-    pub execution: [Histogram; 2],
+    pub wait_until_rejection: Histogram,
+    pub wait_until_dispatch: Histogram,
+    pub regular_execution: Histogram,
+    pub watch_execution: Histogram,
     pub queue_length: Histogram,
     pub seats: Histogram,
     pub watches: Histogram,
@@ -59,7 +59,6 @@ pub struct SchemaStatistics {
 
 impl SchemaStatistics {
     pub fn new(name: &str) -> SchemaStatistics {
-        let durations = [Histogram::new(DURATIONS), Histogram::new(DURATIONS)];
         SchemaStatistics {
             name: name.to_owned(),
             dispatched: 0,
@@ -69,8 +68,10 @@ impl SchemaStatistics {
             waiting_seats: 0,
             executing_requests: 0,
             executing_seats: 0,
-            wait: durations.clone(),
-            execution: durations,
+            wait_until_rejection: Histogram::new(DURATIONS),
+            wait_until_dispatch: Histogram::new(DURATIONS),
+            regular_execution: Histogram::new(DURATIONS),
+            watch_execution: Histogram::new(DURATIONS),
             queue_length: Histogram::new(QUEUE_LENGTHS),
             seats: Histogram::new(SEATS),
             watches: Histogram::new(WATCHES),
@@ -81,7 +82,7 @@ impl SchemaStatistics {
         self.dispatched += 1;
         self.executing_requests += 1;
         self.executing_seats += seats;
-        self.wait[1].observe(seconds(waited), 1);
+        self.wait_until_dispatch.observe(seconds(waited), 1);
     }
 }
 
@@ -119,9 +120,11 @@ impl RetryAfter {
     pub fn reject(&mut self, now: Nanos) -> u32 {
         let elapsed = seconds(now - self.since) as u32;
         if elapsed >= self.seconds {
-            let next = match self.rejected >= elapsed.saturating_mul(3) {
-                true if elapsed <= 2 * self.seconds => self.seconds * 2,
-                _ => self.seconds.saturating_sub(elapsed - self.seconds + 1),
+            let is_overloaded = self.rejected >= elapsed.saturating_mul(3);
+            let next = if is_overloaded && elapsed <= 2 * self.seconds {
+                self.seconds * 2
+            } else {
+                self.seconds.saturating_sub(elapsed - self.seconds + 1)
             };
             *self = RetryAfter { seconds: next.clamp(1, MAX_RETRY_AFTER), since: now, rejected: 0 };
         }

@@ -170,7 +170,7 @@ impl ApiserverSettings {
             serving: self.serving()?,
             audit: self.audit.config()?,
             tracing: self.tracing_config_file.as_deref().map(read_tracing).transpose()?,
-            encryption: self.encryption.load().map_err(anyhow::Error::msg)?,
+            encryption: self.encryption.load()?,
             ..config
         })
     }
@@ -199,7 +199,7 @@ impl ApiserverSettings {
 
     /// Loads the methods of authentication and authorization.
     pub fn methods(&self, bootstrap_tokens: bool) -> Result<Methods> {
-        let sign_in = self.sign_in.load(&self.service_account_issuer).map_err(anyhow::Error::msg)?;
+        let sign_in = self.sign_in.load(&self.service_account_issuer)?;
         let anonymous = sign_in.authentication.anonymous != auth::authn::Anonymous::Disabled;
         Ok(Methods { anonymous, bootstrap_tokens, sign_in })
     }

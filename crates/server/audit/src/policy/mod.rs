@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use anyhow::{Result, bail};
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, Path};
 use api_machinery::names::is_dns1123_subdomain;
@@ -117,18 +118,16 @@ struct GroupResources {
 
 impl Policy {
     /// Reads YAML or JSON. Unlike upstream it rejects unknown fields, since a misspelled matcher makes its rule match more.
-    pub fn parse(bytes: &[u8]) -> Result<Policy, String> {
-        let text = yaml::text(bytes).map_err(|error| error.to_string())?;
-        let policy: Policy = yaml::from_str(&text).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Policy> {
+        let text = yaml::text(bytes)?;
+        let policy: Policy = yaml::from_str(&text)?;
         let version = policy.api_version.as_str();
         let kind = policy.kind.as_str();
         if (version, kind) != (API_VERSION, "Policy") {
-            return Err(format!(
-                "expected apiVersion {API_VERSION} and kind Policy, found {version:?} and {kind:?}"
-            ));
+            bail!("expected apiVersion {API_VERSION} and kind Policy, found {version:?} and {kind:?}");
         }
         if policy.rules.is_empty() {
-            return Err("loaded illegal policy with 0 rules".to_owned());
+            bail!("loaded illegal policy with 0 rules");
         }
         let rules = Path::new("rules");
         let mut errors = Errors::new();
@@ -139,7 +138,10 @@ impl Policy {
         // A missing field has no line, but its rule has.
         let rule = error.field.split('.').next().unwrap_or_default();
         let line = yaml::line_of(&text, &error.field).or_else(|| yaml::line_of(&text, rule));
-        Err(line.map_or_else(|| error.to_string(), |line| format!("line {line}: {error}")))
+        match line {
+            Some(line) => bail!("line {line}: {error}"),
+            None => bail!("{error}"),
+        }
     }
 
     /// Applies the first rule that matches. Without one, nothing is recorded.

@@ -4,6 +4,7 @@ use super::*;
 
 fn parse(rules: &str) -> Result<Policy, String> {
     Policy::parse(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rules}").as_bytes())
+        .map_err(|error| format!("{error:#}"))
 }
 
 /// `request` is a path, or `group,resource,subresource,namespace,name`.
@@ -92,5 +93,5 @@ fn errors_name_the_line_and_the_field() {
     }
     assert!(parse("rules: []").expect_err("no rules").contains("0 rules"));
     let old = Policy::parse(b"apiVersion: audit.k8s.io/v1beta1\nkind: Policy\nrules: [{level: None}]");
-    assert!(old.expect_err("a removed version").contains("expected apiVersion audit.k8s.io/v1"));
+    assert!(old.expect_err("a removed version").to_string().contains("expected apiVersion audit.k8s.io/v1"));
 }

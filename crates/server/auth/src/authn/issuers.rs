@@ -3,8 +3,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, Path};
+use api_machinery::value_ext::ValueExt;
 use instrumentation::{API_SERVER, Histogram};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -57,13 +59,14 @@ struct Verified {
     user: Arc<User>,
     expiry: Timestamp,
     issuer: usize,
+    /// That of the issuer's keys. The entry is void once they change.
     generation: u64,
 }
 
 impl Issuers {
     /// Compiles a file. Providers that `previous` has too keep their keys, and new ones are fetched.
-    pub fn parse(text: &str, disallowed: &[String], previous: Option<&Issuers>) -> Result<Issuers, String> {
-        let config: AuthenticationConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str, disallowed: &[String], previous: Option<&Issuers>) -> Result<Issuers> {
+        let config: AuthenticationConfiguration = yaml::from_str(text)?;
         file::check_kind(&config.api_version, &config.kind, "AuthenticationConfiguration")?;
         let mut errors = Errors::new();
         let issuers = compile(&config.jwt, disallowed, previous, &mut errors)?;
@@ -71,7 +74,7 @@ impl Issuers {
         if previous.is_some_and(|previous| previous.anonymous != anonymous) {
             errors.forbidden(&Path::new("anonymous"), "changed from initial configuration file");
         }
-        file::report(&errors, text).map_err(|why| format!("invalid authentication configuration: {why}"))?;
+        file::report(&errors, text).context("invalid authentication configuration")?;
         let issuers = Issuers {
             anonymous,
             issuers,
@@ -89,10 +92,10 @@ impl Issuers {
         config: JwtAuthenticator,
         algorithms: Vec<String>,
         disallowed: &[String],
-    ) -> Result<Issuers, String> {
+    ) -> Result<Issuers> {
         let mut errors = Errors::new();
         let issuers = compile(&[config], disallowed, None, &mut errors)?;
-        file::report(&errors, "").map_err(|why| format!("invalid authentication configuration: {why}"))?;
+        file::report(&errors, "").context("invalid authentication configuration")?;
         Ok(Issuers { anonymous: None, issuers, algorithms, verified: Cache::default() })
     }
 
@@ -108,17 +111,17 @@ impl Issuers {
     }
 
     /// The user of a token, or `None` if it is not a JWT of one of the issuers.
-    pub async fn verify(&self, token: &str, now: Timestamp) -> Result<Option<Arc<User>>, String> {
+    pub async fn verify(&self, token: &str, now: Timestamp) -> Result<Option<Arc<User>>> {
         let Some(jwt) = Jwt::parse(token) else { return Ok(None) };
         let found = self.issuers.iter().position(|issuer| issuer.provider.location().issuer == jwt.issuer());
         let Some(index) = found else { return Ok(None) };
         let issuer = &self.issuers[index];
         let started = Instant::now();
-        let result = issuer.verify(jwt, &self.algorithms, now).await;
+        let result = issuer.verify(index, jwt, &self.algorithms, now).await;
         let outcome = if result.is_ok() { "success" } else { "failure" };
         LATENCY.with([outcome, &issuer.hash]).observe_duration(started.elapsed());
-        let (user, expiry, generation) = result?;
-        let verified = Verified { user: user.clone(), expiry, issuer: index, generation };
+        let verified = result?;
+        let user = verified.user.clone();
         self.verified.insert(digest(token.as_bytes()), verified, user.size(), CACHE_TTL);
         Ok(Some(user))
     }
@@ -130,7 +133,7 @@ fn compile(
     disallowed: &[String],
     previous: Option<&Issuers>,
     errors: &mut Errors,
-) -> Result<Vec<Issuer>, String> {
+) -> Result<Vec<Issuer>> {
     let list = Path::new("jwt");
     let mut issuers = Vec::new();
     if configs.len() > MAX_ISSUERS {
@@ -176,28 +179,29 @@ fn compile(
 }
 
 impl Issuer {
-    /// The user, the token's expiry, and the generation of the keys.
+    /// `index` is this issuer's position in [`Issuers`].
     async fn verify(
         &self,
+        index: usize,
         mut jwt: Jwt<'_>,
         algorithms: &[String],
         now: Timestamp,
-    ) -> Result<(Arc<User>, Timestamp, u64), String> {
-        let expiry = self.check(&jwt, algorithms, now).map_err(|why| format!("oidc: verify token: {why}"))?;
+    ) -> Result<Verified> {
+        let expiry = self.check(&jwt, algorithms, now).context("oidc: verify token")?;
         let generation = self.provider.verify(&jwt).await?;
         if let Source::Claim { name, .. } = &self.mapper.groups
             && jwt.claims.get(name).is_none()
             && let Some(source) = jwt.claims["_claim_names"].get(name)
         {
-            let source = &jwt.claims["_claim_sources"][source.as_str().unwrap_or_default()];
+            let source = &jwt.claims["_claim_sources"][source.str_or_empty()];
             let groups = self.distributed_claim(name, source, algorithms, now).await;
-            jwt.claims[name] =
-                groups.map_err(|why| format!("oidc: could not expand distributed claims: {why}"))?;
+            jwt.claims[name] = groups.context("oidc: could not expand distributed claims")?;
         }
-        Ok((Arc::new(self.mapper.user(&jwt.claims)?), expiry, generation))
+        let user = Arc::new(self.mapper.user(&jwt.claims)?);
+        Ok(Verified { user, expiry, issuer: index, generation })
     }
 
-    fn check(&self, jwt: &Jwt<'_>, algorithms: &[String], now: Timestamp) -> Result<Timestamp, String> {
+    fn check(&self, jwt: &Jwt<'_>, algorithms: &[String], now: Timestamp) -> Result<Timestamp> {
         let expiry = jwt.check_claims(&self.audiences, now)?;
         jwt.check_header(algorithms).map(|()| expiry)
     }
@@ -209,27 +213,27 @@ impl Issuer {
         source: &Value,
         algorithms: &[String],
         now: Timestamp,
-    ) -> Result<Value, String> {
+    ) -> Result<Value> {
         if !source.is_object() {
-            return Err(format!("_claim_sources lacks the source of the claim {name:?}"));
+            bail!("_claim_sources lacks the source of the claim {name:?}");
         }
         let Some(url) = source["endpoint"].as_str().filter(|url| !url.is_empty()) else {
             return Ok(Value::Null);
         };
-        let body = self.provider.get(url, source["access_token"].as_str().unwrap_or_default()).await;
-        let body = body.map_err(|why| format!("while getting distributed claim {name:?}: {why}"))?;
+        let body = self.provider.get(url, source["access_token"].str_or_empty()).await;
+        let body = body.with_context(|| format!("while getting distributed claim {name:?}"))?;
         let jwt = str::from_utf8(&body).ok().and_then(|text| Jwt::parse(text.trim()));
-        let jwt = jwt.ok_or("the endpoint did not return a JWT")?;
+        let jwt = jwt.context("the endpoint did not return a JWT")?;
         self.check(&jwt, algorithms, now)?;
         let provider = self.claim_provider(jwt.issuer())?;
         provider.verify(&jwt).await?;
         jwt.claims
             .get(name)
             .cloned()
-            .ok_or_else(|| format!("the endpoint's JWT does not contain the claim {name:?}"))
+            .with_context(|| format!("the endpoint's JWT does not contain the claim {name:?}"))
     }
 
-    fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>, String> {
+    fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>> {
         let mut others = self.claim_providers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) =
             others.iter().chain([&self.provider]).find(|known| known.location().issuer == issuer)

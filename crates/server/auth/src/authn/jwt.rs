@@ -1,5 +1,7 @@
 //! Parses JSON Web Tokens and key sets, and verifies signatures. Pure.
 
+use anyhow::{Context as _, Result, bail};
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
@@ -54,7 +56,7 @@ impl Jwt<'_> {
     }
 
     pub fn issuer(&self) -> &str {
-        match self.claims["iss"].as_str().unwrap_or_default() {
+        match self.claims["iss"].str_or_empty() {
             // Google leaves out the scheme in some tokens.
             "accounts.google.com" => "https://accounts.google.com",
             issuer => issuer,
@@ -62,18 +64,18 @@ impl Jwt<'_> {
     }
 
     fn algorithm(&self) -> &str {
-        self.header["alg"].as_str().unwrap_or_default()
+        self.header["alg"].str_or_empty()
     }
 
     /// Checks the audience and the validity period, and returns the expiry.
-    pub fn check_claims(&self, audiences: &[String], now: Timestamp) -> Result<Timestamp, String> {
+    pub fn check_claims(&self, audiences: &[String], now: Timestamp) -> Result<Timestamp> {
         let found = strings(&self.claims["aud"])
-            .ok_or("oidc: failed to unmarshal claims: aud is not a list of strings")?;
+            .context("oidc: failed to unmarshal claims: aud is not a list of strings")?;
         if !audiences.iter().any(|audience| found.contains(&audience.as_str())) {
-            return Err(match audiences {
-                [only] => format!("oidc: expected audience {only:?} got {}", go_list(&found)),
-                several => format!("oidc: expected audience in {} got {}", go_list(several), go_list(&found)),
-            });
+            match audiences {
+                [only] => bail!("oidc: expected audience {only:?} got {}", go_list(&found)),
+                several => bail!("oidc: expected audience in {} got {}", go_list(several), go_list(&found)),
+            }
         }
         let time = |seconds: f64| {
             Timestamp::from_second(seconds as i64).unwrap_or(if seconds < 0.0 {
@@ -82,43 +84,41 @@ impl Jwt<'_> {
                 Timestamp::MAX
             })
         };
-        let expiry = time(self.seconds("exp")?.ok_or("oidc: token is expired (it has no exp claim)")?);
+        let expiry = time(self.seconds("exp")?.context("oidc: token is expired (it has no exp claim)")?);
         if expiry < now {
-            return Err(format!("oidc: token is expired (Token Expiry: {expiry})"));
+            bail!("oidc: token is expired (Token Expiry: {expiry})");
         }
         match self.seconds("nbf")? {
             Some(start) if time(start - LEEWAY) > now => {
-                Err(format!("oidc: current time {now} before the nbf (not before) time: {}", time(start)))
+                bail!("oidc: current time {now} before the nbf (not before) time: {}", time(start))
             }
             _ => Ok(expiry),
         }
     }
 
     /// Some providers write times as strings.
-    fn seconds(&self, name: &str) -> Result<Option<f64>, String> {
+    fn seconds(&self, name: &str) -> Result<Option<f64>> {
         let Some(claim) = self.claims.get(name).filter(|claim| !claim.is_null()) else { return Ok(None) };
         let seconds =
             claim.as_f64().or_else(|| claim.as_str()?.parse().ok()).filter(|seconds| seconds.is_finite());
-        seconds.map(Some).ok_or_else(|| format!("oidc: failed to unmarshal claims: {name} is not a number"))
+        seconds.map(Some).with_context(|| format!("oidc: failed to unmarshal claims: {name} is not a number"))
     }
 
-    pub fn check_header(&self, algorithms: &[String]) -> Result<(), String> {
+    pub fn check_header(&self, algorithms: &[String]) -> Result<()> {
         let algorithm = self.algorithm();
         if !algorithms.iter().any(|allowed| allowed == algorithm) {
             let expected = go_list(algorithms);
-            return Err(format!(
-                "oidc: id token signed with unsupported algorithm, expected {expected} got {algorithm:?}"
-            ));
+            bail!("oidc: id token signed with unsupported algorithm, expected {expected} got {algorithm:?}");
         }
         match self.header.get("crit") {
-            Some(_) => Err("oidc: malformed jwt: critical header parameters are not supported".to_owned()),
+            Some(_) => bail!("oidc: malformed jwt: critical header parameters are not supported"),
             None => Ok(()),
         }
     }
 
     /// Whether the key that the header names has signed it, or any key if it names none.
     pub fn is_signed_by(&self, keys: &[Key]) -> bool {
-        let id = self.header["kid"].as_str().unwrap_or_default();
+        let id = self.header["kid"].str_or_empty();
         keys.iter().any(|key| (id.is_empty() || key.id == id) && self.verify(&key.material))
     }
 
@@ -156,7 +156,7 @@ impl Key {
     }
 
     fn from_jwk(jwk: &Value) -> Option<Key> {
-        let text = |name: &str| jwk[name].as_str().unwrap_or_default();
+        let text = |name: &str| jwk[name].str_or_empty();
         // Providers differ in padding and in leading zeros.
         let number = |name: &str| {
             let bytes = URL_SAFE_NO_PAD.decode(text(name).trim_end_matches('=')).ok()?;

@@ -1,5 +1,6 @@
 //! Maps the claims of a verified token to a user, and applies the validation rules. Pure.
 
+use anyhow::{Context as _, Result, bail, ensure};
 use cel::value::Value as CelValue;
 use serde_json::{Value, json};
 
@@ -41,7 +42,7 @@ pub struct ClaimMapper {
 }
 
 impl ClaimMapper {
-    pub fn user(&self, claims: &Value) -> Result<User, String> {
+    pub fn user(&self, claims: &Value) -> Result<User> {
         let input =
             for_expressions(claims, self.expressions().any(|expression| expression.source.contains("__")));
         let mut user = User { name: self.username(claims, &input)?, ..User::default() };
@@ -49,39 +50,38 @@ impl ClaimMapper {
             Source::None => Vec::new(),
             Source::Claim { name, prefix } => {
                 let groups = strings(&claims[name]);
-                let groups = groups.ok_or_else(|| {
+                let groups = groups.with_context(|| {
                     format!("oidc: parse groups claim {name:?}: not a string or a list of strings")
                 })?;
                 groups.into_iter().map(|group| format!("{prefix}{group}")).collect()
             }
-            Source::Expression(groups) => evaluate_strings(groups, &input)
-                .map_err(|why| format!("oidc: error evaluating group claim expression: {why}"))?,
+            Source::Expression(groups) => {
+                evaluate_strings(groups, &input).context("oidc: error evaluating group claim expression")?
+            }
         };
         user.uid = match &self.uid {
             Source::None => String::new(),
-            Source::Claim { name, .. } => string(claims, name)
-                .map_err(|why| format!("oidc: parse uid claim {name:?}: {why}"))?
-                .to_owned(),
+            Source::Claim { name, .. } => {
+                string(claims, name).with_context(|| format!("oidc: parse uid claim {name:?}"))?.to_owned()
+            }
             Source::Expression(uid) => evaluate_string(uid, "uid", &input)?,
         };
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
             user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
         }
         for (key, expression) in &self.extra {
-            let values = evaluate_strings(expression, &input).map_err(|why| {
-                format!("oidc: error evaluating extra claim expression: {}: {why}", expression.source)
+            let values = evaluate_strings(expression, &input).with_context(|| {
+                format!("oidc: error evaluating extra claim expression: {}", expression.source)
             })?;
             if !values.is_empty() {
                 user.extra.insert(key.clone(), values);
             }
         }
         self.check_required(claims)?;
-        check(&self.claim_rules, &input)
-            .map_err(|why| format!("oidc: error evaluating claim validation expression: {why}"))?;
+        check(&self.claim_rules, &input).context("oidc: error evaluating claim validation expression")?;
         let info =
             json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
-        check(&self.user_rules, &info)
-            .map_err(|why| format!("oidc: error evaluating user info validation rule: {why}"))?;
+        check(&self.user_rules, &info).context("oidc: error evaluating user info validation rule")?;
         Ok(user.authenticated())
     }
 
@@ -95,45 +95,42 @@ impl ClaimMapper {
         sources.chain(rules).chain(self.extra.iter().map(|(_, value)| value))
     }
 
-    fn username(&self, claims: &Value, input: &Value) -> Result<String, String> {
+    fn username(&self, claims: &Value, input: &Value) -> Result<String> {
         let (name, prefix) = match &self.username {
             Source::Claim { name, prefix } => (name, prefix),
             Source::Expression(expression) => {
-                let username =
-                    Some(evaluate_string(expression, "username", input)?).filter(|name| !name.is_empty());
-                return username
-                    .ok_or_else(|| "oidc: empty username via CEL expression is not allowed".to_owned());
+                let username = evaluate_string(expression, "username", input)?;
+                ensure!(!username.is_empty(), "oidc: empty username via CEL expression is not allowed");
+                return Ok(username);
             }
-            Source::None => return Err("oidc: no username mapping".to_owned()),
+            Source::None => bail!("oidc: no username mapping"),
         };
         let username = string(claims, name)
-            .and_then(|text| if text.is_empty() { Err("the claim is empty") } else { Ok(text) });
-        let username = username.map_err(|why| format!("oidc: parse username claims {name:?}: {why}"))?;
+            .and_then(|text| if text.is_empty() { bail!("the claim is empty") } else { Ok(text) });
+        let username = username.with_context(|| format!("oidc: parse username claims {name:?}"))?;
         match claims.get("email_verified").filter(|_| name == "email") {
             None | Some(Value::Bool(true)) => Ok(format!("{prefix}{username}")),
-            Some(Value::Bool(false) | Value::Null) => Err("oidc: email not verified".to_owned()),
-            Some(_) => Err("oidc: parse 'email_verified' claim: not a boolean".to_owned()),
+            Some(Value::Bool(false) | Value::Null) => bail!("oidc: email not verified"),
+            Some(_) => bail!("oidc: parse 'email_verified' claim: not a boolean"),
         }
     }
 
-    fn check_required(&self, claims: &Value) -> Result<(), String> {
+    fn check_required(&self, claims: &Value) -> Result<()> {
         for (name, wanted) in &self.required {
             if claims.get(name).is_none() {
-                return Err(format!("oidc: required claim {name} not present in ID token"));
+                bail!("oidc: required claim {name} not present in ID token");
             }
-            let found = string(claims, name).map_err(|why| format!("oidc: parse claim {name}: {why}"))?;
+            let found = string(claims, name).with_context(|| format!("oidc: parse claim {name}"))?;
             if found != wanted {
-                return Err(format!(
-                    "oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"
-                ));
+                bail!("oidc: required claim {name} value does not match. Got = {found}, want = {wanted}");
             }
         }
         Ok(())
     }
 }
 
-fn string<'a>(claims: &'a Value, name: &str) -> Result<&'a str, &'static str> {
-    claims.get(name).ok_or("claim not present")?.as_str().ok_or("not a string")
+fn string<'a>(claims: &'a Value, name: &str) -> Result<&'a str> {
+    claims.get(name).context("claim not present")?.as_str().context("not a string")
 }
 
 /// A claim that is a string, a list of strings, or absent.
@@ -167,16 +164,16 @@ fn for_expressions(value: &Value, escapes: bool) -> Value {
     }
 }
 
-fn evaluate_string(expression: &Expression, what: &str, input: &Value) -> Result<String, String> {
+fn evaluate_string(expression: &Expression, what: &str, input: &Value) -> Result<String> {
     let text = expression.evaluate(input).and_then(|value| match value {
         CelValue::String(text) => Ok(text.as_str().to_owned()),
-        _ => Err(format!("{what} claim expression must return a string")),
+        _ => bail!("{what} claim expression must return a string"),
     });
-    text.map_err(|why| format!("oidc: error evaluating {what} claim expression: {why}"))
+    text.with_context(|| format!("oidc: error evaluating {what} claim expression"))
 }
 
 /// Empty strings and null count as no value.
-fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String>, String> {
+fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String>> {
     let values: Vec<CelValue<'_>> = match expression.evaluate(input)? {
         CelValue::Null => Vec::new(),
         CelValue::List(list) => list.iter().collect(),
@@ -184,16 +181,18 @@ fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String
     };
     let mut texts = Vec::new();
     for value in values {
-        let CelValue::String(text) = value else { return Err(NOT_STRINGS.to_owned()) };
-        texts.extend(Some(text.as_str().to_owned()).filter(|text| !text.is_empty()));
+        let CelValue::String(text) = value else { bail!(NOT_STRINGS) };
+        if !text.as_str().is_empty() {
+            texts.push(text.as_str().to_owned());
+        }
     }
     Ok(texts)
 }
 
-fn check(rules: &[Rule], input: &Value) -> Result<(), String> {
+fn check(rules: &[Rule], input: &Value) -> Result<()> {
     for Rule { condition, message } in rules {
         if !condition.is_true(input)? {
-            return Err(format!("validation expression '{}' failed: {message}", condition.source));
+            bail!("validation expression '{}' failed: {message}", condition.source);
         }
     }
     Ok(())

@@ -89,13 +89,13 @@ impl Authentication {
         listed.or_else(|| self.issuers.as_ref()?.get().cached(&digest, now))
     }
 
-    /// Tries the token's OIDC issuer and then the webhook. `own` are the server's audiences. The error has the reason of
+    /// Tries the token's OIDC issuer and then the webhook. `api_audiences` are the server's audiences. The error has the reason of
     /// each authenticator that gave one.
     pub fn verify<'a>(
         &'a self,
         token: &'a str,
-        own: &'a [String],
-        wanted: &'a [String],
+        api_audiences: &'a [String],
+        requested_audiences: &'a [String],
         now: Timestamp,
     ) -> BoxFuture<'a, Result<Identity, Vec<String>>> {
         Box::pin(async move {
@@ -103,20 +103,20 @@ impl Authentication {
                 return Err(vec![format!("the token is longer than {MAX_TOKEN_BYTES} bytes")]);
             }
             let mut reasons = Vec::new();
-            let audiences = intersection(wanted, own);
+            let audiences = intersection(requested_audiences, api_audiences);
             if let Some(issuers) = self.issuers.as_ref().filter(|_| !audiences.is_empty()).map(Reloading::get)
             {
                 match issuers.verify(token, now).await {
                     Ok(Some(user)) => return Ok(Identity { user, audiences }),
                     Ok(None) => {}
-                    Err(reason) => reasons.push(shorten(reason)),
+                    Err(error) => reasons.push(shorten(format!("{error:#}"))),
                 }
             }
             if let Some(webhook) = &self.webhook {
-                match webhook.verify(token, own, wanted).await {
+                match webhook.verify(token, api_audiences, requested_audiences).await {
                     Ok(Some(identity)) => return Ok(identity),
                     Ok(None) => {}
-                    Err(reason) => reasons.push(shorten(reason)),
+                    Err(error) => reasons.push(shorten(format!("{error:#}"))),
                 }
             }
             if !reasons.is_empty() && self.log_limit.allows() {
@@ -127,9 +127,9 @@ impl Authentication {
     }
 }
 
-/// The audiences of `wanted` that are in `valid`.
-pub fn intersection(wanted: &[String], valid: &[String]) -> Vec<String> {
-    wanted.iter().filter(|audience| valid.contains(audience)).cloned().collect()
+/// The audiences of `requested_audiences` that are in `valid`.
+pub fn intersection(requested_audiences: &[String], valid: &[String]) -> Vec<String> {
+    requested_audiences.iter().filter(|audience| valid.contains(audience)).cloned().collect()
 }
 
 /// Parses `text` as a token, a key set, a token file and an AuthenticationConfiguration, for fuzzing. Returns how many of

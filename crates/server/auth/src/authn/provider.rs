@@ -6,6 +6,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
 use http::{Request, Uri};
@@ -69,7 +71,7 @@ struct State {
 }
 
 impl Provider {
-    pub fn new(location: Location) -> Result<Provider, String> {
+    pub fn new(location: Location) -> Result<Provider> {
         let client = Client::new(location.authorities.as_bytes())?;
         let shared = Shared { location, client, state: Mutex::default(), fetched: watch::Sender::new(()) };
         Ok(Provider { shared: Arc::new(shared), tasks: Mutex::default() })
@@ -85,7 +87,7 @@ impl Provider {
     }
 
     /// Verifies a signature, and returns the generation of the keys that did.
-    pub async fn verify(&self, token: &Jwt<'_>) -> Result<u64, String> {
+    pub async fn verify(&self, token: &Jwt<'_>) -> Result<u64> {
         let (is_old, is_healthy) = {
             let state = self.shared.state();
             (state.checked.is_none_or(|checked| checked.elapsed() >= MAX_KEY_AGE), state.error.is_none())
@@ -94,13 +96,17 @@ impl Provider {
         let fetch = if is_old { self.fetch().filter(|_| is_healthy) } else { None };
         let has_waited = wait(fetch).await;
         let verified = self.verify_with_current_keys(token);
-        if verified.is_ok() || has_waited || !wait(self.fetch()).await {
+        if verified.is_ok() || has_waited {
+            return verified;
+        }
+        // The provider may have added the token's key since the last fetch.
+        if !wait(self.fetch()).await {
             return verified;
         }
         self.verify_with_current_keys(token)
     }
 
-    fn verify_with_current_keys(&self, token: &Jwt<'_>) -> Result<u64, String> {
+    fn verify_with_current_keys(&self, token: &Jwt<'_>) -> Result<u64> {
         let state = self.shared.state();
         let keys = state.keys.clone();
         let generation = state.generation;
@@ -108,11 +114,11 @@ impl Provider {
         drop(state);
         let why = match (keys, error) {
             (Some(keys), _) if token.is_signed_by(&keys) => return Ok(generation),
-            (None, _) => return Err("oidc: authenticator not initialized".to_owned()),
+            (None, _) => bail!("oidc: authenticator not initialized"),
             (_, Some(error)) => format!("fetching keys {error}"),
             _ => "failed to verify id token signature".to_owned(),
         };
-        Err(format!("oidc: verify token: failed to verify signature: {why}"))
+        bail!("oidc: verify token: failed to verify signature: {why}")
     }
 
     /// Starts a fetch or joins the running one. `None` if there have been too many.
@@ -124,7 +130,8 @@ impl Provider {
             if replenished > now + FETCH_INTERVAL * FETCH_BURST {
                 return None;
             }
-            (state.replenished, state.is_fetching) = (Some(replenished), true);
+            state.replenished = Some(replenished);
+            state.is_fetching = true;
             let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
             while tasks.try_join_next().is_some() {}
             tasks.spawn_boxed(self.shared.clone().refresh());
@@ -133,7 +140,7 @@ impl Provider {
     }
 
     /// Fetches a document with this provider's CAs.
-    pub async fn get(&self, url: &str, access_token: &str) -> Result<Bytes, String> {
+    pub async fn get(&self, url: &str, access_token: &str) -> Result<Bytes> {
         self.shared.get(url, access_token).await
     }
 }
@@ -170,57 +177,61 @@ impl Shared {
                 } else if is_changed || last_error.is_some() {
                     tracing::info!(issuer, keys = keys.len(), "fetched the keys of an OIDC provider");
                 }
-                state.generation += u64::from(is_changed);
-                (state.keys, state.jwks_uri) = (Some(Arc::new(keys)), Some(jwks_uri));
+                if is_changed {
+                    state.generation += 1;
+                }
+                state.keys = Some(Arc::new(keys));
+                state.jwks_uri = Some(jwks_uri);
             }
             Err(error) => {
-                let error = shorten(error);
+                let error = shorten(format!("{error:#}"));
                 if last_error.as_ref() != Some(&error) {
                     tracing::error!(issuer, error, "failed to fetch the keys of an OIDC provider");
                 }
                 state.error = Some(error);
             }
         }
-        (state.checked, state.is_fetching) = (Some(Instant::now()), false);
+        state.checked = Some(Instant::now());
+        state.is_fetching = false;
         self.fetched.send_replace(());
     }
 
-    async fn fetch_keys(&self, jwks_uri: Option<String>) -> Result<(String, Vec<Key>), String> {
+    async fn fetch_keys(&self, jwks_uri: Option<String>) -> Result<(String, Vec<Key>)> {
         let jwks_uri = match jwks_uri {
             Some(known) => known,
             None => self.discover().await?,
         };
         let set = serde_json::from_slice(&self.get(&jwks_uri, "").await?).unwrap_or_default();
         let keys =
-            Key::all(&set).ok_or("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
+            Key::all(&set).context("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
         Ok((jwks_uri, keys))
     }
 
     /// The URL of the key set.
-    async fn discover(&self) -> Result<String, String> {
+    async fn discover(&self) -> Result<String> {
         let Location { issuer, discovery_url, .. } = &self.location;
         let well_known =
             format!("{}/.well-known/openid-configuration", issuer.strip_suffix('/').unwrap_or(issuer));
         let document =
             self.get(if discovery_url.is_empty() { &well_known } else { discovery_url }, "").await?;
-        let document: Value = serde_json::from_slice(&document)
-            .map_err(|error| format!("oidc: failed to decode provider discovery object: {error}"))?;
-        let found = document["issuer"].as_str().unwrap_or_default();
+        let document: Value =
+            serde_json::from_slice(&document).context("oidc: failed to decode provider discovery object")?;
+        let found = document["issuer"].str_or_empty();
         if found != issuer {
-            return Err(format!(
+            bail!(
                 "oidc: issuer did not match the issuer returned by provider, expected {issuer:?} got {found:?}"
-            ));
+            );
         }
-        Ok(document["jwks_uri"].as_str().ok_or("oidc: the discovery document has no jwks_uri")?.to_owned())
+        Ok(document["jwks_uri"].as_str().context("oidc: the discovery document has no jwks_uri")?.to_owned())
     }
 
     /// Follows redirects, but never to plain HTTP and never with the access token.
-    async fn get(&self, url: &str, mut access_token: &str) -> Result<Bytes, String> {
+    async fn get(&self, url: &str, mut access_token: &str) -> Result<Bytes> {
         let mut url = url.to_owned();
         for _ in 0..=MAX_REDIRECTS {
             let shown = url.split('?').next().unwrap_or_default().to_owned();
             let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
-            let uri = uri.ok_or_else(|| format!("{shown:?} is not an https URL"))?;
+            let uri = uri.with_context(|| format!("{shown:?} is not an https URL"))?;
             let origin = format!(
                 "https://{}",
                 uri.authority().map(|authority| authority.as_str()).unwrap_or_default()
@@ -230,17 +241,17 @@ impl Shared {
                 request =
                     request.header(AUTHORIZATION, format!("Bearer {}", std::mem::take(&mut access_token)));
             }
-            let request = request.body(Bytes::new()).map_err(|error| error.to_string())?;
+            let request = request.body(Bytes::new())?;
             let response = self.client.send(request, MAX_DOCUMENT_BYTES, REQUEST_TIMEOUT).await;
-            let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+            let (head, body) = response?.into_parts();
             let target = head.headers.get(LOCATION).and_then(|target| target.to_str().ok());
             url = match target.filter(|_| head.status.is_redirection()) {
                 Some(path) if path.starts_with('/') => format!("{origin}{path}"),
                 Some(target) => target.to_owned(),
                 None if head.status.is_success() => return Ok(body),
-                None => return Err(format!("Get {shown:?}: {}", head.status)),
+                None => bail!("Get {shown:?}: {}", head.status),
             };
         }
-        Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+        bail!("stopped after {MAX_REDIRECTS} redirects")
     }
 }

@@ -237,7 +237,9 @@ fn invalid_configurations_name_line_and_field() {
         "{HEADER}jwt:\n- issuer: {{url: 'https://a', audiences: [k8s]}}\n  claimMappings:\n    username: {{claim: sub, prefix: ''}}\n"
     );
     let parse = |text: &str| {
-        Issuers::parse(text, &["https://cluster".to_owned()], None).map(|issuers| issuers.anonymous)
+        Issuers::parse(text, &["https://cluster".to_owned()], None)
+            .map(|issuers| issuers.anonymous)
+            .map_err(|error| format!("{error:#}"))
     };
     assert_eq!(parse(&valid), Ok(None));
     let anonymous = format!("{HEADER}anonymous: {{enabled: true, conditions: [{{path: /livez}}]}}");

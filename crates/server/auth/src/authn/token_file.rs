@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow, bail};
+
 use crate::cache::{Digest, digest};
 use crate::user::User;
 
@@ -10,19 +12,19 @@ use crate::user::User;
 pub struct TokenFile(BTreeMap<Digest, Arc<User>>);
 
 impl TokenFile {
-    pub fn parse(text: &str) -> Result<TokenFile, String> {
+    pub fn parse(text: &str) -> Result<TokenFile> {
         let mut users = BTreeMap::new();
         for (line, record) in (1..).zip(text.lines()).filter(|(_, record)| !record.trim().is_empty()) {
             // Upstream has no comments, and would accept `#secret` as the token of a line that was meant to be disabled.
             if record.trim_start().starts_with('#') {
                 continue;
             }
-            let fields = fields(record).map_err(|why| format!("line {line}: {why}"))?;
+            let fields = fields(record).map_err(|why| anyhow!("line {line}: {why}"))?;
             let [token, name, uid, rest @ ..] = &fields[..] else {
                 let found = fields.len();
-                return Err(format!(
+                bail!(
                     "line {line}: must have at least 3 columns (token, user name, user uid), found {found}"
-                ));
+                );
             };
             if token.trim().eq_ignore_ascii_case("token") {
                 tracing::warn!(
@@ -73,7 +75,9 @@ fn fields(mut rest: &str) -> Result<Vec<String>, &'static str> {
             while let Some(quoted) = rest.strip_prefix('"') {
                 let (part, after) = quoted.split_once('"').ok_or(QUOTE)?;
                 field.push_str(part);
-                field.extend(after.starts_with('"').then_some('"'));
+                if after.starts_with('"') {
+                    field.push('"');
+                }
                 rest = after;
             }
         } else {
@@ -81,7 +85,8 @@ fn fields(mut rest: &str) -> Result<Vec<String>, &'static str> {
             if part.contains('"') {
                 return Err("bare \" in non-quoted-field");
             }
-            (field, rest) = (part.to_owned(), after);
+            field = part.to_owned();
+            rest = after;
         }
         fields.push(field);
         if rest.is_empty() {
@@ -117,7 +122,10 @@ mod tests {
             ("secret,ann,1,\"x\"y", "line 1: extraneous or missing \" in quoted-field"),
             ("secret,ann,1, \"x\"", "line 1: bare \" in non-quoted-field"),
         ] {
-            assert_eq!(TokenFile::parse(text).err().as_deref(), Some(message));
+            assert_eq!(
+                TokenFile::parse(text).err().map(|error| format!("{error:#}")).as_deref(),
+                Some(message)
+            );
         }
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use http_client::CallError;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
@@ -26,7 +27,7 @@ pub struct TokenWebhook {
 }
 
 impl TokenWebhook {
-    pub fn new(kubeconfig: &Path, version: &str, ttl: Duration) -> Result<TokenWebhook, String> {
+    pub fn new(kubeconfig: &Path, version: &str, ttl: Duration) -> Result<TokenWebhook> {
         let client = ReviewClient::new(
             kubeconfig,
             format!("authentication.k8s.io/{version}"),
@@ -40,10 +41,10 @@ impl TokenWebhook {
     pub async fn verify(
         &self,
         token: &str,
-        own: &[String],
-        wanted: &[String],
-    ) -> Result<Option<Identity>, String> {
-        let spec = json!({"token": token, "audiences": wanted});
+        api_audiences: &[String],
+        requested_audiences: &[String],
+    ) -> Result<Option<Identity>> {
+        let spec = json!({"token": token, "audiences": requested_audiences});
         let key = digest(spec.to_string().as_bytes());
         if let Some(identity) = self.accepted.get(&key) {
             return Ok(Some(identity));
@@ -52,7 +53,7 @@ impl TokenWebhook {
             return Ok(None);
         }
         let status = self.client.review(key, &spec).await.map_err(describe)?;
-        if let Some(identity) = identity(&status, own, wanted).map_err(describe)? {
+        if let Some(identity) = identity(&status, api_audiences, requested_audiences).map_err(describe)? {
             let size = identity.user.size()
                 + identity.audiences.iter().map(|audience| audience.len() + 48).sum::<usize>();
             self.accepted.insert(key, identity.clone(), size, self.ttl);
@@ -60,7 +61,7 @@ impl TokenWebhook {
         }
         let reason: String = field(&status, "error").map_err(describe)?;
         if !reason.is_empty() {
-            return Err(reason.replace(token, "[token]"));
+            bail!(reason.replace(token, "[token]"));
         }
         self.rejected.insert(key, (), 0, self.ttl);
         Ok(None)
@@ -68,19 +69,23 @@ impl TokenWebhook {
 }
 
 /// An error page may repeat the request and its token, so it is not quoted.
-fn describe(error: ReviewError) -> String {
+fn describe(error: ReviewError) -> anyhow::Error {
     match error {
         ReviewError::Call(CallError::Status { code, .. }) => {
-            format!("the token webhook responded with the status code {code}")
+            anyhow!("the token webhook responded with the status code {code}")
         }
-        other => other.to_string(),
+        other => other.into(),
     }
 }
 
-fn identity(status: &Value, own: &[String], wanted: &[String]) -> Result<Option<Identity>, ReviewError> {
+fn identity(
+    status: &Value,
+    api_audiences: &[String],
+    requested_audiences: &[String],
+) -> Result<Option<Identity>, ReviewError> {
     // A webhook that knows no audiences validates the token for the server's own.
     let valid: Vec<String> = field(status, "audiences")?;
-    let audiences = intersection(wanted, if valid.is_empty() { own } else { &valid });
+    let audiences = intersection(requested_audiences, if valid.is_empty() { api_audiences } else { &valid });
     if !field::<bool>(status, "authenticated")? || audiences.is_empty() {
         return Ok(None);
     }

@@ -1,5 +1,6 @@
 //! The ABAC authorizer: a file with one JSON policy on each line, read once.
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -26,12 +27,12 @@ struct Policy {
 
 impl AbacPolicy {
     /// Parses a policy file. The error names the line.
-    pub fn parse(text: &str) -> Result<AbacPolicy, String> {
+    pub fn parse(text: &str) -> Result<AbacPolicy> {
         let lines = (1..)
             .zip(text.lines().map(str::trim))
             .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let policies =
-            lines.map(|(number, line)| Policy::parse(line).map_err(|why| format!("line {number}: {why}")));
+            lines.map(|(number, line)| Policy::parse(line).with_context(|| format!("line {number}")));
         policies.collect::<Result<_, _>>().map(AbacPolicy)
     }
 
@@ -82,18 +83,17 @@ fn covers(pattern: &str, value: &str) -> bool {
 }
 
 impl Policy {
-    fn parse(line: &str) -> Result<Policy, String> {
+    fn parse(line: &str) -> Result<Policy> {
         let object: Value = serde_json::from_str(line)
-            .map_err(|error| format!("invalid JSON at column {}", error.column()))?;
+            .map_err(|error| anyhow!("invalid JSON at column {}", error.column()))?;
         if object["apiVersion"] != VERSION || object["kind"] != "Policy" {
-            return Err(format!(
-                "expected apiVersion {VERSION} and kind Policy; unversioned policies are not supported"
-            ));
+            bail!("expected apiVersion {VERSION} and kind Policy; unversioned policies are not supported");
         }
-        let mut policy = Policy::deserialize(&object["spec"]).map_err(|error| format!("spec: {error}"))?;
+        let mut policy = Policy::deserialize(&object["spec"]).context("spec")?;
         // As upstream, a wildcard does not include anonymous users.
         if policy.user == "*" || policy.group == "*" {
-            (policy.user, policy.group) = (String::new(), AUTHENTICATED.to_owned());
+            policy.user = String::new();
+            policy.group = AUTHENTICATED.to_owned();
         }
         Ok(policy)
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, Path};
 use api_machinery::names::is_dns1123_subdomain;
@@ -64,12 +65,8 @@ struct MatchCondition {
 }
 
 /// Builds the chain of a file. `previous` is the chain that it would replace.
-pub fn parse(
-    text: &str,
-    abac: Option<&Arc<AbacPolicy>>,
-    previous: Option<&[Link]>,
-) -> Result<Vec<Link>, String> {
-    let config: AuthorizationConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+pub fn parse(text: &str, abac: Option<&Arc<AbacPolicy>>, previous: Option<&[Link]>) -> Result<Vec<Link>> {
+    let config: AuthorizationConfiguration = yaml::from_str(text)?;
     file::check_kind(&config.api_version, &config.kind, "AuthorizationConfiguration")?;
     let list = Path::new("authorizers");
     let mut errors = Errors::new();
@@ -90,19 +87,21 @@ pub fn parse(
             None => Link::of_type(&authorizer.r#type, abac)?,
         });
     }
-    previous.map_or(Ok(()), |previous| check_reload(previous, &links))?;
+    if let Some(previous) = previous {
+        check_reload(previous, &links)?;
+    }
     Ok(links)
 }
 
 /// A reload may change webhooks and the order, but not which of the other authorizers grant access.
-fn check_reload(previous: &[Link], links: &[Link]) -> Result<(), String> {
+fn check_reload(previous: &[Link], links: &[Link]) -> Result<()> {
     for kind in ["ABAC", "AlwaysAllow", "Node", "RBAC"] {
         match [previous, links].map(|chain| chain.iter().any(|link| link.kind == kind)) {
-            [true, false] => return Err(format!("missing required types: [{kind}]")),
+            [true, false] => bail!("missing required types: [{kind}]"),
             [false, true] => {
-                return Err(format!(
+                bail!(
                     "authorizer type {kind} is not allowed if it was not enabled at initial server startup"
-                ));
+                );
             }
             _ => {}
         }

@@ -9,6 +9,7 @@ mod webhook;
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, bail};
 use instrumentation::{API_SERVER, Counter, CounterSeries};
 
 pub use self::abac::AbacPolicy;
@@ -70,16 +71,16 @@ impl Link {
     }
 
     /// The link of a type other than Webhook.
-    pub(crate) fn of_type(kind: &str, abac: Option<&Arc<AbacPolicy>>) -> Result<Link, String> {
+    pub(crate) fn of_type(kind: &str, abac: Option<&Arc<AbacPolicy>>) -> Result<Link> {
         Ok(Link::new(match kind {
             "Node" => Mode::Node,
             "RBAC" => Mode::Rbac,
             "AlwaysAllow" => Mode::AlwaysAllow,
             "AlwaysDeny" => Mode::AlwaysDeny,
             "ABAC" => Mode::Abac(
-                abac.ok_or("authorization-mode ABAC's authorization policy file not passed")?.clone(),
+                abac.context("authorization-mode ABAC's authorization policy file not passed")?.clone(),
             ),
-            _ => return Err(format!("authorization-mode {kind:?} is not a valid mode")),
+            _ => bail!("authorization-mode {kind:?} is not a valid mode"),
         }))
     }
 

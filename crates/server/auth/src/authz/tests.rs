@@ -220,7 +220,8 @@ fn abac_policies() {
     );
     for invalid in [reader.replace("readonly", "readOnly"), r#"{"user": "ann"}"#.to_owned(), "{".to_owned()] {
         assert!(
-            AbacPolicy::parse(&format!("\n{invalid}")).is_err_and(|error| error.starts_with("line 2: ")),
+            AbacPolicy::parse(&format!("\n{invalid}"))
+                .is_err_and(|error| format!("{error:#}").starts_with("line 2: ")),
             "{invalid}"
         );
     }

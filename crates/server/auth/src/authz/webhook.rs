@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use futures::future::BoxFuture;
 use instrumentation::{API_SERVER, Counter, Histogram};
 use serde_json::Value;
@@ -78,12 +79,12 @@ pub struct WebhookAuthorizer {
     client: ReviewClient,
     allowed: Cache<WebhookDecision>,
     /// Separate, so that forbidden requests cannot displace allowed ones.
-    others: Cache<WebhookDecision>,
+    not_allowed: Cache<WebhookDecision>,
     log_limit: LogLimit,
 }
 
 impl WebhookAuthorizer {
-    pub(crate) fn new(settings: WebhookSettings) -> Result<WebhookAuthorizer, String> {
+    pub(crate) fn new(settings: WebhookSettings) -> Result<WebhookAuthorizer> {
         let api_version = format!("authorization.k8s.io/{}", settings.version);
         let client =
             ReviewClient::new(&settings.kubeconfig, api_version, "SubjectAccessReview", settings.timeout)?;
@@ -91,7 +92,7 @@ impl WebhookAuthorizer {
             settings,
             client,
             allowed: Cache::default(),
-            others: Cache::default(),
+            not_allowed: Cache::default(),
             log_limit: LogLimit::default(),
         })
     }
@@ -106,12 +107,12 @@ impl WebhookAuthorizer {
         Box::pin(async move {
             let spec = request.spec();
             let decision = match self.matches(&spec) {
-                Ok(true) => self.review(spec).await.map_err(|error| error.to_string()),
+                Ok(true) => self.review(spec).await.map_err(anyhow::Error::from),
                 Ok(false) => Ok(WebhookDecision::default()),
                 Err(error) => Err(error),
             };
             decision.unwrap_or_else(|error| {
-                let error = shorten(error);
+                let error = shorten(format!("{error:#}"));
                 if self.log_limit.allows() {
                     tracing::error!(webhook = self.name(), error, "an authorization webhook failed");
                 }
@@ -122,7 +123,7 @@ impl WebhookAuthorizer {
     }
 
     /// A false condition overrides errors in others.
-    fn matches(&self, spec: &Value) -> Result<bool, String> {
+    fn matches(&self, spec: &Value) -> Result<bool> {
         let mut errors = Vec::new();
         for condition in &self.settings.conditions {
             match condition.is_true(spec) {
@@ -131,14 +132,14 @@ impl WebhookAuthorizer {
                     EXCLUSIONS.with(["Webhook", self.name()]).inc();
                     return Ok(false);
                 }
-                Err(error) => errors.push(format!("cel evaluation error: {error}")),
+                Err(error) => errors.push(format!("cel evaluation error: {error:#}")),
             }
         }
         if errors.is_empty() {
             return Ok(true);
         }
         CONDITION_ERRORS.with(["Webhook", self.name()]).inc();
-        Err(api_machinery::field::aggregate(&errors))
+        bail!(api_machinery::field::aggregate(&errors))
     }
 
     async fn review(&self, mut spec: Value) -> Result<WebhookDecision, ReviewError> {
@@ -149,7 +150,7 @@ impl WebhookAuthorizer {
             fields.insert("group".to_owned(), groups);
         }
         let key = digest(spec.to_string().as_bytes());
-        if let Some(decision) = self.allowed.get(&key).or_else(|| self.others.get(&key)) {
+        if let Some(decision) = self.allowed.get(&key).or_else(|| self.not_allowed.get(&key)) {
             return Ok(decision);
         }
         let started = Instant::now();
@@ -159,7 +160,7 @@ impl WebhookAuthorizer {
         let (cache, ttl) = if decision.allowed {
             (&self.allowed, self.settings.authorized_ttl)
         } else {
-            (&self.others, self.settings.unauthorized_ttl)
+            (&self.not_allowed, self.settings.unauthorized_ttl)
         };
         cache.insert(key, decision.clone(), decision.reason.len(), ttl);
         Ok(decision)

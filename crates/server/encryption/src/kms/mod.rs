@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,7 +22,7 @@ use self::messages::{
     DECRYPT, DecryptRequest, DecryptResponse, ENCRYPT, EncryptRequest, EncryptResponse, EncryptedObject,
     STATUS, StatusResponse,
 };
-use crate::ciphers::Algorithm;
+use crate::ciphers::{Algorithm, Decrypted};
 use crate::config::KmsConfig;
 use crate::metrics;
 
@@ -44,6 +45,16 @@ const MAX_ANNOTATION_BYTES: usize = 32 << 10;
 
 type Seed = Arc<[u8]>;
 
+/// A failed call to the plugin. Each has the plugin's message, as one line of bounded length.
+#[derive(Clone, Debug, thiserror::Error)]
+enum CallError {
+    #[error("{0}")]
+    Failed(String),
+    /// No call was made, because the last one got no response.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
 /// A connection to a plugin, and the seeds that it has encrypted or decrypted.
 pub(crate) struct Plugin {
     pub config: KmsConfig,
@@ -60,7 +71,7 @@ pub(crate) struct Plugin {
 struct State {
     writer: Option<WriteSeed>,
     /// The outcome of each Decrypt call, and when it expires.
-    seeds: BTreeMap<EncryptResponse, (Result<Seed, String>, Instant)>,
+    seeds: BTreeMap<EncryptResponse, (Result<Seed, CallError>, Instant)>,
     /// Why the last call failed, until a probe succeeds.
     failure: Option<String>,
     /// Whether that call got no response. Reads then fail at once instead of waiting for the timeout.
@@ -107,7 +118,7 @@ impl Plugin {
             return;
         }
         let name = &self.config.name;
-        let failure = self.confirm_key(random).await.err();
+        let failure = self.confirm_key(random).await.err().map(|error| format!("{error:#}"));
         let mut state = self.state();
         match (&failure, &state.failure) {
             (Some(error), None) => tracing::error!(name, error, "the KMS plugin is unhealthy"),
@@ -117,30 +128,32 @@ impl Plugin {
             }
             _ => {}
         }
-        (state.failure, state.probed) = (failure, Some(Instant::now()));
+        state.failure = failure;
+        state.probed = Some(Instant::now());
     }
 
-    async fn confirm_key(&self, random: &Random) -> Result<(), String> {
+    async fn confirm_key(&self, random: &Random) -> Result<()> {
         let status: StatusResponse = self.call(STATUS, ()).await?;
         if status.healthz != "ok" {
-            return Err(format!("got unexpected healthz status: {:?}", shortened(&status.healthz)));
+            bail!("got unexpected healthz status: {:?}", shortened(&status.healthz));
         }
         if !["v2", "v2beta1"].contains(&&*status.version) {
-            return Err(format!("expected KMSv2 API version v2, got {:?}", shortened(&status.version)));
+            bail!("expected KMSv2 API version v2, got {:?}", shortened(&status.version));
         }
         let expires = Instant::now() + WRITE_TTL;
-        if let Some(writer) = self.state().writer.as_mut().filter(|own| own.encrypted.key_id == status.key_id)
+        if let Some(writer) =
+            self.state().writer.as_mut().filter(|writer| writer.encrypted.key_id == status.key_id)
         {
             writer.expires = expires;
             return Ok(());
         }
         let mut seed = vec![0; SEED_BYTES];
-        random(&mut seed).map_err(|error| error.to_string())?;
+        random(&mut seed)?;
         let request = EncryptRequest { plaintext: seed.clone(), uid: self.entropy.uuid() };
         let encrypted: EncryptResponse = self.call(ENCRYPT, request).await?;
         validate(&encrypted)?;
         if encrypted.key_id != status.key_id {
-            return Err("Encrypt returned another key ID than Status".to_owned());
+            bail!("Encrypt returned another key ID than Status");
         }
         let seed = Seed::from(seed);
         let mut state = self.state();
@@ -149,7 +162,7 @@ impl Plugin {
         Ok(())
     }
 
-    async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, String>
+    async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, CallError>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
@@ -159,26 +172,26 @@ impl Plugin {
         metrics::kms_call(&self.config.name, method, response.as_ref().err(), began.elapsed());
         self.state().is_unreachable =
             matches!(response, Err(grpc::Error::Unavailable(_) | grpc::Error::Deadline(_)));
-        response.map_err(|error| shortened(&error.to_string()))
+        response.map_err(|error| CallError::Failed(shortened(&error.to_string())))
     }
 
     /// Encrypts a value with the current seed.
-    pub fn encrypt(&self, context: &str, value: &[u8], random: &Random) -> Result<Vec<u8>, String> {
+    pub fn encrypt(&self, context: &str, value: &[u8], random: &Random) -> Result<Vec<u8>> {
         let writer = self.state().writer.clone().filter(|writer| Instant::now() < writer.expires);
         let WriteSeed { seed, encrypted, .. } = writer
             .ok_or_else(|| self.describe(&self.failure().unwrap_or_else(|| "no response".to_owned())))?;
         let mut info = [0; SEED_BYTES];
-        random(&mut info).map_err(|error| error.to_string())?;
-        let key = derive(&seed, &info).ok_or("cannot derive a key")?;
+        random(&mut info)?;
+        let key = derive(&seed, &info).context("cannot derive a key")?;
         let data = [&info[..], &Algorithm::AesGcm.encrypt(&key, context, value, random)?].concat().into();
         let EncryptResponse { ciphertext: source, key_id, annotations } = encrypted;
         Ok(EncryptedObject { data, key_id, source, annotations, source_type: SOURCE_IS_SEED }.encode_to_vec())
     }
 
-    /// Decrypts a value, and says whether a new one would have another key ID or format.
-    pub async fn decrypt(&self, context: &str, stored: Bytes) -> Result<(Vec<u8>, bool), String> {
+    /// Decrypts a value. It is stale if a new one would have another key ID or format.
+    pub async fn decrypt(&self, context: &str, stored: Bytes) -> Result<Decrypted> {
         let EncryptedObject { data, key_id, source, annotations, source_type } =
-            EncryptedObject::decode(stored).map_err(|_| "it is not a KMS v2 object")?;
+            EncryptedObject::decode(stored).map_err(|_| anyhow!("it is not a KMS v2 object"))?;
         let encrypted = EncryptResponse { ciphertext: source, key_id, annotations };
         validate(&encrypted)?;
         let source = self.seed(&encrypted).await.map_err(|error| self.describe(&error))?;
@@ -187,14 +200,15 @@ impl Plugin {
             SOURCE_IS_SEED => data
                 .split_at_checked(SEED_BYTES)
                 .and_then(|(info, data)| Algorithm::AesGcm.decrypt(&derive(&source, info)?, context, data)),
-            other => return Err(format!("unknown encryptedDEKSourceType: {other}")),
+            other => bail!("unknown encryptedDEKSourceType: {other}"),
         };
         let is_current =
-            self.state().writer.as_ref().is_some_and(|own| own.encrypted.key_id == encrypted.key_id);
-        Ok((value.ok_or("it does not decrypt")?, !is_current || source_type != SOURCE_IS_SEED))
+            self.state().writer.as_ref().is_some_and(|writer| writer.encrypted.key_id == encrypted.key_id);
+        let value = value.context("it does not decrypt")?.into();
+        Ok(Decrypted { value, is_stale: !is_current || source_type != SOURCE_IS_SEED })
     }
 
-    async fn seed(&self, encrypted: &EncryptResponse) -> Result<Seed, String> {
+    async fn seed(&self, encrypted: &EncryptResponse) -> Result<Seed, CallError> {
         if let Some(known) = self.known(encrypted) {
             return known;
         }
@@ -207,8 +221,10 @@ impl Plugin {
         let seed =
             self.call(DECRYPT, request).await.map(|found: DecryptResponse| Seed::from(found.plaintext));
         let mut state = self.state();
-        if state.is_unreachable && seed.is_err() {
-            state.failure = seed.clone().err();
+        if state.is_unreachable
+            && let Err(error) = &seed
+        {
+            state.failure = Some(error.to_string());
             self.failed.notify_one();
         }
         state.remember(encrypted.clone(), seed.clone());
@@ -216,24 +232,27 @@ impl Plugin {
     }
 
     /// The outcome of decrypting a seed, if it needs no call.
-    fn known(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, String>> {
+    fn known(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, CallError>> {
         let state = self.state();
         if let Some(writer) = state.writer.as_ref().filter(|writer| writer.encrypted == *encrypted) {
             return Some(Ok(writer.seed.clone()));
         }
         match state.seeds.get(encrypted) {
             Some((seed, expires)) if Instant::now() < *expires => Some(seed.clone()),
-            _ => state.failure.clone().filter(|_| state.is_unreachable).map(Err),
+            _ if state.is_unreachable => {
+                state.failure.clone().map(|message| Err(CallError::Unreachable(message)))
+            }
+            _ => None,
         }
     }
 
-    fn describe(&self, error: &str) -> String {
-        format!("KMS provider {:?} failed: {error}", self.config.name)
+    fn describe(&self, error: &dyn std::fmt::Display) -> anyhow::Error {
+        anyhow!("KMS provider {:?} failed: {error}", self.config.name)
     }
 }
 
 impl State {
-    fn remember(&mut self, encrypted: EncryptResponse, seed: Result<Seed, String>) {
+    fn remember(&mut self, encrypted: EncryptResponse, seed: Result<Seed, CallError>) {
         if self.seeds.len() >= MAX_CACHED_SEEDS {
             self.seeds.pop_first();
         }
@@ -248,24 +267,24 @@ fn shortened(text: &str) -> String {
 }
 
 /// Applies upstream's limits, so that the stock API server can read what is written.
-fn validate(encrypted: &EncryptResponse) -> Result<(), String> {
+fn validate(encrypted: &EncryptResponse) -> Result<()> {
     for (name, length) in [("key ID", encrypted.key_id.len()), ("encrypted seed", encrypted.ciphertext.len())]
     {
         if !(1..=MAX_FIELD_BYTES).contains(&length) {
-            return Err(format!("the {name} has {length} bytes, and must have 1 to {MAX_FIELD_BYTES}"));
+            bail!("the {name} has {length} bytes, and must have 1 to {MAX_FIELD_BYTES}");
         }
     }
     let annotations = &encrypted.annotations;
     if annotations.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_ANNOTATION_BYTES
     {
-        return Err(format!("the annotations exceed {MAX_ANNOTATION_BYTES} bytes"));
+        bail!("the annotations exceed {MAX_ANNOTATION_BYTES} bytes");
     }
     let is_domain = |name: &String| {
         let name = name.strip_suffix('.').unwrap_or(name);
         name.contains('.') && api_machinery::names::is_dns1123_subdomain(name).is_empty()
     };
     if !annotations.keys().all(is_domain) {
-        return Err("the name of an annotation is not a fully qualified domain name".to_owned());
+        bail!("the name of an annotation is not a fully qualified domain name");
     }
     Ok(())
 }

@@ -121,7 +121,7 @@ pub struct NodeFlags {
     #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::domain)]
     pub cluster_domain: String,
     /// CRI socket of an external container runtime, such as unix:///run/crio/crio.sock; by default Skiff runs containerd
-    #[arg(long, value_parser = kubelet::options::socket)]
+    #[arg(long, value_parser = kubelet::options::parse_socket)]
     pub container_runtime_endpoint: Option<PathBuf>,
     /// Parent cgroup of the pods' cgroups
     #[arg(long, default_value = "/")]

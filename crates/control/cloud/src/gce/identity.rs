@@ -95,7 +95,7 @@ impl Credentials {
 }
 
 /// The signed JWT that a service account exchanges for a token.
-fn assertion(file: &Value, key: &JwtSigner, now: i64) -> ProviderResult<String> {
+fn signed_assertion(file: &Value, key: &JwtSigner, now: i64) -> ProviderResult<String> {
     let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.str_at("/private_key_id")});
     let claims = json!({
         "iss": file.str_at("/client_email"), "aud": file.str_at("/token_uri"), "scope": SCOPE,

@@ -41,7 +41,9 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
-    let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
+    let Some(credentials) = obtain_credentials(&mut flags, &mut adoption, &base).await? else {
+        return Ok(());
+    };
     lock.create()?;
     let node = &flags.node;
     let node_ranges = flags.node.addressing.node_ranges();
@@ -154,7 +156,7 @@ struct Credentials {
 }
 
 /// Joins `--server`, or reads the files that a local server wrote. `None` if shutdown comes first.
-async fn credentials(
+async fn obtain_credentials(
     flags: &mut AgentFlags,
     adoption: &mut Adoption<NodeFlags>,
     base: &BaseContext,
@@ -174,7 +176,7 @@ async fn credentials(
         flags.node.addressing.check()?;
         if flags.node.address() != node.address {
             // The cluster's primary IP family has just been learned, and the certificates name the other address.
-            return Err(settings::cluster::restart());
+            return Err(settings::cluster::restart_process());
         }
         if flags.join.token.is_some() {
             installer::secrets::migrate_own_unit().await;

@@ -61,7 +61,7 @@ pub async fn run(flags: BenchFlags, shutdown: CancellationToken) -> Result<()> {
         Benchmark::Requests(flags) => requests::run(flags, shutdown).await,
         Benchmark::Overload(flags) => overload::run(flags, shutdown).await,
         Benchmark::Writes { flags, server } => {
-            let (server, datastore) = crate::server::bare(&server).await?;
+            let (server, datastore) = crate::server::start_api_server_only(&server).await?;
             let measured = writes::run(flags, &server, shutdown).await;
             server.stop().await;
             datastore.close().await?;

@@ -38,7 +38,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
 
 impl ServerFlags {
     pub fn setup(&self) -> Result<Setup> {
-        let node = (!self.disable_agent).then(|| node(&self.node, true)).transpose()?;
+        let node = (!self.disable_agent).then(|| preflight_node(&self.node, true)).transpose()?;
         let api_server = Some(self.serving.listen(&self.node.addressing.node_ips()));
         let etcd = self.ha.runs_etcd(&self.node.data_dir);
         let etcd_address = Some(self.node.address());
@@ -56,7 +56,7 @@ impl ServerFlags {
 impl AgentFlags {
     /// Before its first join, an agent may not know the cluster's CIDRs.
     pub fn setup(&self, knows_cidrs: bool) -> Result<Setup> {
-        let node = Some(node(&self.node, knows_cidrs || self.join.server.is_none())?);
+        let node = Some(preflight_node(&self.node, knows_cidrs || self.join.server.is_none())?);
         Ok(Setup {
             data_dir: self.node.data_dir.clone(),
             join: self.join.server.clone(),
@@ -66,7 +66,7 @@ impl AgentFlags {
     }
 }
 
-fn node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
+fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
     Ok(Node {
         name: flags.name()?,
         addresses: flags.addressing.node_ips(),

@@ -49,7 +49,7 @@ const COMPONENT_NAMES: [&str; 6] = [
 ];
 
 /// Inserts the subcommand if the binary was started under a component's name.
-pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+pub fn insert_component_subcommand(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = words.collect();
     let name = words.first().and_then(|program| Path::new(program).file_name());
     if let Some(name) =
@@ -75,7 +75,7 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
     let line = field_support::flags::translate(
         PROGRAMS,
         <Flags as clap::CommandFactory>::command,
-        command_line(words),
+        insert_component_subcommand(words),
     );
     let line = line
         .unwrap_or_else(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error + "\n").exit());
@@ -86,7 +86,7 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
     let complete = command_line::CommandLine::complete(
         <Flags as clap::CommandFactory>::command(),
         line.words,
-        &Origin::own(),
+        &Origin::of_this_process(),
     );
     let complete = complete.unwrap_or_else(|error| exit_with_invalid_settings(error));
     let warnings = [line.warnings, complete.warnings.clone()].concat();
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn a_link_with_a_components_name_is_that_component() {
         let started = |line: &str| {
-            let words = command_line(line.split(' ').map(OsString::from));
+            let words = insert_component_subcommand(line.split(' ').map(OsString::from));
             words.join(OsStr::new(" ")).into_string().expect("text")
         };
         assert_eq!(
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn a_command_that_could_not_run_is_not_installed() {
         let parse = |line: &str| {
-            parse_service(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), &Origin::own())
+            parse_service(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), &Origin::of_this_process())
         };
         let server = parse("server --data-dir /d").expect("a server");
         assert_eq!((server.role, server.token), ("server", None));

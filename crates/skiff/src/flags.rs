@@ -28,7 +28,7 @@ pub struct ServerFlags {
     pub write_kubeconfig: Option<PathBuf>,
     /// URL that nodes use to reach the control plane, such as a load balancer's https://192.0.2.1:6443; defaults to
     /// this server
-    #[arg(long, env = "SKIFF_CONTROL_PLANE_ENDPOINT", value_parser = endpoint)]
+    #[arg(long, env = "SKIFF_CONTROL_PLANE_ENDPOINT", value_parser = parse_endpoint)]
     pub control_plane_endpoint: Option<Endpoint>,
     /// Traffic from the API server that goes through a node's tunnel, if its agent has opened one
     #[arg(long, value_enum, default_value_t)]
@@ -93,7 +93,7 @@ pub struct Endpoint {
     pub host: String,
 }
 
-fn endpoint(text: &str) -> Result<Endpoint> {
+fn parse_endpoint(text: &str) -> Result<Endpoint> {
     let uri: http::Uri = text.parse().map_err(|error| anyhow!("invalid URL: {error}"))?;
     match uri.host() {
         Some(host) if uri.scheme_str() == Some("https") && uri.path() == "/" && uri.query().is_none() => {
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_addresses_of_tls_servers() {
-        let host = |text: &str| endpoint(text).map(|endpoint| endpoint.host).ok();
+        let host = |text: &str| parse_endpoint(text).map(|endpoint| endpoint.host).ok();
         assert_eq!(host("https://192.0.2.1:6443").as_deref(), Some("192.0.2.1"));
         assert_eq!(host("https://api.example/").as_deref(), Some("api.example"));
         assert_eq!(host("https://[2001:db8::1]:6443").as_deref(), Some("2001:db8::1"));

@@ -13,7 +13,7 @@ use crate::flags::ServerFlags;
 /// Returns the API server's handler for joins.
 pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<Arc<dyn JoinHandler>> {
     let data_dir = flags.node.data_dir.clone();
-    flags.node = ClusterSettings::adopt(&flags.node, ha.learned().clone())?;
+    flags.node = ClusterSettings::adopt(&flags.node, ha.cluster_settings().clone())?;
     flags.node.data_dir = data_dir;
     let mut settings = ClusterSettings::of(&flags.node, &flags.node.addressing).all();
     let disabled = settings::packaged::COMPONENTS.into_iter().filter(|name| flags.packaged.is_disabled(name));

@@ -39,8 +39,8 @@ fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());
     let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     crate::logging::init(&flags.logging, &line);
-    host::memory::settle();
-    host::nss::without_plugins();
+    host::memory::configure_allocator();
+    host::nss::disable_plugins();
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
     let mut runtime = match command {
         // More threads would take CPU time from the server under test.
         Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
@@ -58,7 +58,7 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
     };
     runtime
         .worker_threads(std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)))
-        .on_thread_park(host::memory::rest)
+        .on_thread_park(host::memory::release_idle_memory)
         .enable_all()
         .build()
 }
@@ -76,11 +76,11 @@ fn run(command: Command) -> Result<()> {
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
     }
-    let runtime = runtime(&command).context("cannot start the async runtime")?;
+    let runtime = build_runtime(&command).context("cannot start the async runtime")?;
     // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
         let shutdown = CancellationToken::new();
-        let signals = end_on_signal(shutdown.clone())?;
+        let signals = shut_down_on_signal(shutdown.clone())?;
         let outcome = match command {
             Command::Server(flags) => server::run(flags, shutdown).await,
             Command::Agent(flags) => agent::run(flags, shutdown).await,
@@ -124,7 +124,7 @@ fn run(command: Command) -> Result<()> {
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = work => outcome,
-            never = host::memory::give_back() => match never {},
+            never = host::memory::release_memory_periodically() => match never {},
         }
     });
     // Do not wait for the thread that blocks on the agent's lock.
@@ -133,7 +133,7 @@ fn run(command: Command) -> Result<()> {
 }
 
 /// The first SIGTERM or SIGINT starts a graceful shutdown.
-fn end_on_signal(shutdown: CancellationToken) -> Result<tokio::task::AbortHandle> {
+fn shut_down_on_signal(shutdown: CancellationToken) -> Result<tokio::task::AbortHandle> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;

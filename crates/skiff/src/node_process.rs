@@ -52,9 +52,9 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
             biased;
             () = shutdown.cancelled() => return Ok(()),
             () = host::daemon_log::keep_rotating(directory.join(LOG)) => return Ok(()),
-            lock_file = locked(lock.clone()) => lock_file?,
+            lock_file = wait_for_lock(lock.clone()) => lock_file?,
         };
-        start(&flags, &server, lock_file, &directory)?;
+        spawn_agent(&flags, &server, lock_file, &directory)?;
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
         }
@@ -62,9 +62,9 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
 }
 
 /// Takes the lock, waiting for the agent that holds it to exit.
-async fn locked(path: PathBuf) -> Result<File> {
+async fn wait_for_lock(path: PathBuf) -> Result<File> {
     small_code::spawn_blocking(move || {
-        let file = open(&path)?;
+        let file = open_lock_file(&path)?;
         file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
         Ok(file)
     })
@@ -72,7 +72,7 @@ async fn locked(path: PathBuf) -> Result<File> {
     .context("the thread that waits for the agent failed")?
 }
 
-fn open(path: &Path) -> Result<File> {
+fn open_lock_file(path: &Path) -> Result<File> {
     OpenOptions::new()
         .create(true)
         .write(true)
@@ -81,7 +81,7 @@ fn open(path: &Path) -> Result<File> {
         .with_context(|| format!("cannot open {}", path.display()))
 }
 
-fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {
+fn spawn_agent(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {
     let program = program_file()?;
     let daemon = Daemon::new(program, directory.join(LOG)).args(flags.to_arguments()).stdin(lock);
     let daemon =

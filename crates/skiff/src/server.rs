@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::flags::{AgentFlags, ServerFlags};
-use crate::tasks::{identity, run_in_server, supervise};
+use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process};
 
@@ -44,7 +44,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let join_handler = crate::high_availability::configure(&mut ha, &mut flags)?;
-    let mut plan = ServerConfig::of(&flags)?;
+    let mut plan = ServerConfig::from_flags(&flags)?;
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     plan.config.join = Some(join_handler);
     preflight::at_start(&flags.setup()?).await?;
@@ -60,7 +60,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !ha.start(&mut lock).await? {
         return Ok(());
     }
-    let (server, datastore, certificates) = ha.confirm(plan.open(&flags, &mut lock).await).await?;
+    let (server, datastore, certificates) =
+        ha.withdraw_on_failure(plan.open(&flags, &mut lock).await).await?;
     let token = ha.token_acceptor()?;
     token.accept(&certificates.pki)?;
     let pki = &certificates.pki;
@@ -74,7 +75,13 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     components.spawn_boxed(futures::FutureExt::map(serving, Ok));
     tracing::info!(address = %plan.listen, "the API server is ready");
-    plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
+    plan.start_scheduler_and_controllers(
+        &server,
+        &certificates,
+        datastore.is_shared(),
+        &shutdown,
+        &mut components,
+    )?;
     components.spawn_boxed(ha.run(loopback.clone()));
     let context = BaseContext::new(&shutdown).context(loopback.clone());
     let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
@@ -149,8 +156,8 @@ fn complete_node_flags(flags: &mut ServerFlags) -> Result<()> {
 }
 
 /// Starts only the API server on its store: no listener, controllers or agent.
-pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
-    let plan = ServerConfig::of(flags)?;
+pub async fn start_api_server_only(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
+    let plan = ServerConfig::from_flags(flags)?;
     let flags = &mut flags.clone();
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.data_dir, "server")?).await?;
@@ -161,7 +168,7 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     flags.ha.check()?;
     backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
-    flags.datastore.clone().set_prefix(ServerConfig::of(flags)?.config.etcd_prefix.as_deref())?;
+    flags.datastore.clone().set_prefix(ServerConfig::from_flags(flags)?.config.etcd_prefix.as_deref())?;
     addons_config(flags).map(drop)
 }
 
@@ -192,7 +199,7 @@ struct ServerConfig {
 }
 
 impl ServerConfig {
-    fn of(flags: &ServerFlags) -> Result<ServerConfig> {
+    fn from_flags(flags: &ServerFlags) -> Result<ServerConfig> {
         flags.node.addressing.check()?;
         ClusterSettings::of(&flags.node, &flags.node.addressing).check_restart(&flags.node.data_dir)?;
         let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
@@ -282,12 +289,12 @@ impl ServerConfig {
         lock.create()?;
         certificates.pki.save_cluster_keys()?;
         let datastore = store.open(&certificates.pki.ca_lineage()).await?;
-        let server = self.start(flags, &certificates, &datastore).await?;
+        let server = self.start_api_server(flags, &certificates, &datastore).await?;
         certificates.write_files()?;
         Ok((server, datastore, certificates))
     }
 
-    async fn start(
+    async fn start_api_server(
         &self,
         flags: &ServerFlags,
         certificates: &ServerCertificates,
@@ -324,7 +331,7 @@ impl ServerConfig {
     }
 
     /// Starts the scheduler and the controllers. Only servers that share an etcd need leader election.
-    fn start_clients(
+    fn start_scheduler_and_controllers(
         &self,
         server: &Arc<ApiServer>,
         certificates: &ServerCertificates,
@@ -341,7 +348,7 @@ impl ServerConfig {
         };
         let (settings, embedded) = self.components.scheduler.clone();
         let scheduler = context(gate::scheduler());
-        let id = identity(&scheduler, leader_elect)?;
+        let id = election_identity(&scheduler, leader_elect)?;
         let run = move |context| scheduler::run(context, settings.clone());
         let embedded = embedded.with_default_listener(scheduler::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
@@ -358,7 +365,7 @@ impl ServerConfig {
             let context = context(gate::cloud_controller_manager());
             // A new leader reads the assigned addresses from the Services.
             let config = cloud::Config { controllers, ..cloud::Config::new(address_pool) };
-            let id = identity(&context, leader_elect)?;
+            let id = election_identity(&context, leader_elect)?;
             let run = move |context| cloud::run(context, config.clone());
             let embedded = embedded.with_default_listener(cloud::options::PORT, self.data_dir.join(CA));
             components.spawn_boxed(embedded.run(context, cloud::options::NAME, id, run));
@@ -378,7 +385,7 @@ impl ServerConfig {
             local_path: self.local_storage,
             ..config
         };
-        let id = identity(&controllers, leader_elect)?;
+        let id = election_identity(&controllers, leader_elect)?;
         let run = move |context| authority.clone().run_controllers(context, config.clone(), leader_elect);
         let embedded = embedded.with_default_listener(controllers::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(controllers, controllers::options::NAME, id, run));

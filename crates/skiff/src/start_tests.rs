@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::Parser;
 use data_dir::checks::{StoreKind, record_store};
-use data_dir::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN, SERVICE_ACCOUNT_KEY, SHARED};
+use data_dir::layout::{
+    CA, EMBEDDED_STORE, NODE_TOKEN, SERVICE_ACCOUNT_KEY, SHARED_SERVER_FILES, STORE_KIND_MARKER,
+};
 use data_dir::lock::RoleLock;
 
 use crate::cli::{Command, Flags};
@@ -15,7 +17,7 @@ use crate::cli::{Command, Flags};
 async fn start_and_stop(data: &Path, more: &str) -> Result<()> {
     let line = format!("skiff server --node-ip 192.0.2.1 --data-dir {} {more}", data.display());
     let Command::Server(flags) = Flags::parse_from(line.split_whitespace()).command else { panic!("{line}") };
-    let (server, datastore) = crate::server::bare(&flags).await?;
+    let (server, datastore) = crate::server::start_api_server_only(&flags).await?;
     server.stop().await;
     datastore.close().await
 }
@@ -49,7 +51,7 @@ async fn lost_files_are_refused_and_nothing_changes() {
     let data = root.path().join("data");
     let aside = root.path().join("aside");
     start_and_stop(&data, "").await.expect("a first start");
-    assert_eq!(fs::read_to_string(data.join(MARKER)).expect("a marker"), "1 embedded\n");
+    assert_eq!(fs::read_to_string(data.join(STORE_KIND_MARKER)).expect("a marker"), "1 embedded\n");
     let keys = [CA, SERVICE_ACCOUNT_KEY, "server/cred/encryption.keys", "server/tls/front-proxy-ca.pem"];
     for lost in keys.into_iter().chain([EMBEDDED_STORE, "server/tls", "server"]) {
         let path = data.join(lost);
@@ -72,7 +74,7 @@ async fn lost_files_are_refused_and_nothing_changes() {
 
     // An older version's directory has a token and no marker.
     fs::rename(data.join(EMBEDDED_STORE), &aside).expect("moved");
-    fs::rename(data.join(MARKER), data.join(NODE_TOKEN)).expect("renamed");
+    fs::rename(data.join(STORE_KIND_MARKER), data.join(NODE_TOKEN)).expect("renamed");
     assert_refused(&data, "", "belongs to an existing cluster").await;
     fs::remove_file(data.join(NODE_TOKEN)).expect("removed");
     start_and_stop(&data, "").await.expect("the remedy works");
@@ -100,9 +102,9 @@ async fn interrupted_first_starts_copied_keys_and_damaged_leaves_are_accepted() 
     let first = root.path().join("first");
     start_and_stop(&first, "").await.expect("a first start");
     fs::write(first.join(NODE_TOKEN), "token").expect("written");
-    for count in 1..=SHARED.len() {
+    for count in 1..=SHARED_SERVER_FILES.len() {
         let data = root.path().join(count.to_string());
-        for file in &SHARED[..count] {
+        for file in &SHARED_SERVER_FILES[..count] {
             let contents = fs::read(first.join(file)).expect("a key");
             pki::write_private(&data.join(file), &contents).expect("copied");
         }

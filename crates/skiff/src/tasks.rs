@@ -41,11 +41,11 @@ pub async fn run_in_server<F: Future<Output = ()>>(
     leader_elect: bool,
     component: impl Fn(Context) -> F,
 ) -> Result<()> {
-    let identity = identity(&context, leader_elect)?;
+    let identity = election_identity(&context, leader_elect)?;
     Embedded::default().run(context, name, identity, component).await
 }
 
 /// A holder identity, if there is an election.
-pub fn identity(context: &Context, leader_elect: bool) -> Result<Option<String>> {
+pub fn election_identity(context: &Context, leader_elect: bool) -> Result<Option<String>> {
     leader_elect.then(|| holder_identity(context)).transpose()
 }

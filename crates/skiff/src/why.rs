@@ -5,7 +5,7 @@ use apiserver::Explain;
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::Value;
-use why::{Error, ObjectQuery, explain_object, troubled};
+use why::{Error, ObjectQuery, explain_object, explain_unhealthy};
 
 /// Serves `kubectl get why`.
 #[derive(Debug)]
@@ -18,11 +18,11 @@ impl Explain for Explainer {
         namespace: &'a str,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Value>, ApiError>> {
-        Box::pin(async move { reply(&client, namespace, name).await.map_err(refusal) })
+        Box::pin(async move { explain_by_name(&client, namespace, name).await.map_err(to_api_error) })
     }
 }
 
-async fn reply(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
+async fn explain_by_name(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
     if let Some((kind, object)) = name.split_once('.') {
         let query = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
         return Ok(vec![explain_object(client, namespace, &query).await?.to_object(namespace)]);
@@ -30,15 +30,15 @@ async fn reply(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value
     if !name.is_empty() {
         return Err(Error::Malformed(name.to_owned()));
     }
-    let found = troubled(client, Some(namespace).filter(|namespace| !namespace.is_empty())).await?;
+    let found = explain_unhealthy(client, Some(namespace).filter(|namespace| !namespace.is_empty())).await?;
     Ok(found.iter().map(|(namespace, explanation)| explanation.to_object(namespace)).collect())
 }
 
 /// Passes on the API errors of the requests that were made for the caller.
-fn refusal(error: Error) -> ApiError {
+fn to_api_error(error: Error) -> ApiError {
     match error {
         Error::Api(kube::Error::Api(status)) => {
-            let reason = Reason::of(&status.reason).unwrap_or(Reason::InternalError);
+            let reason = Reason::parse(&status.reason).unwrap_or(Reason::InternalError);
             ApiError::new(reason, status.message.clone()).with_code(status.code)
         }
         Error::Api(error) => ApiError::internal(error),

@@ -15,17 +15,17 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
-use crate::fill::{Fill, date_conditions, fill, text};
+use crate::fill::{Fill, fill, set_condition_times_to_creation, text};
 
 /// The status of an APIService that this server serves itself.
-fn local() -> Value {
+fn local_status() -> Value {
     let message = "Local APIServices are always available";
     json!({"conditions": [{"type": "Available", "status": "True", "reason": "Local", "message": message}]})
 }
 
 const DERIVED: DerivedFields = DerivedFields {
     on_create: |registration| {
-        date_conditions(registration);
+        set_condition_times_to_creation(registration);
         Vec::new()
     },
     ..DerivedFields::NONE
@@ -38,8 +38,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
         columns: columns(&[
-            column("Service", "string", computed(service)),
-            column("Available", "string", computed(available)),
+            column("Service", "string", computed(service_cell)),
+            column("Available", "string", computed(available_cell)),
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
@@ -55,7 +55,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 drop_status(registration);
                 let is_local = !registration["spec"]["service"].is_object();
                 if let Some(fields) = registration.as_object_mut().filter(|_| is_local) {
-                    fields.insert("status".to_owned(), local());
+                    fields.insert("status".to_owned(), local_status());
                 }
             },
             derive: &DERIVED,
@@ -85,12 +85,12 @@ fn validate(registration: &Value, errors: &mut Errors) {
     }
     check::name(&group, names::is_dns1123_subdomain, errors);
     version.all_invalid(errors, names::is_dns1035_label(version.text()));
-    priority(&spec.get("groupPriorityMinimum"), 20_000, errors);
-    priority(&spec.get("versionPriority"), 1000, errors);
-    place(&spec, errors);
+    validate_priority(&spec.get("groupPriorityMinimum"), 20_000, errors);
+    validate_priority(&spec.get("versionPriority"), 1000, errors);
+    validate_service_and_tls(&spec, errors);
 }
 
-fn priority(at: &At, max: i64, errors: &mut Errors) {
+fn validate_priority(at: &At, max: i64, errors: &mut Errors) {
     let number = at.int().unwrap_or(0);
     if !(1..=max).contains(&number) {
         at.invalid_as(errors, number, format!("must be positive and less than {max}"));
@@ -98,7 +98,7 @@ fn priority(at: &At, max: i64, errors: &mut Errors) {
 }
 
 /// The Service reference and the TLS settings.
-fn place(spec: &At, errors: &mut Errors) {
+fn validate_service_and_tls(spec: &At, errors: &mut Errors) {
     let service = spec.get("service");
     let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");
@@ -139,7 +139,7 @@ fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     }
 }
 
-fn service(registration: &Value, _: Timestamp) -> Value {
+fn service_cell(registration: &Value, _: Timestamp) -> Value {
     match &registration["spec"]["service"] {
         Value::Object(_) => {
             let service = &registration["spec"]["service"];
@@ -149,7 +149,7 @@ fn service(registration: &Value, _: Timestamp) -> Value {
     }
 }
 
-fn available(registration: &Value, _: Timestamp) -> Value {
+fn available_cell(registration: &Value, _: Timestamp) -> Value {
     let mut conditions = registration["status"]["conditions"].array_or_empty().iter();
     let Some(condition) = conditions.find(|one| one["type"] == "Available") else { return "Unknown".into() };
     match (text(condition, "status"), text(condition, "reason")) {

@@ -50,7 +50,7 @@ impl<'p, 'v> At<'p, 'v> {
     }
 
     /// A value that errors report as the child `name` of this field.
-    pub fn at<'b>(&'b self, name: &'b str, value: Option<&'v Value>) -> At<'b, 'v> {
+    pub fn child_with_value<'b>(&'b self, name: &'b str, value: Option<&'v Value>) -> At<'b, 'v> {
         At { parent: Some(self), step: Step::Field(name), value }
     }
 
@@ -148,13 +148,13 @@ impl<'p, 'v> At<'p, 'v> {
     /// The field path, as errors print it.
     pub fn path(&self) -> String {
         let mut text = String::new();
-        self.spell(&mut text);
+        self.write_path(&mut text);
         // Upstream's spelling of the root path.
         if text.is_empty() { "[]".to_owned() } else { text }
     }
 
     // Recursion is bounded by the depth of the schemas.
-    fn spell(&self, text: &mut String) {
+    fn write_path(&self, text: &mut String) {
         if let Some(parent) = self.parent {
             parent.spell(text);
         }
@@ -171,7 +171,7 @@ impl<'p, 'v> At<'p, 'v> {
         }
     }
 
-    fn shown(&self) -> Value {
+    fn value_or_null(&self) -> Value {
         self.value.cloned().unwrap_or(Value::Null)
     }
 
@@ -190,7 +190,7 @@ impl<'p, 'v> At<'p, 'v> {
 
     /// Reports an `Invalid` error.
     pub fn invalid(&self, errors: &mut Errors, detail: impl Into<String>) {
-        self.invalid_as(errors, self.shown(), detail);
+        self.invalid_as(errors, self.value_or_null(), detail);
     }
 
     /// Reports an `Invalid` error with `shown` as the value.
@@ -212,7 +212,7 @@ impl<'p, 'v> At<'p, 'v> {
     pub fn invalid_text_or_value(&self, errors: &mut Errors, detail: &str) {
         let shown = match self.value {
             Some(Value::Number(number)) => Value::from(number.to_string()),
-            _ => self.shown(),
+            _ => self.value_or_null(),
         };
         self.invalid_as(errors, shown, detail);
     }
@@ -231,7 +231,7 @@ impl<'p, 'v> At<'p, 'v> {
 
     /// Reports a `Duplicate` error.
     pub fn duplicate(&self, errors: &mut Errors) {
-        self.duplicate_as(errors, self.shown());
+        self.duplicate_as(errors, self.value_or_null());
     }
 
     /// As [`At::duplicate`], shown as `shown`.

@@ -27,7 +27,7 @@ pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
 
 /// The object as validation sees it; `None` if that is its normal form.
 pub fn for_validation(resource: &Resource, empty: &EmptyFields, object: &Value) -> Option<Value> {
-    let validated = missing(empty, object, &|path, _| match path {
+    let validated = still_unset(empty, object, &|path, _| match path {
         _ if resource.defined.is_some() => true,
         // Controllers copy these from templates, in which an earlier release stored them.
         ["spec", "volumes" | "resources" | "securityContext", ..] if meta::controller(object).is_some() => {
@@ -69,7 +69,7 @@ fn is_validated(kind: &str, path: &[&str]) -> bool {
 /// Restores a new pod's overhead, which admission refuses unless the RuntimeClass has replaced it.
 pub fn restore_for_admission(resource: &Resource, empty: &EmptyFields, object: &mut Value) {
     if resource.kind == "Pod" && resource.defined.is_none() {
-        missing(empty, object, &|path, _| matches!(path, ["spec", "overhead"])).restore(object);
+        still_unset(empty, object, &|path, _| matches!(path, ["spec", "overhead"])).restore(object);
     }
 }
 
@@ -89,7 +89,7 @@ pub fn derive_update(resource: &Resource, empty: &EmptyFields, (new, old): (&mut
 }
 
 /// Whether the fields are a change that the generation counts, although the stored object does not show it.
-pub fn change_generation(resource: &Resource, empty: &EmptyFields, object: &Value) -> bool {
+pub fn changes_generation(resource: &Resource, empty: &EmptyFields, object: &Value) -> bool {
     let counted = match (&*resource.group, &*resource.kind) {
         ("networking.k8s.io", "NetworkPolicy") => "spec",
         (
@@ -98,12 +98,12 @@ pub fn change_generation(resource: &Resource, empty: &EmptyFields, object: &Valu
         ) => "webhooks",
         _ => return false,
     };
-    !missing(empty, object, &|path, _| path[0] == counted && !is_bytes(path)).is_empty()
+    !still_unset(empty, object, &|path, _| path[0] == counted && !is_bytes(path)).is_empty()
 }
 
 /// The updated object as field management compares it with the stored one.
 pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &'a Value) -> Cow<'a, Value> {
-    let changes = missing(empty, object, &|path, parent| {
+    let changes = still_unset(empty, object, &|path, parent| {
         // Defaulting gives the stored limits of containers empty maps as well.
         let is_defaulted = matches!(path, ["spec", "limits", _, "default" | "defaultRequest"])
             && parent["type"] == "Container";
@@ -149,7 +149,7 @@ fn nil_bytes(resource: &Resource, empty: &EmptyFields, object: &Value) -> EmptyF
 }
 
 /// The selected fields that nothing has set since, and whose parents are still there.
-fn missing(empty: &EmptyFields, object: &Value, select: &dyn Fn(&[&str], &Value) -> bool) -> EmptyFields {
+fn still_unset(empty: &EmptyFields, object: &Value, select: &dyn Fn(&[&str], &Value) -> bool) -> EmptyFields {
     empty.filter(object, &|path, parent| {
         parent.is_object() && field(path, parent).is_null() && select(path, parent)
     })

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use api_machinery::resource::{
-    Cell, Column, Resource, Rules, ScalePaths, Scope, Selectable, Storage, Subresource, Subresources, Text,
-    Verbs, keep_all_but_status,
+    Cell, Column, Resource, Rules, ScalePaths, Scope, SelectableField, Storage, Subresource, Subresources,
+    Text, Verbs, keep_all_but_status,
 };
 use api_machinery::schema::{Arena, SchemaRef};
 use jiff::Timestamp;
@@ -114,7 +114,7 @@ pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {
 }
 
 /// The same columns, whose computed cells read no fields but these.
-pub(crate) fn reading(fields: &'static [&'static str], mut columns: Vec<Column>) -> Vec<Column> {
+pub(crate) fn reading_only_fields(fields: &'static [&'static str], mut columns: Vec<Column>) -> Vec<Column> {
     for column in &mut columns {
         if let Cell::Fn(compute) = column.cell {
             column.cell = Cell::Reading(fields, compute);
@@ -160,13 +160,13 @@ pub(crate) fn subresource(name: &'static str, body: GroupVersionKind, verbs: Ver
 }
 
 /// Field selectors whose names are their paths.
-pub(crate) fn selectable(fields: &[&'static str]) -> Vec<Selectable> {
-    fields.iter().map(|field| Selectable::plain(field)).collect()
+pub(crate) fn selectable(fields: &[&'static str]) -> Vec<SelectableField> {
+    fields.iter().map(|field| SelectableField::plain(field)).collect()
 }
 
 /// The same for a flag: absent reads `false`.
-pub(crate) fn selectable_flag(field: &'static str) -> Selectable {
-    Selectable { absent: "false".into(), ..Selectable::plain(field) }
+pub(crate) fn selectable_flag(field: &'static str) -> SelectableField {
+    SelectableField { absent: "false".into(), ..SelectableField::plain(field) }
 }
 
 /// Restores the labels, annotations, finalizers and owner references, for subresources that may not change them.

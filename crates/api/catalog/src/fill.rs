@@ -138,7 +138,7 @@ pub fn keep_old(new: &mut Value, old: &Value, field: &str) {
 }
 
 /// Dates the conditions that the server gives a new object from its creation.
-pub fn date_conditions(object: &mut Value) {
+pub fn set_condition_times_to_creation(object: &mut Value) {
     let created = object["metadata"]["creationTimestamp"].clone();
     for condition in object.get_mut("status").into_iter().flat_map(|status| each_mut(status, "conditions")) {
         set(condition, "lastTransitionTime", created.clone());

@@ -37,15 +37,15 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             column(
                 "MatchingPrecedence",
                 "string",
-                computed(|schema, _| shown(schema, &["spec", "matchingPrecedence"])),
+                computed(|schema, _| cell_at(schema, &["spec", "matchingPrecedence"])),
             ),
             column(
                 "DistinguisherMethod",
                 "string",
-                computed(|schema, _| shown(schema, &["spec", "distinguisherMethod", "type"])),
+                computed(|schema, _| cell_at(schema, &["spec", "distinguisherMethod", "type"])),
             ),
             column("Age", "string", Cell::Age),
-            column("MissingPL", "string", computed(|schema, _| dangling(schema))),
+            column("MissingPL", "string", computed(|schema, _| dangling_cell(schema))),
         ]),
         rules: Rules {
             default: |schema| {
@@ -53,8 +53,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                     fill(spec, &[("matchingPrecedence", Fill::NonZero(1000))]);
                 }
             },
-            validate: flow_schema,
-            validate_status_update: status,
+            validate: validate_flow_schema,
+            validate_status_update: validate_status,
             prepare_status: keep_spec_and_metadata,
             ..Rules::default()
         },
@@ -66,7 +66,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         has_generation: true,
         columns: columns(&[
             column("Type", "string", Cell::Path(".spec.type".into())),
-            column("NominalConcurrencyShares", "string", computed(|level, _| shares(level))),
+            column("NominalConcurrencyShares", "string", computed(|level, _| shares_cell(level))),
             column("Queues", "string", computed(|level, _| queuing_cell(level, "queues"))),
             column("HandSize", "string", computed(|level, _| queuing_cell(level, "handSize"))),
             column(
@@ -78,8 +78,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         ]),
         rules: Rules {
             default: level_defaults,
-            validate: priority_level,
-            validate_status_update: status,
+            validate: validate_priority_level,
+            validate_status_update: validate_status,
             prepare_status: keep_spec_and_metadata,
             ..Rules::default()
         },
@@ -88,7 +88,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     vec![schema, level]
 }
 
-fn shown(object: &Value, path: &[&str]) -> Value {
+fn cell_at(object: &Value, path: &[&str]) -> Value {
     match at(object, path) {
         Some(Value::String(text)) => Value::from(text.as_str()),
         Some(value) => Value::from(value.to_string()),
@@ -97,15 +97,15 @@ fn shown(object: &Value, path: &[&str]) -> Value {
 }
 
 fn queuing_cell(level: &Value, field: &str) -> Value {
-    shown(level, &["spec", "limited", "limitResponse", "queuing", field])
+    cell_at(level, &["spec", "limited", "limitResponse", "queuing", field])
 }
 
-fn shares(level: &Value) -> Value {
+fn shares_cell(level: &Value) -> Value {
     let part = if level["spec"]["type"] == "Exempt" { "exempt" } else { "limited" };
-    shown(level, &["spec", part, "nominalConcurrencyShares"])
+    cell_at(level, &["spec", part, "nominalConcurrencyShares"])
 }
 
-fn dangling(schema: &Value) -> Value {
+fn dangling_cell(schema: &Value) -> Value {
     let mut conditions = schema["status"]["conditions"].array_or_empty().iter();
     let dangling = conditions.rfind(|condition| condition["type"] == "Dangling");
     Value::from(dangling.and_then(|condition| condition["status"].as_str()).unwrap_or("?"))
@@ -159,7 +159,7 @@ fn mandatory_schema(name: &str) -> Option<Value> {
     }
 }
 
-fn flow_schema(schema: &Value, errors: &mut Errors) {
+fn validate_flow_schema(schema: &Value, errors: &mut Errors) {
     let root = At::root(schema);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
@@ -187,14 +187,14 @@ fn flow_schema(schema: &Value, errors: &mut Errors) {
         level.all_invalid(errors, names::is_dns1123_subdomain(level.text()))
     }
     for rule in spec.get("rules").items() {
-        policy_rule(&rule, errors);
+        validate_policy_rule(&rule, errors);
     }
-    if mandatory_schema(name).is_some_and(|fixed| !check::same(spec.value(), Some(&fixed))) {
+    if mandatory_schema(name).is_some_and(|fixed| !check::equal_ignoring_empty(spec.value(), Some(&fixed))) {
         spec.invalid(errors, format!("spec of '{name}' must equal the fixed value"));
     }
 }
 
-fn status(new: &Value, _: &Value, errors: &mut Errors) {
+fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     let conditions = status.get("conditions");
@@ -207,13 +207,13 @@ fn status(new: &Value, _: &Value, errors: &mut Errors) {
     }
 }
 
-fn policy_rule(rule: &At, errors: &mut Errors) {
+fn validate_policy_rule(rule: &At, errors: &mut Errors) {
     let subjects = rule.get("subjects");
     if subjects.is_empty() {
         subjects.required(errors, "subjects must contain at least one value");
     }
     for subject in subjects.items() {
-        policy_subject(&subject, errors);
+        validate_policy_subject(&subject, errors);
     }
     let resources = rule.get("resourceRules");
     let urls = rule.get("nonResourceRules");
@@ -221,16 +221,16 @@ fn policy_rule(rule: &At, errors: &mut Errors) {
         rule.required(errors, "at least one of resourceRules and nonResourceRules has to be non-empty");
     }
     for rule in resources.items() {
-        resource_rule(&rule, errors);
+        validate_resource_rule(&rule, errors);
     }
     for rule in urls.items() {
-        verbs(&rule.get("verbs"), errors);
+        validate_verbs(&rule.get("verbs"), errors);
         let urls = rule.get("nonResourceURLs");
         if urls.is_empty() {
             urls.required(errors, "nonResourceURLs must contain at least one value");
-        } else if !alone(&urls, "non-resource URLs", errors) {
+        } else if !validate_wildcard(&urls, "non-resource URLs", errors) {
             for url in urls.items() {
-                non_resource_url(&url, errors);
+                validate_non_resource_url(&url, errors);
             }
         }
     }
@@ -240,7 +240,7 @@ fn policy_rule(rule: &At, errors: &mut Errors) {
 const SUBJECTS: [(&str, &str); 3] =
     [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
 
-fn policy_subject(subject: &At, errors: &mut Errors) {
+fn validate_policy_subject(subject: &At, errors: &mut Errors) {
     let kind = subject.get("kind");
     let Some((_, field)) = SUBJECTS.iter().find(|(known, _)| *known == kind.text()) else {
         return kind.not_supported(errors, &["Group", "ServiceAccount", "User"]);
@@ -271,7 +271,7 @@ fn policy_subject(subject: &At, errors: &mut Errors) {
 }
 
 /// Whether a list has a `*`, which must then be its only item.
-fn alone(list: &At, what: &str, errors: &mut Errors) -> bool {
+fn validate_wildcard(list: &At, what: &str, errors: &mut Errors) -> bool {
     let any = list.texts().any(|text| text == "*");
     if any && list.len() > 1 {
         list.invalid(errors, format!("if '*' is present, must not specify other {what}"));
@@ -279,16 +279,16 @@ fn alone(list: &At, what: &str, errors: &mut Errors) -> bool {
     any
 }
 
-fn verbs(verbs: &At, errors: &mut Errors) {
+fn validate_verbs(verbs: &At, errors: &mut Errors) {
     if verbs.is_empty() {
         verbs.required(errors, "verbs must contain at least one value");
-    } else if !alone(verbs, "verbs", errors) && !verbs.texts().all(|verb| VERBS.contains(&verb)) {
+    } else if !validate_wildcard(verbs, "verbs", errors) && !verbs.texts().all(|verb| VERBS.contains(&verb)) {
         verbs.not_supported_as(errors, verbs.array().to_vec(), VERBS);
     }
 }
 
-fn resource_rule(rule: &At, errors: &mut Errors) {
-    verbs(&rule.get("verbs"), errors);
+fn validate_resource_rule(rule: &At, errors: &mut Errors) {
+    validate_verbs(&rule.get("verbs"), errors);
     for (field, one, many) in
         [("apiGroups", "api group", "api groups"), ("resources", "resource", "resources")]
     {
@@ -296,7 +296,7 @@ fn resource_rule(rule: &At, errors: &mut Errors) {
         if list.is_empty() {
             list.required(errors, &format!("resource rules must supply at least one {one}"));
         } else {
-            alone(&list, many, errors);
+            validate_wildcard(&list, many, errors);
         }
     }
     let namespaces = rule.get("namespaces");
@@ -305,7 +305,7 @@ fn resource_rule(rule: &At, errors: &mut Errors) {
             let detail = "resource rules that are not cluster scoped must supply at least one namespace";
             namespaces.required(errors, detail);
         }
-    } else if !alone(&namespaces, "namespaces", errors) {
+    } else if !validate_wildcard(&namespaces, "namespaces", errors) {
         for namespace in namespaces.items() {
             for message in names::is_dns1123_label(namespace.text()) {
                 namespace.invalid(
@@ -317,7 +317,7 @@ fn resource_rule(rule: &At, errors: &mut Errors) {
     }
 }
 
-fn non_resource_url(url: &At, errors: &mut Errors) {
+fn validate_non_resource_url(url: &At, errors: &mut Errors) {
     let path = url.text();
     let wildcards = path.matches('*').count();
     let detail = match path {
@@ -334,7 +334,7 @@ fn non_resource_url(url: &At, errors: &mut Errors) {
     url.invalid_text(errors, detail);
 }
 
-fn priority_level(level: &Value, errors: &mut Errors) {
+fn validate_priority_level(level: &Value, errors: &mut Errors) {
     let root = At::root(level);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
@@ -354,14 +354,14 @@ fn priority_level(level: &Value, errors: &mut Errors) {
             if limited.is_set() {
                 limited.forbidden(errors, "must be nil if the type is not Limited");
             }
-            shares_and_loans(&exempt, errors);
+            validate_shares_and_loans(&exempt, errors);
         }
         "Limited" => {
             if exempt.is_set() {
                 exempt.forbidden(errors, "must be nil if the type is Limited");
             }
             if limited.is_set() {
-                limited_level(&limited, errors)
+                validate_limited_level(&limited, errors)
             } else {
                 limited.required(errors, "must not be empty when type is Limited")
             }
@@ -376,12 +376,12 @@ fn priority_level(level: &Value, errors: &mut Errors) {
     if name == "exempt" && rest != json!({"type": "Exempt"}) {
         spec.invalid(errors, "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value");
     }
-    if name == "catch-all" && !check::same(spec.value(), Some(&fixed)) {
+    if name == "catch-all" && !check::equal_ignoring_empty(spec.value(), Some(&fixed)) {
         spec.invalid(errors, "spec of 'catch-all' must equal the fixed value");
     }
 }
 
-fn shares_and_loans(level: &At, errors: &mut Errors) {
+fn validate_shares_and_loans(level: &At, errors: &mut Errors) {
     let shares = level.get("nominalConcurrencyShares");
     let lendable = level.get("lendablePercent");
     if shares.int().is_some_and(|shares| shares < 0) {
@@ -392,12 +392,12 @@ fn shares_and_loans(level: &At, errors: &mut Errors) {
     }
 }
 
-fn limited_level(limited: &At, errors: &mut Errors) {
+fn validate_limited_level(limited: &At, errors: &mut Errors) {
     let shares = limited.get("nominalConcurrencyShares");
     if shares.int().is_some_and(|shares| shares < 0) {
         shares.invalid(errors, "must be a non-negative integer");
     }
-    limit_response(&limited.get("limitResponse"), errors);
+    validate_limit_response(&limited.get("limitResponse"), errors);
     let lendable = limited.get("lendablePercent");
     let borrowing = limited.get("borrowingLimitPercent");
     if lendable.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
@@ -408,7 +408,7 @@ fn limited_level(limited: &At, errors: &mut Errors) {
     }
 }
 
-fn limit_response(response: &At, errors: &mut Errors) {
+fn validate_limit_response(response: &At, errors: &mut Errors) {
     let kind = response.get("type");
     let queuing = response.get("queuing");
     match kind.text() {
@@ -416,13 +416,13 @@ fn limit_response(response: &At, errors: &mut Errors) {
             queuing.forbidden(errors, "must be nil if limited.limitResponse.type is not Limited");
         }
         "Reject" => {}
-        "Queue" if queuing.is_set() => queues(&queuing, errors),
+        "Queue" if queuing.is_set() => validate_queues(&queuing, errors),
         "Queue" => queuing.required(errors, "must not be empty if limited.limitResponse.type is Limited"),
         _ => kind.not_supported(errors, &["Queue", "Reject"]),
     }
 }
 
-fn queues(queuing: &At, errors: &mut Errors) {
+fn validate_queues(queuing: &At, errors: &mut Errors) {
     let length = queuing.get("queueLengthLimit");
     let queues = queuing.get("queues");
     let hand = queuing.get("handSize");
@@ -439,7 +439,7 @@ fn queues(queuing: &At, errors: &mut Errors) {
         hand.invalid(errors, "must be positive");
     } else if number(&hand) > number(&queues) {
         hand.invalid(errors, format!("should not be greater than queues ({})", number(&queues)));
-    } else if bits(number(&queues), number(&hand)) > HASH_BITS {
+    } else if required_entropy_bits(number(&queues), number(&hand)) > HASH_BITS {
         let deck = number(&queues);
         let size = number(&hand);
         let detail = format!(
@@ -450,7 +450,7 @@ fn queues(queuing: &At, errors: &mut Errors) {
 }
 
 /// The bits of a hash that choose `hand` of `deck` queues.
-fn bits(deck: i64, hand: i64) -> f64 {
+fn required_entropy_bits(deck: i64, hand: i64) -> f64 {
     let number = |value| i32::try_from(value).map_or(f64::INFINITY, f64::from);
     number(hand) * number(deck).log2()
 }

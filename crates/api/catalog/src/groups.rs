@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::core::{endpoint_ip, event};
+use crate::core::{event, validate_endpoint_ip};
 use crate::entry::{GroupVersion, column, columns, computed, selectable, texts, with_status};
 use crate::fill::{Fill, each_mut, fill, get, object_at, set, set_if_absent, text};
-use crate::print::number;
+use crate::print::integer_or_zero;
 
 pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
     let events =
@@ -90,12 +90,12 @@ fn validate_attributes(review: &Value, errors: &mut Errors) {
         _ => {}
     }
     for selector in ["fieldSelector", "labelSelector"] {
-        selector_attributes(&resource.get(selector), selector == "labelSelector", errors);
+        validate_selector_attributes(&resource.get(selector), selector == "labelSelector", errors);
     }
 }
 
 /// A field or label selector of a review: either raw or as requirements.
-fn selector_attributes(selector: &At, of_labels: bool, errors: &mut Errors) {
+fn validate_selector_attributes(selector: &At, of_labels: bool, errors: &mut Errors) {
     if !selector.is_set() {
         return;
     }
@@ -174,7 +174,7 @@ pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
             column(
                 "Allowed Disruptions",
                 "integer",
-                computed(|b, _| Value::from(number(&b["status"]["disruptionsAllowed"]))),
+                computed(|b, _| Value::from(integer_or_zero(&b["status"]["disruptionsAllowed"]))),
             ),
             column("Age", "string", Cell::Age),
         ]),
@@ -214,7 +214,7 @@ fn validate_budget(budget: &Value, errors: &mut Errors) {
     }
     for at in [&min_available, &max_unavailable] {
         check::int_or_percent(at, errors);
-        check::at_most_all(at, errors);
+        check::at_most_100_percent(at, errors);
     }
     check::label_selector(&spec.get("selector"), errors);
     check::one_of(&spec.get("unhealthyPodEvictionPolicy"), &["AlwaysAllow", "IfHealthyBudget"], errors);
@@ -281,7 +281,7 @@ fn validate_priority_class(class: &Value, errors: &mut Errors) {
             Some(_) if root.get("globalDefault").flag() => {
                 format!("globalDefault of {} PriorityClass must be false", name.text())
             }
-            Some(_) => return preemption_policy(&root, errors),
+            Some(_) => return validate_preemption_policy(&root, errors),
         };
         let detail = "priority class names with 'system-' prefix are reserved for system use only. error: ";
         name.forbidden(errors, &format!("{detail}{why}"));
@@ -289,10 +289,10 @@ fn validate_priority_class(class: &Value, errors: &mut Errors) {
         let detail = format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
         value.forbidden(errors, &detail);
     }
-    preemption_policy(&root, errors);
+    validate_preemption_policy(&root, errors);
 }
 
-fn preemption_policy(class: &At, errors: &mut Errors) {
+fn validate_preemption_policy(class: &At, errors: &mut Errors) {
     check::required_one_of(&class.get("preemptionPolicy"), &["PreemptLowerPriority", "Never"], errors);
 }
 
@@ -330,7 +330,7 @@ fn validate_lease(lease: &Value, errors: &mut Errors) {
     let strategy = spec.get("strategy");
     let preferred = spec.get("preferredHolder");
     // Upstream's path has the field twice.
-    let named = strategy.at("strategy", strategy.value());
+    let named = strategy.child_with_value("strategy", strategy.value());
     if strategy.text().contains('/') {
         check::name(&named, names::is_qualified_name, errors);
     } else {
@@ -369,11 +369,17 @@ fn validate_runtime_class(class: &Value, errors: &mut Errors) {
     let overhead = root.get("overhead");
     let scheduling = root.get("scheduling");
     handler.all_invalid(errors, names::is_dns1123_label(handler.text()));
-    crate::core::pod::validate::overhead(&root.at("overhead", overhead.get("podFixed").value()), errors);
+    crate::core::pod::validate::overhead(
+        &root.child_with_value("overhead", overhead.get("podFixed").value()),
+        errors,
+    );
     check::labels(&scheduling.get("nodeSelector"), errors);
     let tolerations = scheduling.get("tolerations");
     // Upstream's path has the field twice.
-    crate::core::pod::scheduling::tolerations(&tolerations.at("tolerations", tolerations.value()), errors);
+    crate::core::pod::scheduling::validate_tolerations(
+        &tolerations.child_with_value("tolerations", tolerations.value()),
+        errors,
+    );
     let mut seen = std::collections::BTreeSet::new();
     for toleration in tolerations.items() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())) {
@@ -390,8 +396,8 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
         selectable: selectable(&[]),
         columns: columns(&[
             column("AddressType", "string", Cell::Path(".addressType".into())),
-            column("Ports", "string", computed(slice_ports)),
-            column("Endpoints", "string", computed(slice_endpoints)),
+            column("Ports", "string", computed(slice_ports_cell)),
+            column("Endpoints", "string", computed(slice_endpoints_cell)),
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
@@ -423,7 +429,7 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
 /// The ports or addresses that a table cell lists before "+ N more".
 const MAX_LISTED: usize = 3;
 
-fn shortened(all: &[String], empty: &str) -> Value {
+fn truncated_list_cell(all: &[String], empty: &str) -> Value {
     match all.len() {
         0 => Value::from(empty),
         n if n > MAX_LISTED => {
@@ -433,7 +439,7 @@ fn shortened(all: &[String], empty: &str) -> Value {
     }
 }
 
-fn slice_ports(slice: &Value, _: Timestamp) -> Value {
+fn slice_ports_cell(slice: &Value, _: Timestamp) -> Value {
     let ports = slice["ports"].array_or_empty().iter();
     let all: Vec<String> = ports
         .map(|port| match (get(port, "port"), text(port, "name")) {
@@ -442,14 +448,14 @@ fn slice_ports(slice: &Value, _: Timestamp) -> Value {
             (None, name) => name.to_owned(),
         })
         .collect();
-    shortened(&all, "<unset>")
+    truncated_list_cell(&all, "<unset>")
 }
 
-fn slice_endpoints(slice: &Value, _: Timestamp) -> Value {
+fn slice_endpoints_cell(slice: &Value, _: Timestamp) -> Value {
     let endpoints = slice["endpoints"].array_or_empty().iter();
     let addresses = endpoints.flat_map(|endpoint| endpoint["addresses"].array_or_empty().iter());
     let all: Vec<String> = addresses.filter_map(Value::as_str).map(str::to_owned).collect();
-    shortened(&all, "<unset>")
+    truncated_list_cell(&all, "<unset>")
 }
 
 fn slice_defaults(slice: &mut Value) {
@@ -483,7 +489,7 @@ fn validate_slice(slice: &Value, errors: &mut Errors) {
         endpoints.too_many(errors, endpoints.len(), 1000);
     } else {
         for endpoint in endpoints.items() {
-            slice_endpoint(&endpoint, kind.text(), errors);
+            validate_slice_endpoint(&endpoint, kind.text(), errors);
         }
     }
     let ports = root.get("ports");
@@ -505,7 +511,7 @@ fn validate_slice(slice: &Value, errors: &mut Errors) {
 /// The maximum number of zone hints, and of node hints.
 const MAX_HINTS: usize = 8;
 
-fn slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
+fn validate_slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
     let addresses = endpoint.get("addresses");
     if addresses.is_empty() {
         addresses.required(errors, "must contain at least 1 address");
@@ -515,7 +521,7 @@ fn slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
     for address in addresses.items() {
         let error_count = errors.len();
         match kind {
-            "FQDN" => domain_name(&address, errors),
+            "FQDN" => validate_domain_name(&address, errors),
             "IPv4" => _ = check::ip(&address, errors),
             "IPv6" => address.all_invalid(errors, check::canonical_ip(address.text())),
             _ => continue,
@@ -525,7 +531,7 @@ fn slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
             if address.text().contains(':') != (kind == "IPv6") {
                 addresses.invalid_as(errors, address.text(), format!("must be an {kind} address"));
             }
-            endpoint_ip(&address, errors);
+            validate_endpoint_ip(&address, errors);
         }
     }
     check::name_if_set(&endpoint.get("hostname"), names::is_dns1123_label, errors);
@@ -546,7 +552,7 @@ fn slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
 }
 
 /// A fully qualified domain name, with or without a final dot.
-fn domain_name(address: &At, errors: &mut Errors) {
+fn validate_domain_name(address: &At, errors: &mut Errors) {
     let name = address.text().strip_suffix('.').unwrap_or(address.text());
     let messages = names::is_dns1123_subdomain(name);
     if address.is_empty() {

@@ -35,4 +35,4 @@ mod warnings;
 
 pub use apiextensions::has_valid_ca_bundle;
 pub use catalog::{Catalog, catalog};
-pub use core::service::settle_families;
+pub use core::service::resolve_ip_families;

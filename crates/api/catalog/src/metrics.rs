@@ -26,14 +26,14 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 
 fn table() -> Vec<Column> {
     columns(&[
-        column("CPU", "string", computed(|object, _| used(object, "cpu"))),
-        column("Memory", "string", computed(|object, _| used(object, "memory"))),
+        column("CPU", "string", computed(|object, _| usage_cell(object, "cpu"))),
+        column("Memory", "string", computed(|object, _| usage_cell(object, "memory"))),
         column("Window", "string", Cell::Path(".window".into())),
     ])
 }
 
 /// The usage of a node, or the sum over a pod's containers.
-fn used(object: &Value, resource: &str) -> Value {
+fn usage_cell(object: &Value, resource: &str) -> Value {
     let containers = object["containers"].array_or_empty().iter();
     let parts = containers.chain([object]).filter_map(|part| Quantity::from_json(&part["usage"][resource]));
     parts.fold(Quantity::ZERO, Quantity::plus).to_string().into()

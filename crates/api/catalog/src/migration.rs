@@ -50,7 +50,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-fn is_true(migration: &Value, kind: &str) -> bool {
+fn has_condition(migration: &Value, kind: &str) -> bool {
     let mut conditions = migration["status"]["conditions"].array_or_empty().iter();
     conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
@@ -80,13 +80,17 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     if !known.is_empty() && known.text() != version.text() {
         version.invalid_text(errors, "resourceVersion cannot be updated");
     }
-    let [running, succeeded, failed] = ["Running", "Succeeded", "Failed"].map(|kind| is_true(new, kind));
+    let [running, succeeded, failed] =
+        ["Running", "Succeeded", "Failed"].map(|kind| has_condition(new, kind));
     let violations = [
         (succeeded && failed, "Both success and failed conditions cannot be true at the same time"),
         (succeeded && running, "Running condition cannot be true when success condition is true"),
         (failed && running, "Running condition cannot be true when failed condition is true"),
-        (is_true(old, "Succeeded") && !succeeded, "Success condition cannot be set to false once it is true"),
-        (is_true(old, "Failed") && !failed, "Failed condition cannot be set to false once it is true"),
+        (
+            has_condition(old, "Succeeded") && !succeeded,
+            "Success condition cannot be set to false once it is true",
+        ),
+        (has_condition(old, "Failed") && !failed, "Failed condition cannot be set to false once it is true"),
     ];
     for (_, detail) in violations.into_iter().filter(|(is_violated, _)| *is_violated) {
         conditions.invalid(errors, detail);

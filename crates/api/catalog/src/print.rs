@@ -65,7 +65,7 @@ fn container_texts(spec: &Value, field: &str) -> String {
 }
 
 /// A number of `status` or `spec`; 0 if absent.
-pub fn number(value: &Value) -> i64 {
+pub fn integer_or_zero(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
@@ -78,7 +78,7 @@ pub fn since(time: &Value, now: Timestamp) -> String {
 }
 
 /// How many entries the maps have together.
-pub fn entries<'a>(maps: impl IntoIterator<Item = &'a Value>) -> usize {
+pub fn count_entries<'a>(maps: impl IntoIterator<Item = &'a Value>) -> usize {
     maps.into_iter().filter_map(Value::as_object).map(Map::len).sum()
 }
 

@@ -60,20 +60,24 @@ fn rbac_name(name: &str, _is_prefix: bool) -> Vec<String> {
 
 fn binding_table() -> Vec<Column> {
     columns(&[
-        column("Role", "string", computed(role_of)),
+        column("Role", "string", computed(role_cell)),
         column("Age", "string", Cell::Age),
-        wide_column("Users", "string", computed(|binding, _| subjects(binding, "User"))),
-        wide_column("Groups", "string", computed(|binding, _| subjects(binding, "Group"))),
-        wide_column("ServiceAccounts", "string", computed(|binding, _| subjects(binding, "ServiceAccount"))),
+        wide_column("Users", "string", computed(|binding, _| subjects_cell(binding, "User"))),
+        wide_column("Groups", "string", computed(|binding, _| subjects_cell(binding, "Group"))),
+        wide_column(
+            "ServiceAccounts",
+            "string",
+            computed(|binding, _| subjects_cell(binding, "ServiceAccount")),
+        ),
     ])
 }
 
-fn role_of(binding: &Value, _: Timestamp) -> Value {
+fn role_cell(binding: &Value, _: Timestamp) -> Value {
     let role = &binding["roleRef"];
     Value::from(format!("{}/{}", text(role, "kind"), text(role, "name")))
 }
 
-fn subjects(binding: &Value, kind: &str) -> Value {
+fn subjects_cell(binding: &Value, kind: &str) -> Value {
     let all = binding["subjects"].array_or_empty().iter().filter(|s| text(s, "kind") == kind);
     let names: Vec<String> = all
         .map(|s| match kind {
@@ -96,11 +100,11 @@ fn binding_defaults(binding: &mut Value) {
 }
 
 fn validate_role(role: &Value, errors: &mut Errors) {
-    rules(role, true, errors);
+    validate_rules(role, true, errors);
 }
 
 fn validate_cluster_role(role: &Value, errors: &mut Errors) {
-    rules(role, false, errors);
+    validate_rules(role, false, errors);
     let root = At::root(role);
     let aggregation = root.get("aggregationRule");
     if aggregation.is_set() {
@@ -119,7 +123,7 @@ fn validate_cluster_role(role: &Value, errors: &mut Errors) {
     }
 }
 
-fn rules(role: &Value, namespaced: bool, errors: &mut Errors) {
+fn validate_rules(role: &Value, namespaced: bool, errors: &mut Errors) {
     let root = At::root(role);
     for rule in root.get("rules").items() {
         if rule.get("verbs").is_empty() {
@@ -145,16 +149,16 @@ fn rules(role: &Value, namespaced: bool, errors: &mut Errors) {
 }
 
 fn validate_binding(binding: &Value, errors: &mut Errors) {
-    role_ref(binding, &["Role", "ClusterRole"], errors);
+    validate_role_ref(binding, &["Role", "ClusterRole"], errors);
     validate_subjects(binding, true, errors);
 }
 
 fn validate_cluster_binding(binding: &Value, errors: &mut Errors) {
-    role_ref(binding, &["ClusterRole"], errors);
+    validate_role_ref(binding, &["ClusterRole"], errors);
     validate_subjects(binding, false, errors);
 }
 
-fn role_ref(binding: &Value, kinds: &[&str], errors: &mut Errors) {
+fn validate_role_ref(binding: &Value, kinds: &[&str], errors: &mut Errors) {
     let root = At::root(binding);
     let role = root.get("roleRef");
     if role.get("apiGroup").text() != GROUP {
@@ -199,7 +203,7 @@ fn validate_binding_update(new: &Value, old: &Value, errors: &mut Errors) {
     let old = At::root(old);
     let role = new.get("roleRef");
     let before = old.get("roleRef");
-    if !check::same(role.value(), before.value()) {
+    if !check::equal_ignoring_empty(role.value(), before.value()) {
         role.invalid(errors, "cannot change roleRef");
     }
 }

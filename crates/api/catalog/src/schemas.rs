@@ -45,7 +45,7 @@ fn load() -> Arc<Arena> {
     }
     for (name, schema) in lines {
         let schema: Value = serde_json::from_str(schema).expect("build.rs wrote JSON");
-        let mut node = read(&mut arena, &schema);
+        let mut node = read_node(&mut arena, &schema);
         match name.rsplit('.').next() {
             Some("Quantity") => node.kind = Kind::Quantity,
             Some("MicroTime") => node.format = Format::MicroTime,
@@ -95,8 +95,8 @@ fn split_line(line: &str) -> (&str, &str) {
     inner.and_then(|l| l.split_once("\",")).expect("build.rs wrote pairs")
 }
 
-fn read(arena: &mut Arena, schema: &Value) -> Node {
-    let mut node = Node::of(kind(arena, schema));
+fn read_node(arena: &mut Arena, schema: &Value) -> Node {
+    let mut node = Node::of(read_kind(arena, schema));
     node.format = match schema["format"].str_or_empty() {
         "int32" => Format::Int32,
         "int64" => Format::Int64,
@@ -115,12 +115,12 @@ fn read(arena: &mut Arena, schema: &Value) -> Node {
     node
 }
 
-fn add(arena: &mut Arena, schema: &Value) -> NodeId {
-    let node = read(arena, schema);
+fn add_node(arena: &mut Arena, schema: &Value) -> NodeId {
+    let node = read_node(arena, schema);
     arena.add(node)
 }
 
-fn kind(arena: &mut Arena, schema: &Value) -> Kind {
+fn read_kind(arena: &mut Arena, schema: &Value) -> Kind {
     if let Some(target) = schema["$ref"].as_str().and_then(|r| r.strip_prefix(REFERENCE)) {
         return Kind::Ref(arena.definition(target).expect("build.rs wrote every definition"));
     }
@@ -132,24 +132,24 @@ fn kind(arena: &mut Arena, schema: &Value) -> Kind {
         "integer" => Kind::Integer,
         "number" => Kind::Number,
         "boolean" => Kind::Boolean,
-        "array" => Kind::Array(add(arena, &schema["items"])),
-        "object" => object(arena, schema),
+        "array" => Kind::Array(add_node(arena, &schema["items"])),
+        "object" => read_object(arena, schema),
         _ => Kind::Any,
     }
 }
 
-fn object(arena: &mut Arena, schema: &Value) -> Kind {
+fn read_object(arena: &mut Arena, schema: &Value) -> Kind {
     if let Some(properties) = schema["properties"].as_object() {
         let required = schema["required"].array_or_empty();
         let fields = properties.iter().map(|(name, property)| Field {
             name: name.clone(),
-            node: add(arena, property),
+            node: add_node(arena, property),
             required: required.iter().any(|r| r == name),
         });
         return Kind::Object(fields.collect());
     }
     match &schema["additionalProperties"] {
-        Value::Object(_) => Kind::Map(add(arena, &schema["additionalProperties"])),
+        Value::Object(_) => Kind::Map(add_node(arena, &schema["additionalProperties"])),
         // Free-form, such as `RawExtension`.
         _ => Kind::Any,
     }

@@ -1,4 +1,4 @@
-//! The syntax tree. Macros are nodes of their own and are not expanded; [`Fold::price`] has their costs.
+//! The syntax tree. Macros are nodes of their own and are not expanded; [`Fold::cost`] has their costs.
 
 use crate::types::Type;
 
@@ -10,12 +10,12 @@ pub struct Expr {
     pub depth: u32,
     pub node: Node,
     /// The kind of its type: set by the checker.
-    pub class: Class,
+    pub class: CostClass,
 }
 
 /// The part of a type that the cost estimate depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Class {
+pub enum CostClass {
     /// A number, boolean, timestamp or duration, or an optional one.
     Scalar,
     /// A list of strings or of bytes.
@@ -31,18 +31,18 @@ pub enum Class {
     Other,
 }
 
-impl Class {
-    pub fn of(ty: &Type) -> Class {
+impl CostClass {
+    pub fn of(ty: &Type) -> CostClass {
         match ty {
-            scalar if scalar.is_scalar() => Class::Scalar,
-            Type::Optional(inner) if Class::of(inner) == Class::Scalar => Class::Scalar,
-            Type::Optional(_) => Class::Optional,
-            Type::List(items) if matches!(**items, Type::String | Type::Bytes) => Class::TextList,
-            Type::List(_) => Class::List,
-            Type::Map(..) => Class::Map,
-            Type::Object(_) => Class::Object,
-            Type::Opaque(_) => Class::Opaque,
-            _ => Class::Other,
+            scalar if scalar.is_scalar() => CostClass::Scalar,
+            Type::Optional(inner) if CostClass::of(inner) == CostClass::Scalar => CostClass::Scalar,
+            Type::Optional(_) => CostClass::Optional,
+            Type::List(items) if matches!(**items, Type::String | Type::Bytes) => CostClass::TextList,
+            Type::List(_) => CostClass::List,
+            Type::Map(..) => CostClass::Map,
+            Type::Object(_) => CostClass::Object,
+            Type::Opaque(_) => CostClass::Opaque,
+            _ => CostClass::Other,
         }
     }
 }
@@ -205,7 +205,7 @@ pub struct ComprehensionCost {
 
 impl Fold {
     /// As upstream counts: each name that its expansion reads is one, an operator one, a new list ten.
-    pub fn price(self) -> ComprehensionCost {
+    pub fn cost(self) -> ComprehensionCost {
         match self {
             Fold::All => ComprehensionCost { once: 1, each: 3, taken: 0, skipped: 0 },
             Fold::Exists => ComprehensionCost { once: 1, each: 4, taken: 0, skipped: 0 },
@@ -219,7 +219,7 @@ impl Fold {
     }
 
     /// Whether its body is a condition.
-    pub fn asks(self) -> bool {
+    pub fn has_predicate_body(self) -> bool {
         matches!(self, Fold::All | Fold::Exists | Fold::ExistsOne | Fold::Filter)
     }
 }
@@ -250,7 +250,7 @@ impl Expr {
     }
 
     /// The name that a chain of selections spells, such as `a.b.c`.
-    pub fn dotted(&self) -> Option<String> {
+    pub fn dotted_name(&self) -> Option<String> {
         match &self.node {
             Node::Ident(name) => Some(name.clone()),
             Node::Select(select) if !select.test_only && !select.optional => {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::ast::{
-    Bind, Call, Class, Comprehension, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select,
+    Bind, Call, Comprehension, CostClass, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select,
 };
 use crate::library::{self, Function};
 use crate::mutation;
@@ -15,7 +15,7 @@ use crate::pattern::Pattern;
 use crate::source::Issue;
 use crate::types::{Schema, Type};
 
-/// The budget for compiling an expression's constant regular expressions, in the unit of [`Pattern::measured`].
+/// The budget for compiling an expression's constant regular expressions, in the unit of [`Pattern::compile_measured`].
 const PATTERN_COMPILE_BUDGET: u64 = 250_000;
 
 pub(crate) struct Checked {
@@ -44,8 +44,8 @@ pub(crate) fn check(
         pattern_effort: 0,
         used: BTreeSet::new(),
     };
-    let found = checker.at(expr);
-    let result = checker.settled(&found);
+    let found = checker.check_expr(expr);
+    let result = checker.resolved_or_dyn(&found);
     Checked { result, issues: checker.issues, patterns: checker.patterns, variables: checker.used }
 }
 
@@ -97,16 +97,16 @@ struct Checker<'e> {
 }
 
 impl Checker<'_> {
-    fn issue(&mut self, offset: u32, message: String) -> Type {
+    fn report(&mut self, offset: u32, message: String) -> Type {
         self.issues.push(Issue { offset, message });
         Type::Dyn
     }
 
     fn undeclared(&mut self, offset: u32, name: &str) -> Type {
-        self.issue(offset, format!("undeclared reference to '{name}' (in container '')"))
+        self.report(offset, format!("undeclared reference to '{name}' (in container '')"))
     }
 
-    fn fresh(&mut self) -> Type {
+    fn new_type_param(&mut self) -> Type {
         self.bindings.push(None);
         Type::Param(u32::try_from(self.bindings.len() - 1).unwrap_or(u32::MAX))
     }
@@ -127,13 +127,13 @@ impl Checker<'_> {
     }
 
     /// The same, with `dyn` for what is not known.
-    fn settled(&self, ty: &Type) -> Type {
+    fn resolved_or_dyn(&self, ty: &Type) -> Type {
         match self.resolved(ty) {
             Type::Param(_) => Type::Dyn,
-            Type::List(inner) => Type::list(self.settled(&inner)),
-            Type::Optional(inner) => Type::optional(self.settled(&inner)),
-            Type::Type(inner) => Type::Type(Arc::new(self.settled(&inner))),
-            Type::Map(key, value) => Type::map(self.settled(&key), self.settled(&value)),
+            Type::List(inner) => Type::list(self.resolved_or_dyn(&inner)),
+            Type::Optional(inner) => Type::optional(self.resolved_or_dyn(&inner)),
+            Type::Type(inner) => Type::Type(Arc::new(self.resolved_or_dyn(&inner))),
+            Type::Map(key, value) => Type::map(self.resolved_or_dyn(&key), self.resolved_or_dyn(&value)),
             other => other,
         }
     }
@@ -190,7 +190,7 @@ impl Checker<'_> {
     }
 
     /// The type that holds both, if there is one.
-    fn joined(&mut self, so_far: &Type, next: &Type) -> Option<Type> {
+    fn common_type(&mut self, so_far: &Type, next: &Type) -> Option<Type> {
         let saved = self.bindings.clone();
         if !self.assignable(next, so_far) {
             self.bindings = saved;
@@ -201,31 +201,33 @@ impl Checker<'_> {
         Some(if is_wider(&next, &so_far) { next } else { so_far })
     }
 
-    fn at(&mut self, expr: &mut Expr) -> Type {
+    fn check_expr(&mut self, expr: &mut Expr) -> Type {
         let offset = expr.offset;
         let ty = match &mut expr.node {
             Node::Literal(literal) => literal.ty(),
-            Node::Ident(name) => self.name(name).unwrap_or_else(|| self.undeclared(offset, &name.clone())),
-            Node::Select(_) => self.select(expr),
-            Node::Call(call) => self.call(call, offset),
-            Node::List(items) => self.list(items),
-            Node::Map(entries) => self.map(entries),
-            Node::Message(message) => self.message(message, offset),
-            Node::Fold(fold) => self.fold(fold, offset),
-            Node::Bind(bind) => {
-                let value = self.at(&mut bind.value);
-                self.scoped(vec![(bind.name.clone(), value)], &mut bind.body)
+            Node::Ident(name) => {
+                self.lookup_name(name).unwrap_or_else(|| self.undeclared(offset, &name.clone()))
             }
-            Node::OptionalMap { bind, flat } => self.optional_map(bind, *flat, offset),
+            Node::Select(_) => self.check_select(expr),
+            Node::Call(call) => self.check_call(call, offset),
+            Node::List(items) => self.check_list(items),
+            Node::Map(entries) => self.check_map(entries),
+            Node::Message(message) => self.check_message(message, offset),
+            Node::Fold(fold) => self.check_comprehension(fold, offset),
+            Node::Bind(bind) => {
+                let value = self.check_expr(&mut bind.value);
+                self.check_in_scope(vec![(bind.name.clone(), value)], &mut bind.body)
+            }
+            Node::OptionalMap { bind, flat } => self.check_optional_map(bind, *flat, offset),
         };
-        expr.class = Class::of(&self.resolved(&ty));
+        expr.class = CostClass::of(&self.resolved(&ty));
         ty
     }
 
-    fn scoped(&mut self, names: Vec<(String, Type)>, body: &mut Expr) -> Type {
+    fn check_in_scope(&mut self, names: Vec<(String, Type)>, body: &mut Expr) -> Type {
         let depth = self.scopes.len();
         self.scopes.extend(names);
-        let ty = self.at(body);
+        let ty = self.check_expr(body);
         self.scopes.truncate(depth);
         ty
     }
@@ -234,7 +236,7 @@ impl Checker<'_> {
         self.scopes.iter().any(|(known, _)| known == name)
     }
 
-    fn name(&mut self, name: &str) -> Option<Type> {
+    fn lookup_name(&mut self, name: &str) -> Option<Type> {
         if let Some((_, ty)) = self.scopes.iter().rev().find(|(known, _)| known == name) {
             return Some(ty.clone());
         }
@@ -245,13 +247,13 @@ impl Checker<'_> {
         type_named(name).map(|ty| Type::Type(Arc::new(ty)))
     }
 
-    fn select(&mut self, expr: &mut Expr) -> Type {
+    fn check_select(&mut self, expr: &mut Expr) -> Type {
         let offset = expr.offset;
         let Node::Select(select) = &mut expr.node else { return Type::Dyn };
-        let dotted = select.operand.dotted().map(|operand| format!("{operand}.{}", select.field));
+        let dotted = select.operand.dotted_name().map(|operand| format!("{operand}.{}", select.field));
         let local = |name: &String| name.split('.').next().is_some_and(|root| self.is_local(root));
         if let Some(name) = dotted.filter(|name| !local(name))
-            && let Some(ty) = self.name(&name)
+            && let Some(ty) = self.lookup_name(&name)
         {
             select.variable = Some(name);
             return match (select.test_only, select.optional) {
@@ -264,7 +266,7 @@ impl Checker<'_> {
     }
 
     fn select_field(&mut self, select: &mut Select, offset: u32) -> Type {
-        let operand = self.at(&mut select.operand);
+        let operand = self.check_expr(&mut select.operand);
         let mut target = self.resolved(&operand);
         let mut optional = select.optional;
         if let Type::Optional(inner) = &target {
@@ -277,9 +279,9 @@ impl Checker<'_> {
             Type::Object(object) if self.may_construct && mutation::is_open(&object.name) => Type::Dyn,
             Type::Object(object) => match object.field(&select.field) {
                 Some(field) => field.schema.ty.clone(),
-                None => self.issue(offset, format!("undefined field '{}'", select.field)),
+                None => self.report(offset, format!("undefined field '{}'", select.field)),
             },
-            other => self.issue(offset, format!("type '{other}' does not support field selection")),
+            other => self.report(offset, format!("type '{other}' does not support field selection")),
         };
         match (select.test_only, optional) {
             (true, _) => Type::Bool,
@@ -288,9 +290,9 @@ impl Checker<'_> {
         }
     }
 
-    fn call(&mut self, call: &mut Call, offset: u32) -> Type {
+    fn check_call(&mut self, call: &mut Call, offset: u32) -> Type {
         let namespaced =
-            call.target.as_ref().and_then(Expr::dotted).map(|name| format!("{name}.{}", call.function));
+            call.target.as_ref().and_then(Expr::dotted_name).map(|name| format!("{name}.{}", call.function));
         if let Some(name) = namespaced.filter(|name| self.function(name).is_some()) {
             call.target = None;
             call.function = name;
@@ -299,7 +301,7 @@ impl Checker<'_> {
         let outside = self.in_format;
         self.in_format |= call.function == "format";
         for operand in call.target.iter_mut().chain(&mut call.arguments) {
-            types.push(self.at(operand));
+            types.push(self.check_expr(operand));
         }
         self.in_format = outside;
         let Some(function) = self.function(&call.function) else {
@@ -308,15 +310,15 @@ impl Checker<'_> {
         if matches!(call.function.as_str(), "_&&_" | "_||_") {
             let issues = self.issues.len();
             for (operand, ty) in call.arguments.iter().zip(&types) {
-                self.logical_operand(ty, operand.offset);
+                self.check_logical_operand(ty, operand.offset);
             }
             if self.issues.len() > issues {
                 return Type::Dyn;
             }
         }
         let method = call.target.is_some();
-        let Some((overloads, result)) = self.overloads(function, method, &types) else {
-            let shown: Vec<String> = types.iter().map(|ty| self.settled(ty).to_string()).collect();
+        let Some((overloads, result)) = self.resolve_overloads(function, method, &types) else {
+            let shown: Vec<String> = types.iter().map(|ty| self.resolved_or_dyn(ty).to_string()).collect();
             let shown = if method {
                 format!("{}.({})", shown[0], shown[1..].join(", "))
             } else {
@@ -324,11 +326,11 @@ impl Checker<'_> {
             };
             let name = &call.function;
             return self
-                .issue(offset, format!("found no matching overload for '{name}' applied to '{shown}'"));
+                .report(offset, format!("found no matching overload for '{name}' applied to '{shown}'"));
         };
         call.resolved.function = Some(function);
         call.resolved.overloads = overloads;
-        self.literals(call);
+        self.check_literal_arguments(call);
         result
     }
 
@@ -337,7 +339,12 @@ impl Checker<'_> {
     }
 
     /// The overloads that fit, and what they give.
-    fn overloads(&mut self, function: &Function, method: bool, types: &[Type]) -> Option<(Vec<usize>, Type)> {
+    fn resolve_overloads(
+        &mut self,
+        function: &Function,
+        method: bool,
+        types: &[Type],
+    ) -> Option<(Vec<usize>, Type)> {
         let mut found = Vec::new();
         let mut result = None;
         let mut first_match_bindings = None;
@@ -347,18 +354,21 @@ impl Checker<'_> {
             }
             let saved = self.bindings.clone();
             let mut names = BTreeMap::new();
-            let params: Vec<Type> = overload.params.iter().map(|ty| self.renamed(ty, &mut names)).collect();
-            let result_type = self.renamed(&overload.result, &mut names);
+            let params: Vec<Type> =
+                overload.params.iter().map(|ty| self.instantiate(ty, &mut names)).collect();
+            let result_type = self.instantiate(&overload.result, &mut names);
             let fits = types.iter().zip(&params).all(|(ty, param)| self.assignable(ty, param));
             if fits {
                 found.push(index);
                 let result_type = self.resolved(&result_type);
                 result = Some(match result {
                     None => result_type,
-                    Some(earlier) => match (self.settled(&earlier), self.settled(&result_type)) {
-                        (earlier, result_type) if earlier == result_type => earlier,
-                        _ => Type::Dyn,
-                    },
+                    Some(earlier) => {
+                        match (self.resolved_or_dyn(&earlier), self.resolved_or_dyn(&result_type)) {
+                            (earlier, result_type) if earlier == result_type => earlier,
+                            _ => Type::Dyn,
+                        }
+                    }
                 });
                 first_match_bindings.get_or_insert(std::mem::take(&mut self.bindings));
             }
@@ -376,26 +386,26 @@ impl Checker<'_> {
     }
 
     /// A signature's type with parameters of its own.
-    fn renamed(&mut self, ty: &Type, names: &mut BTreeMap<u32, Type>) -> Type {
+    fn instantiate(&mut self, ty: &Type, names: &mut BTreeMap<u32, Type>) -> Type {
         match ty {
             Type::Param(number) => match names.get(number) {
                 Some(known) => known.clone(),
                 None => {
-                    let fresh = self.fresh();
+                    let fresh = self.new_type_param();
                     names.insert(*number, fresh.clone());
                     fresh
                 }
             },
-            Type::List(inner) => Type::list(self.renamed(inner, names)),
-            Type::Optional(inner) => Type::optional(self.renamed(inner, names)),
-            Type::Type(inner) => Type::Type(Arc::new(self.renamed(inner, names))),
-            Type::Map(key, value) => Type::map(self.renamed(key, names), self.renamed(value, names)),
+            Type::List(inner) => Type::list(self.instantiate(inner, names)),
+            Type::Optional(inner) => Type::optional(self.instantiate(inner, names)),
+            Type::Type(inner) => Type::Type(Arc::new(self.instantiate(inner, names))),
+            Type::Map(key, value) => Type::map(self.instantiate(key, names), self.instantiate(value, names)),
             other => other.clone(),
         }
     }
 
     /// Constants that are read when the expression is evaluated are read now.
-    fn literals(&mut self, call: &Call) {
+    fn check_literal_arguments(&mut self, call: &Call) {
         let function = call.function.as_str();
         let Some(argument) = call.arguments.last() else { return };
         let pattern = match function {
@@ -409,16 +419,16 @@ impl Checker<'_> {
         };
         if let Some((source, offset)) = pattern.and_then(|expr| Some((text(expr)?, expr.offset))) {
             if self.pattern_effort > PATTERN_COMPILE_BUDGET {
-                self.issue(offset, format!("too many large patterns before this {function} argument"));
+                self.report(offset, format!("too many large patterns before this {function} argument"));
             } else if !self.patterns.contains_key(&source) {
-                let (pattern, effort) = Pattern::measured(&source);
+                let (pattern, effort) = Pattern::compile_measured(&source);
                 self.pattern_effort += effort;
                 match pattern {
                     Ok(pattern) => {
                         self.patterns.insert(source, Arc::new(pattern));
                     }
                     Err(_) => {
-                        self.issue(offset, format!("invalid {function} argument"));
+                        self.report(offset, format!("invalid {function} argument"));
                     }
                 }
             }
@@ -429,81 +439,81 @@ impl Checker<'_> {
             _ => false,
         };
         if is_invalid {
-            self.issue(argument.offset, format!("invalid {function} argument"));
+            self.report(argument.offset, format!("invalid {function} argument"));
         }
     }
 
     /// The item behind `?item`.
-    fn unwrapped(&mut self, ty: Type, offset: u32) -> Type {
-        let inner = self.fresh();
+    fn unwrap_optional(&mut self, ty: Type, offset: u32) -> Type {
+        let inner = self.new_type_param();
         if self.assignable(&ty, &Type::optional(inner.clone())) {
             return self.resolved(&inner);
         }
-        let shown = self.settled(&ty);
-        self.issue(offset, format!("expected type 'optional_type({shown})' but found '{shown}'"))
+        let shown = self.resolved_or_dyn(&ty);
+        self.report(offset, format!("expected type 'optional_type({shown})' but found '{shown}'"))
     }
 
-    fn mixed(&mut self, so_far: Option<Type>, next: Type, offset: u32) -> Option<Type> {
+    fn join_element_type(&mut self, so_far: Option<Type>, next: Type, offset: u32) -> Option<Type> {
         let Some(so_far) = so_far else { return Some(next) };
-        Some(match self.joined(&so_far, &next) {
+        Some(match self.common_type(&so_far, &next) {
             Some(joined) => joined,
             None => {
-                let expected = self.settled(&so_far);
-                let found = self.settled(&next);
-                self.issue(offset, format!("expected type '{expected}' but found '{found}'"))
+                let expected = self.resolved_or_dyn(&so_far);
+                let found = self.resolved_or_dyn(&next);
+                self.report(offset, format!("expected type '{expected}' but found '{found}'"))
             }
         })
     }
 
-    fn list(&mut self, items: &mut [ListItem]) -> Type {
+    fn check_list(&mut self, items: &mut [ListItem]) -> Type {
         let mut inner = None;
         for ListItem { optional, value: item } in items {
-            let mut ty = self.at(item);
+            let mut ty = self.check_expr(item);
             if *optional {
-                ty = self.unwrapped(ty, item.offset);
+                ty = self.unwrap_optional(ty, item.offset);
             }
-            inner = self.mixed(inner, ty, item.offset);
+            inner = self.join_element_type(inner, ty, item.offset);
         }
-        let inner = inner.unwrap_or_else(|| self.fresh());
+        let inner = inner.unwrap_or_else(|| self.new_type_param());
         Type::list(inner)
     }
 
-    fn map(&mut self, entries: &mut [Entry]) -> Type {
+    fn check_map(&mut self, entries: &mut [Entry]) -> Type {
         let mut keys = None;
         let mut values = None;
         for entry in entries {
-            let key = self.at(&mut entry.key);
-            keys = self.mixed(keys, key, entry.key.offset);
-            let mut value = self.at(&mut entry.value);
+            let key = self.check_expr(&mut entry.key);
+            keys = self.join_element_type(keys, key, entry.key.offset);
+            let mut value = self.check_expr(&mut entry.value);
             if entry.optional {
-                value = self.unwrapped(value, entry.value.offset);
+                value = self.unwrap_optional(value, entry.value.offset);
             }
-            values = self.mixed(values, value, entry.value.offset);
+            values = self.join_element_type(values, value, entry.value.offset);
         }
-        let keys = keys.unwrap_or_else(|| self.fresh());
-        let values = values.unwrap_or_else(|| self.fresh());
+        let keys = keys.unwrap_or_else(|| self.new_type_param());
+        let values = values.unwrap_or_else(|| self.new_type_param());
         Type::map(keys, values)
     }
 
-    fn message(&mut self, message: &mut Message, offset: u32) -> Type {
-        let ty = mutation::named(&message.name).filter(|_| self.may_construct);
+    fn check_message(&mut self, message: &mut Message, offset: u32) -> Type {
+        let ty = mutation::constructible_type(&message.name).filter(|_| self.may_construct);
         for field in &mut message.fields {
-            let mut given = self.at(&mut field.value);
+            let mut given = self.check_expr(&mut field.value);
             if field.optional {
-                given = self.unwrapped(given, field.value.offset);
+                given = self.unwrap_optional(given, field.value.offset);
             }
             let Some(ty) = ty.as_ref().filter(|ty| !mutation::is_open(&ty.name)) else { continue };
             let at = field.value.offset;
             let name = &field.name;
             let Some(known) = ty.fields.get(name) else {
-                self.issue(at, format!("undefined field '{name}'"));
+                self.report(at, format!("undefined field '{name}'"));
                 continue;
             };
             if !self.assignable(&given, &known.schema.ty) {
                 let wanted = known.schema.ty.clone();
-                let given = self.settled(&given);
+                let given = self.resolved_or_dyn(&given);
                 let types = format!("is '{wanted}' but provided type is '{given}'");
-                self.issue(at, format!("expected type of field '{name}' {types}"));
+                self.report(at, format!("expected type of field '{name}' {types}"));
             }
         }
         message.ty = ty.clone();
@@ -513,36 +523,37 @@ impl Checker<'_> {
         }
     }
 
-    fn optional_map(&mut self, bind: &mut Bind, flat: bool, offset: u32) -> Type {
-        let value = self.at(&mut bind.value);
-        let inner = self.fresh();
+    fn check_optional_map(&mut self, bind: &mut Bind, flat: bool, offset: u32) -> Type {
+        let value = self.check_expr(&mut bind.value);
+        let inner = self.new_type_param();
         if !self.assignable(&value, &Type::optional(inner.clone())) {
             let name = if flat { "optFlatMap" } else { "optMap" };
-            let shown = self.settled(&value);
+            let shown = self.resolved_or_dyn(&value);
             return self
-                .issue(offset, format!("found no matching overload for '{name}' applied to '{shown}.()'"));
+                .report(offset, format!("found no matching overload for '{name}' applied to '{shown}.()'"));
         }
-        let body = self.scoped(vec![(bind.name.clone(), inner)], &mut bind.body);
+        let body = self.check_in_scope(vec![(bind.name.clone(), inner)], &mut bind.body);
         if !flat {
             return Type::optional(body);
         }
-        let result = self.fresh();
+        let result = self.new_type_param();
         if !self.assignable(&body, &Type::optional(result.clone())) {
-            let shown = self.settled(&body);
-            return self.issue(offset, format!("expected type 'optional_type({shown})' but found '{shown}'"));
+            let shown = self.resolved_or_dyn(&body);
+            return self
+                .report(offset, format!("expected type 'optional_type({shown})' but found '{shown}'"));
         }
         Type::optional(self.resolved(&result))
     }
 
-    fn fold(&mut self, fold: &mut Comprehension, offset: u32) -> Type {
-        let range = self.at(&mut fold.range);
+    fn check_comprehension(&mut self, fold: &mut Comprehension, offset: u32) -> Type {
+        let range = self.check_expr(&mut fold.range);
         let (key, value) = match self.resolved(&range) {
             Type::List(items) => (Type::Int, Type::clone(&items)),
             Type::Map(key, value) => (Type::clone(&key), Type::clone(&value)),
             Type::Dyn | Type::Param(_) => (Type::Dyn, Type::Dyn),
             other => {
                 let what = "cannot be range of a comprehension (must be list, map, or dynamic)";
-                self.issue(fold.range.offset, format!("expression of type '{other}' {what}"));
+                self.report(fold.range.offset, format!("expression of type '{other}' {what}"));
                 (Type::Dyn, Type::Dyn)
             }
         };
@@ -553,39 +564,39 @@ impl Checker<'_> {
             None => vec![(fold.first.clone(), one.clone())],
         };
         if let Some(filter) = &mut fold.filter {
-            let ty = self.scoped(names.clone(), filter);
-            self.condition(&ty, offset);
+            let ty = self.check_in_scope(names.clone(), filter);
+            self.check_condition(&ty, offset);
         }
-        let body = self.scoped(names, &mut fold.body);
+        let body = self.check_in_scope(names, &mut fold.body);
         match fold.fold {
-            Fold::All | Fold::Exists => self.logical_operand(&body, fold.body.offset),
-            Fold::ExistsOne | Fold::Filter => self.condition(&body, offset),
+            Fold::All | Fold::Exists => self.check_logical_operand(&body, fold.body.offset),
+            Fold::ExistsOne | Fold::Filter => self.check_condition(&body, offset),
             _ => {}
         }
         match fold.fold {
             Fold::All | Fold::Exists | Fold::ExistsOne => Type::Bool,
             Fold::Map | Fold::TransformList => Type::list(body),
             Fold::Filter => Type::list(one),
-            Fold::SortBy => self.sorted(range, &body, offset),
+            Fold::SortBy => self.check_sort_by(range, &body, offset),
             Fold::TransformMap => Type::map(key, body),
             Fold::TransformMapEntry => match self.resolved(&body) {
                 Type::Map(..) | Type::Dyn => body,
-                other => self.issue(offset, format!("expected type 'map(dyn, dyn)' but found '{other}'")),
+                other => self.report(offset, format!("expected type 'map(dyn, dyn)' but found '{other}'")),
             },
         }
     }
 
     /// The result of `sortBy`, whose range must be a list and whose keys must be comparable.
-    fn sorted(&mut self, range: Type, key: &Type, offset: u32) -> Type {
-        let list = self.settled(&range);
-        let key = self.settled(key);
+    fn check_sort_by(&mut self, range: Type, key: &Type, offset: u32) -> Type {
+        let list = self.resolved_or_dyn(&range);
+        let key = self.resolved_or_dyn(key);
         let comparable = key.is_scalar() || matches!(key, Type::String | Type::Bytes | Type::Dyn);
         match list {
             Type::List(_) if comparable => range,
             Type::Dyn if comparable => Type::list(Type::Dyn),
             _ => {
                 let applied = format!("applied to '{list}.(list({key}))'");
-                self.issue(
+                self.report(
                     offset,
                     format!("found no matching overload for '@sortByAssociatedKeys' {applied}"),
                 )
@@ -594,18 +605,18 @@ impl Checker<'_> {
     }
 
     /// An operand of `&&` or `||`, also of those that macros expand to.
-    fn logical_operand(&mut self, ty: &Type, offset: u32) {
+    fn check_logical_operand(&mut self, ty: &Type, offset: u32) {
         if !self.assignable(ty, &Type::Bool) {
-            let shown = self.settled(ty);
-            self.issue(offset, format!("expected type 'bool' but found '{shown}'"));
+            let shown = self.resolved_or_dyn(ty);
+            self.report(offset, format!("expected type 'bool' but found '{shown}'"));
         }
     }
 
     /// The condition of the `?:` that a macro expands to.
-    fn condition(&mut self, ty: &Type, offset: u32) {
+    fn check_condition(&mut self, ty: &Type, offset: u32) {
         if !self.assignable(ty, &Type::Bool) {
-            let applied = format!("({}, list(dyn), list(dyn))", self.settled(ty));
-            self.issue(offset, format!("found no matching overload for '_?_:_' applied to '{applied}'"));
+            let applied = format!("({}, list(dyn), list(dyn))", self.resolved_or_dyn(ty));
+            self.report(offset, format!("found no matching overload for '_?_:_' applied to '{applied}'"));
         }
     }
 }

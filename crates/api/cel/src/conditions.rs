@@ -21,12 +21,12 @@ pub const BUDGET: u64 = 2_500_000;
 
 /// The variables of admission: `object`, `oldObject`, `request`, `namespaceObject`, `authorizer` and `authorizer.requestResource`.
 pub fn environment() -> Environment {
-    objects()
+    environment_without_authorizer()
         .with_type("authorizer", authorizer_type())
         .with_type("authorizer.requestResource", request_resource_type())
 }
 
-pub(crate) fn objects() -> Environment {
+pub(crate) fn environment_without_authorizer() -> Environment {
     let environment = Environment::new().with_type("object", Type::Dyn).with_type("oldObject", Type::Dyn);
     environment.with("request", request_schema()).with("namespaceObject", namespace_schema())
 }
@@ -101,7 +101,7 @@ struct Condition {
 
 /// The result of evaluating match conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum MatchResult {
     /// Every one is true.
     Matches,
     /// This one is false.
@@ -148,7 +148,7 @@ impl Conditions {
     }
 
     /// Evaluates them over the variables of a request.
-    pub fn evaluate<'a>(&'a self, variables: &dyn Activation<'a>) -> Verdict {
+    pub fn evaluate<'a>(&'a self, variables: &dyn Activation<'a>) -> MatchResult {
         let mut budget = BUDGET;
         let mut failures = Vec::new();
         for Condition { name, expression, program } in &self.0 {
@@ -156,12 +156,12 @@ impl Conditions {
             budget = budget.saturating_sub(evaluation.cost);
             match evaluation.result {
                 Ok(Value::Bool(true)) => {}
-                Ok(Value::Bool(false)) => return Verdict::Excluded(name.clone()),
+                Ok(Value::Bool(false)) => return MatchResult::Excluded(name.clone()),
                 Ok(_) => failures.push(format!("expression '{expression}' must evaluate to bool")),
                 Err(error) => failures.push(format!("expression '{expression}' resulted in error: {error}")),
             }
         }
-        if failures.is_empty() { Verdict::Matches } else { Verdict::Failed(failures) }
+        if failures.is_empty() { MatchResult::Matches } else { MatchResult::Failed(failures) }
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
         }
     }
 
-    fn evaluate(expressions: &[&str]) -> Verdict {
+    fn evaluate(expressions: &[&str]) -> MatchResult {
         let list: Vec<Json> =
             expressions.iter().map(|text| json!({"name": *text, "expression": *text})).collect();
         let mut errors = Errors::new();
@@ -215,10 +215,10 @@ mod tests {
             "!authorizer.group('').resource('pods').namespace('other').check('get').allowed()",
             "!authorizer.serviceAccount('ns', 'a').path('/x').check('get').allowed()",
         ];
-        assert_eq!(evaluate(&fine), Verdict::Matches);
-        assert_eq!(evaluate(&["object.spec.x == 1", "false"]), Verdict::Excluded("false".to_owned()));
+        assert_eq!(evaluate(&fine), MatchResult::Matches);
+        assert_eq!(evaluate(&["object.spec.x == 1", "false"]), MatchResult::Excluded("false".to_owned()));
         let reason = "expression 'object.spec.x == 1' resulted in error: no such key: spec".to_owned();
-        assert_eq!(evaluate(&["object.spec.x == 1", "true"]), Verdict::Failed(vec![reason]));
+        assert_eq!(evaluate(&["object.spec.x == 1", "true"]), MatchResult::Failed(vec![reason]));
     }
 
     #[test]

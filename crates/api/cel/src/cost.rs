@@ -77,7 +77,7 @@ impl Range {
         Range { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 
-    fn walked(self) -> Range {
+    fn traversal_cost(self) -> Range {
         self.scaled(STRING_TRAVERSAL_COST)
     }
 }
@@ -157,44 +157,53 @@ impl Charge {
             Charge::Free => (Range::ZERO, None),
             Charge::One => (one, None),
             Charge::Authorization => (Range::exactly(350_000), None),
-            Charge::Text(index) => (size(index).walked(), Some(Range { min: 0, max: size(index).max })),
-            Charge::Parse => (size(0).walked(), None),
+            Charge::Text(index) => {
+                (size(index).traversal_cost(), Some(Range { min: 0, max: size(index).max }))
+            }
+            Charge::Parse => (size(0).traversal_cost(), None),
             Charge::Split => {
                 (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(Range { min: 0, max: size(0).max }))
             }
-            Charge::Replace => {
-                (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(replaced(size(0), size(1), size(2))))
-            }
+            Charge::Replace => (
+                size(0).scaled(2.0 * STRING_TRAVERSAL_COST),
+                Some(replaced_length(size(0), size(1), size(2))),
+            ),
             Charge::Join => {
                 let separators =
                     Range { min: size(0).min.saturating_sub(1), max: size(0).max.saturating_sub(1) };
                 let length = size(0).times(elements.unwrap_or(Range::ZERO)).plus(size(1).times(separators));
-                (length.walked(), Some(length))
+                (length.traversal_cost(), Some(length))
             }
-            Charge::Matches | Charge::MatchesFunction => (pattern(size(0), size(1)), None),
-            Charge::Find => (pattern(size(0), size(1)), Some(Range { min: 0, max: size(0).max })),
-            Charge::Contains => (size(0).walked().times(size(1).walked()), None),
+            Charge::Matches | Charge::MatchesFunction => (regex_cost(size(0), size(1)), None),
+            Charge::Find => (regex_cost(size(0), size(1)), Some(Range { min: 0, max: size(0).max })),
+            Charge::Contains => (size(0).traversal_cost().times(size(1).traversal_cost()), None),
             Charge::Items(index) => (size(index), None),
-            Charge::Walk => (size(0).times(one.plus(elements.map_or(Range::ZERO, Range::walked))), None),
+            Charge::Walk => {
+                (size(0).times(one.plus(elements.map_or(Range::ZERO, Range::traversal_cost))), None)
+            }
             Charge::AddText => {
                 let length = size(0).plus(size(1));
-                (length.walked(), Some(length))
+                (length.traversal_cost(), Some(length))
             }
             Charge::AddList => (one, Some(size(0).plus(size(1)))),
             Charge::Compare => {
                 let most = size(0).max.min(size(1).max);
-                (Range { min: most.min(1), max: most }.walked(), None)
+                (Range { min: most.min(1), max: most }.traversal_cost(), None)
             }
-            Charge::Encode => {
-                (size(0).walked(), Some(Range { min: size(0).min, max: size(0).max.saturating_mul(4) }))
+            Charge::Encode => (
+                size(0).traversal_cost(),
+                Some(Range { min: size(0).min, max: size(0).max.saturating_mul(4) }),
+            ),
+            Charge::Decode => {
+                (size(0).traversal_cost(), Some(Range { min: size(0).min / 4, max: size(0).max }))
             }
-            Charge::Decode => (size(0).walked(), Some(Range { min: size(0).min / 4, max: size(0).max })),
-            Charge::Quote => {
-                (size(0).walked(), Some(Range { min: size(0).min, max: size(0).max.saturating_mul(2) }))
-            }
-            Charge::InRange { parses_text } => (addresses(parses_text, size(1)), None),
+            Charge::Quote => (
+                size(0).traversal_cost(),
+                Some(Range { min: size(0).min, max: size(0).max.saturating_mul(2) }),
+            ),
+            Charge::InRange { parses_text } => (address_comparison_cost(parses_text, size(1)), None),
             Charge::RangeInRange { parses_text } => {
-                (addresses(parses_text, size(1)).plus(ADDRESS.walked()).plus(one), None)
+                (address_comparison_cost(parses_text, size(1)).plus(ADDRESS.traversal_cost()).plus(one), None)
             }
             Charge::Pairs(times) => (size(0).times(size(1)).times(Range::exactly(times)).plus(one), None),
         };
@@ -203,22 +212,22 @@ impl Charge {
 }
 
 /// Comparing each item of a list with each other one.
-pub(crate) fn pairwise(size: Range, texts: bool) -> Range {
+pub(crate) fn pairwise_cost(size: Range, texts: bool) -> Range {
     size.times(size).scaled(if texts { 2.0 + STRING_TRAVERSAL_COST } else { 2.0 })
 }
 
 /// An empty text is matched too, so that an expensive pattern is never free.
-fn pattern(text: Range, pattern: Range) -> Range {
-    text.plus(Range::exactly(1)).walked().times(pattern.scaled(REGEX_COST_FACTOR))
+fn regex_cost(text: Range, pattern: Range) -> Range {
+    text.plus(Range::exactly(1)).traversal_cost().times(pattern.scaled(REGEX_COST_FACTOR))
 }
 
-fn addresses(parses_text: bool, other: Range) -> Range {
-    let compared = ADDRESS.plus(ADDRESS).walked();
-    if parses_text { compared.plus(other.walked()) } else { compared }
+fn address_comparison_cost(parses_text: bool, other: Range) -> Range {
+    let compared = ADDRESS.plus(ADDRESS).traversal_cost();
+    if parses_text { compared.plus(other.traversal_cost()) } else { compared }
 }
 
 /// The length after replacing: longest when the shortest is replaced by the longest.
-fn replaced(text: Range, from: Range, to: Range) -> Range {
+fn replaced_length(text: Range, from: Range, to: Range) -> Range {
     let max = if from.min == 0 {
         text.max.saturating_add(1).saturating_mul(to.max).saturating_add(text.max)
     } else if to.max <= from.min {

@@ -40,31 +40,31 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 
     pub(crate) fn eval(&mut self, expr: &'a Expr) -> Outcome<'a> {
         match &expr.node {
-            Node::Literal(literal) => Ok(constant(literal)),
-            Node::Ident(name) => self.name(name),
-            Node::Select(select) => self.select(select),
-            Node::Call(call) => self.call(call),
-            Node::List(items) => self.list(items),
-            Node::Map(entries) => self.map(entries),
-            Node::Message(message) => self.message(message),
-            Node::Fold(fold) => self.fold(fold),
+            Node::Literal(literal) => Ok(literal_value(literal)),
+            Node::Ident(name) => self.lookup_name(name),
+            Node::Select(select) => self.eval_select(select),
+            Node::Call(call) => self.eval_call(call),
+            Node::List(items) => self.eval_list(items),
+            Node::Map(entries) => self.eval_map(entries),
+            Node::Message(message) => self.eval_message(message),
+            Node::Fold(fold) => self.eval_comprehension(fold),
             Node::Bind(bind) => {
                 self.meter.charge(10)?;
                 let value = self.eval(&bind.value)?;
-                self.with(&bind.name, value, &bind.body)
+                self.eval_with_local(&bind.name, value, &bind.body)
             }
-            Node::OptionalMap { bind, flat } => self.optional_map(bind, *flat),
+            Node::OptionalMap { bind, flat } => self.eval_optional_map(bind, *flat),
         }
     }
 
-    fn with(&mut self, name: &'a str, value: Value<'a>, body: &'a Expr) -> Outcome<'a> {
+    fn eval_with_local(&mut self, name: &'a str, value: Value<'a>, body: &'a Expr) -> Outcome<'a> {
         self.locals.push((name, value));
         let result = self.eval(body);
         self.locals.pop();
         result
     }
 
-    fn name(&mut self, name: &'a str) -> Outcome<'a> {
+    fn lookup_name(&mut self, name: &'a str) -> Outcome<'a> {
         self.meter.charge(1)?;
         if let Some((_, value)) = self.locals.iter().rev().find(|(known, _)| *known == name) {
             return Ok(value.clone());
@@ -78,9 +78,9 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    fn select(&mut self, select: &'a Select) -> Outcome<'a> {
+    fn eval_select(&mut self, select: &'a Select) -> Outcome<'a> {
         if let Some(name) = &select.variable {
-            let found = self.name(name)?;
+            let found = self.lookup_name(name)?;
             return Ok(match (select.test_only, select.optional) {
                 (true, _) => Value::Bool(true),
                 (false, true) => Value::some(found),
@@ -93,8 +93,8 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
         let (found, optional) = match &operand {
             Value::Optional(None) => (None, true),
-            Value::Optional(Some(inner)) => (field(inner, &select.field)?, true),
-            other => (field(other, &select.field)?, select.optional),
+            Value::Optional(Some(inner)) => (select_field(inner, &select.field)?, true),
+            other => (select_field(other, &select.field)?, select.optional),
         };
         if select.test_only {
             return Ok(Value::Bool(found.is_some()));
@@ -107,10 +107,10 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    fn call(&mut self, call: &'a Call) -> Outcome<'a> {
+    fn eval_call(&mut self, call: &'a Call) -> Outcome<'a> {
         match (call.function.as_str(), &call.arguments[..]) {
-            ("_&&_", [left, right]) => return self.logic(left, right, false),
-            ("_||_", [left, right]) => return self.logic(left, right, true),
+            ("_&&_", [left, right]) => return self.eval_logical(left, right, false),
+            ("_||_", [left, right]) => return self.eval_logical(left, right, true),
             ("_?_:_", [condition, yes, no]) => {
                 return match self.eval(condition)? {
                     Value::Bool(true) => self.eval(yes),
@@ -125,11 +125,11 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         for argument in call.target.iter().chain(&call.arguments) {
             values.push(self.eval(argument)?);
         }
-        self.apply(call, &values)
+        self.call_overload(call, &values)
     }
 
     /// Calls the first overload that fits the values.
-    fn apply(&mut self, call: &'a Call, values: &[Value<'a>]) -> Outcome<'a> {
+    fn call_overload(&mut self, call: &'a Call, values: &[Value<'a>]) -> Outcome<'a> {
         // Indexing takes any kind of number, and tells a missing key from a wrong operand itself.
         if let (function @ ("_[_]" | "_[?_]"), [operand, key]) = (call.function.as_str(), values) {
             self.meter.charge(1)?;
@@ -138,7 +138,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
         let candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
         let mut fitting = candidates.filter(|overload| {
-            overload.params.iter().zip(values).all(|(ty, value)| library::fits(ty, value))
+            overload.params.iter().zip(values).all(|(ty, value)| library::value_has_type(ty, value))
         });
         let overload = fitting.next().ok_or(EvalError::NoOverload)?;
         let cost = match overload.charge {
@@ -165,7 +165,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     }
 
     /// `&&` and `||`: one side that decides is enough, even if the other one fails.
-    fn logic(&mut self, left: &'a Expr, right: &'a Expr, short_circuit_value: bool) -> Outcome<'a> {
+    fn eval_logical(&mut self, left: &'a Expr, right: &'a Expr, short_circuit_value: bool) -> Outcome<'a> {
         let first = self.eval(left);
         match first {
             Ok(Value::Bool(value)) if value == short_circuit_value => {
@@ -186,7 +186,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    fn list(&mut self, items: &'a [ListItem]) -> Outcome<'a> {
+    fn eval_list(&mut self, items: &'a [ListItem]) -> Outcome<'a> {
         self.meter.charge(NEW_LIST)?;
         let mut values = Vec::with_capacity(items.len());
         for ListItem { optional, value: item } in items {
@@ -199,12 +199,12 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         Ok(Value::list(values))
     }
 
-    fn map(&mut self, entries: &'a [Entry]) -> Outcome<'a> {
+    fn eval_map(&mut self, entries: &'a [Entry]) -> Outcome<'a> {
         self.meter.charge(NEW_MAP)?;
         let mut map = BTreeMap::new();
         for entry in entries {
             let key = self.eval(&entry.key)?;
-            let key = Key::of(&key).filter(|_| !matches!(key, Value::Double(_)));
+            let key = Key::from_value(&key).filter(|_| !matches!(key, Value::Double(_)));
             let key = key.ok_or(EvalError::failed("unsupported key type"))?;
             let value = match self.eval(&entry.value)? {
                 Value::Optional(None) if entry.optional => continue,
@@ -217,7 +217,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         Ok(Value::Map(Map::Owned(Rc::new(map))))
     }
 
-    fn message(&mut self, message: &'a Message) -> Outcome<'a> {
+    fn eval_message(&mut self, message: &'a Message) -> Outcome<'a> {
         self.meter.charge(NEW_MESSAGE)?;
         let ty = message.ty.clone().ok_or_else(|| EvalError::NoAttribute(message.name.clone()))?;
         let mut fields = BTreeMap::new();
@@ -230,24 +230,24 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             };
             fields.insert(mutation::key(&field.name), value);
         }
-        Ok(mutation::made(ty, fields))
+        Ok(mutation::new_message(ty, fields))
     }
 
-    fn optional_map(&mut self, bind: &'a Bind, flat: bool) -> Outcome<'a> {
+    fn eval_optional_map(&mut self, bind: &'a Bind, flat: bool) -> Outcome<'a> {
         self.meter.charge(10)?;
         match self.eval(&bind.value)? {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => {
-                let mapped = self.with(&bind.name, Value::clone(&inner), &bind.body)?;
+                let mapped = self.eval_with_local(&bind.name, Value::clone(&inner), &bind.body)?;
                 Ok(if flat { mapped } else { Value::some(mapped) })
             }
             _ => Err(EvalError::NoOverload),
         }
     }
 
-    fn fold(&mut self, fold: &'a Comprehension) -> Outcome<'a> {
+    fn eval_comprehension(&mut self, fold: &'a Comprehension) -> Outcome<'a> {
         let range = self.eval(&fold.range)?;
-        self.meter.charge(fold.fold.price().once)?;
+        self.meter.charge(fold.fold.cost().once)?;
         let depth = self.locals.len();
         let result = match &range {
             Value::List(list) => {
@@ -261,7 +261,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                 let has_two_variables = fold.second.is_some();
                 self.fold_over(
                     fold,
-                    map.iter().map(|(key, value)| (key.value(), has_two_variables.then_some(value))),
+                    map.iter().map(|(key, value)| (key.to_value(), has_two_variables.then_some(value))),
                 )
             }
             _ => Err(EvalError::NoOverload),
@@ -275,15 +275,15 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         fold: &'a Comprehension,
         items: impl Iterator<Item = (Value<'a>, Option<Value<'a>>)>,
     ) -> Outcome<'a> {
-        let mut state = State::of(fold.fold);
-        let price = fold.fold.price();
+        let mut state = Accumulator::of(fold.fold);
+        let price = fold.fold.cost();
         for (first, second) in items {
             self.meter.charge(price.each)?;
             self.locals.push((&fold.first, first));
             if let (Some(name), Some(second)) = (&fold.second, second) {
                 self.locals.push((name, second));
             }
-            let done = self.step(fold, &mut state)?;
+            let done = self.fold_item(fold, &mut state)?;
             self.locals.truncate(self.locals.len() - 1 - usize::from(fold.second.is_some()));
             if done {
                 break;
@@ -293,20 +293,20 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     }
 
     /// Processes one item and returns whether the comprehension is done.
-    fn step(&mut self, fold: &'a Comprehension, state: &mut State<'a>) -> Result<bool, EvalError> {
-        let price = fold.fold.price();
+    fn fold_item(&mut self, fold: &'a Comprehension, state: &mut Accumulator<'a>) -> Result<bool, EvalError> {
+        let price = fold.fold.cost();
         if let Some(filter) = &fold.filter
-            && !condition(self.eval(filter)?)?
+            && !expect_bool(self.eval(filter)?)?
         {
             self.meter.charge(price.skipped)?;
             return Ok(false);
         }
         let variables = self.locals.len() - 1 - usize::from(fold.second.is_some());
         let found = self.eval(&fold.body);
-        let taken = !fold.fold.asks() || matches!(found, Ok(Value::Bool(true)));
+        let taken = !fold.fold.has_predicate_body() || matches!(found, Ok(Value::Bool(true)));
         self.meter.charge(if taken { price.taken } else { price.skipped })?;
         match state {
-            State::Any { short_circuit_value, failed, decided } => {
+            Accumulator::Any { short_circuit_value, failed, decided } => {
                 match found {
                     Ok(Value::Bool(value)) => *decided = value == *short_circuit_value,
                     Ok(_) => *failed = Some(EvalError::NoOverload),
@@ -315,22 +315,22 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                 }
                 return Ok(*decided);
             }
-            State::Count(count) => *count += u64::from(condition(found?)?),
-            State::List(items) if fold.fold == Fold::Filter => {
-                if condition(found?)? {
+            Accumulator::Count(count) => *count += u64::from(expect_bool(found?)?),
+            Accumulator::List(items) if fold.fold == Fold::Filter => {
+                if expect_bool(found?)? {
                     items.push(self.locals[variables].1.clone());
                 }
             }
-            State::List(items) => items.push(found?),
-            State::Keyed(pairs) => pairs.push((found?, self.locals[variables].1.clone())),
-            State::Map(map) if fold.fold == Fold::TransformMap => {
-                let key = Key::of(&self.locals[variables].1).ok_or(EvalError::NoOverload)?;
+            Accumulator::List(items) => items.push(found?),
+            Accumulator::Keyed(pairs) => pairs.push((found?, self.locals[variables].1.clone())),
+            Accumulator::Map(map) if fold.fold == Fold::TransformMap => {
+                let key = Key::from_value(&self.locals[variables].1).ok_or(EvalError::NoOverload)?;
                 map.insert(key, found?);
             }
-            State::Map(map) => {
+            Accumulator::Map(map) => {
                 let Value::Map(entries) = found? else { return Err(EvalError::NoOverload) };
                 for (key, value) in entries.iter() {
-                    insert(map, key, value)?;
+                    insert_new_key(map, key, value)?;
                 }
             }
         }
@@ -339,7 +339,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 }
 
 /// The accumulator of a comprehension.
-enum State<'a> {
+enum Accumulator<'a> {
     /// `all` and `exists`, which stop at the first deciding item.
     Any {
         short_circuit_value: bool,
@@ -353,39 +353,41 @@ enum State<'a> {
     Map(BTreeMap<Key<'a>, Value<'a>>),
 }
 
-impl<'a> State<'a> {
-    fn of(fold: Fold) -> State<'a> {
+impl<'a> Accumulator<'a> {
+    fn of(fold: Fold) -> Accumulator<'a> {
         match fold {
-            Fold::All => State::Any { short_circuit_value: false, decided: false, failed: None },
-            Fold::Exists => State::Any { short_circuit_value: true, decided: false, failed: None },
-            Fold::ExistsOne => State::Count(0),
-            Fold::SortBy => State::Keyed(Vec::new()),
-            Fold::Map | Fold::Filter | Fold::TransformList => State::List(Vec::new()),
-            Fold::TransformMap | Fold::TransformMapEntry => State::Map(BTreeMap::new()),
+            Fold::All => Accumulator::Any { short_circuit_value: false, decided: false, failed: None },
+            Fold::Exists => Accumulator::Any { short_circuit_value: true, decided: false, failed: None },
+            Fold::ExistsOne => Accumulator::Count(0),
+            Fold::SortBy => Accumulator::Keyed(Vec::new()),
+            Fold::Map | Fold::Filter | Fold::TransformList => Accumulator::List(Vec::new()),
+            Fold::TransformMap | Fold::TransformMapEntry => Accumulator::Map(BTreeMap::new()),
         }
     }
 
     fn finish(self, meter: &mut Meter<'a>) -> Outcome<'a> {
         match self {
-            State::Any { short_circuit_value, decided: true, .. } => Ok(Value::Bool(short_circuit_value)),
-            State::Any { failed: Some(error), .. } => Err(error),
-            State::Any { short_circuit_value, .. } => Ok(Value::Bool(!short_circuit_value)),
-            State::Keyed(pairs) => library::sort_by_keys(meter, pairs),
-            State::Count(count) => Ok(Value::Bool(count == 1)),
-            State::List(items) => Ok(Value::List(List::Owned(Rc::new(items)))),
-            State::Map(map) => Ok(Value::Map(Map::Owned(Rc::new(map)))),
+            Accumulator::Any { short_circuit_value, decided: true, .. } => {
+                Ok(Value::Bool(short_circuit_value))
+            }
+            Accumulator::Any { failed: Some(error), .. } => Err(error),
+            Accumulator::Any { short_circuit_value, .. } => Ok(Value::Bool(!short_circuit_value)),
+            Accumulator::Keyed(pairs) => library::sort_by_keys(meter, pairs),
+            Accumulator::Count(count) => Ok(Value::Bool(count == 1)),
+            Accumulator::List(items) => Ok(Value::List(List::Owned(Rc::new(items)))),
+            Accumulator::Map(map) => Ok(Value::Map(Map::Owned(Rc::new(map)))),
         }
     }
 }
 
-fn condition(value: Value<'_>) -> Result<bool, EvalError> {
+fn expect_bool(value: Value<'_>) -> Result<bool, EvalError> {
     match value {
         Value::Bool(value) => Ok(value),
         _ => Err(EvalError::NoOverload),
     }
 }
 
-fn insert<'a>(
+fn insert_new_key<'a>(
     map: &mut BTreeMap<Key<'a>, Value<'a>>,
     key: Key<'a>,
     value: Value<'a>,
@@ -393,14 +395,14 @@ fn insert<'a>(
     if map.contains_key(&key) {
         return Err(EvalError::failed(format!(
             "insert failed: key {} already exists",
-            library::shown(&key.value())
+            library::display_value(&key.to_value())
         )));
     }
     map.insert(key, value);
     Ok(())
 }
 
-fn field<'a>(operand: &Value<'a>, name: &str) -> Result<Option<Value<'a>>, EvalError> {
+fn select_field<'a>(operand: &Value<'a>, name: &str) -> Result<Option<Value<'a>>, EvalError> {
     match operand {
         Value::Map(map) => Ok(map.field(name)),
         Value::List(_) => Err(EvalError::failed("unsupported index type 'string' in list")),
@@ -409,7 +411,7 @@ fn field<'a>(operand: &Value<'a>, name: &str) -> Result<Option<Value<'a>>, EvalE
     }
 }
 
-fn constant(literal: &Literal) -> Value<'_> {
+fn literal_value(literal: &Literal) -> Value<'_> {
     match literal {
         Literal::Null => Value::Null,
         Literal::Bool(value) => Value::Bool(*value),

@@ -9,7 +9,7 @@ pub fn resolve(schema: &Json, path: &str) -> Option<String> {
     let mut shown = String::new();
     while !rest.is_empty() {
         let name;
-        (name, rest) = step(rest)?;
+        (name, rest) = parse_step(rest)?;
         if at["properties"].is_object() {
             at = &at["properties"][&name];
             shown = if shown.is_empty() { name } else { format!("{shown}.{name}") };
@@ -25,7 +25,7 @@ pub fn resolve(schema: &Json, path: &str) -> Option<String> {
 }
 
 /// The name in the first step, and the steps after it.
-fn step(path: &str) -> Option<(String, &str)> {
+fn parse_step(path: &str) -> Option<(String, &str)> {
     if let Some(rest) = path.strip_prefix('.') {
         let (name, rest) = rest.split_at(rest.find(['.', '[', ']']).unwrap_or(rest.len()));
         return (!name.is_empty()).then(|| (name.to_owned(), rest));

@@ -47,7 +47,7 @@ impl<'a> Meter<'a> {
     }
 
     /// Making a list of so many items.
-    pub(crate) fn charge_made(&mut self, items: usize) -> Result<(), EvalError> {
+    pub(crate) fn charge_new_list(&mut self, items: usize) -> Result<(), EvalError> {
         self.charge(items as u64 / 4)
     }
 
@@ -65,7 +65,7 @@ impl<'a> Meter<'a> {
             Some(pattern) => Arc::clone(pattern),
             None => {
                 self.charge(COMPILE_COST)?;
-                let (pattern, effort) = Pattern::measured(source);
+                let (pattern, effort) = Pattern::compile_measured(source);
                 self.charge(COMPILE_COST_PER_UNIT * effort)?;
                 let pattern = Arc::new(pattern.map_err(|error| EvalError::failed(error.to_string()))?);
                 if self.cached_patterns.len() == MAX_CACHED_PATTERNS {

@@ -21,7 +21,7 @@ pub const PATCH: &str = "JSONPatch";
 /// A function that only mutating policies may call.
 pub(crate) const ESCAPE: &str = "jsonpatch.escapeKey";
 
-static STEP: LazyLock<Arc<Object>> = LazyLock::new(|| {
+static PATCH_OPERATION: LazyLock<Arc<Object>> = LazyLock::new(|| {
     let field =
         |name: &str, ty| (name.to_owned(), Field { json: name.to_owned(), schema: Arc::new(Schema::of(ty)) });
     let fields = [
@@ -33,9 +33,9 @@ static STEP: LazyLock<Arc<Object>> = LazyLock::new(|| {
     Arc::new(Object { name: PATCH.to_owned(), fields: fields.into() })
 });
 
-pub(crate) fn named(name: &str) -> Option<Arc<Object>> {
+pub(crate) fn constructible_type(name: &str) -> Option<Arc<Object>> {
     if name == PATCH {
-        return Some(Arc::clone(&STEP));
+        return Some(Arc::clone(&PATCH_OPERATION));
     }
     is_open(name).then(|| Arc::new(Object { name: name.to_owned(), fields: BTreeMap::new() }))
 }
@@ -52,20 +52,20 @@ pub fn object_type() -> Type {
 
 /// The same for patches.
 pub fn patch_type() -> Type {
-    Type::list(Type::Object(Arc::clone(&STEP)))
+    Type::list(Type::Object(Arc::clone(&PATCH_OPERATION)))
 }
 
 /// Errors for nested objects whose type names do not match their field paths.
-pub fn misnamed(value: &Value<'_>) -> Vec<String> {
+pub fn type_name_errors(value: &Value<'_>) -> Vec<String> {
     let mut errors = Vec::new();
     let Value::Map(Map::Message(message)) = value else { return errors };
     if is_open(&message.ty.name) {
-        check(value, &mut vec![message.ty.name.clone()], &mut errors);
+        check_type_names(value, &mut vec![message.ty.name.clone()], &mut errors);
     }
     errors
 }
 
-fn check(value: &Value<'_>, path: &mut Vec<String>, errors: &mut Vec<String>) {
+fn check_type_names(value: &Value<'_>, path: &mut Vec<String>, errors: &mut Vec<String>) {
     match value {
         Value::Map(Map::Message(message)) => {
             let name = &message.ty.name;
@@ -78,19 +78,19 @@ fn check(value: &Value<'_>, path: &mut Vec<String>, errors: &mut Vec<String>) {
             for (key, value) in &message.fields {
                 if let Key::String(field) = key {
                     path.push(field.as_str().to_owned());
-                    check(value, path, errors);
+                    check_type_names(value, path, errors);
                     path.pop();
                 }
             }
         }
         Value::List(list) => {
             for item in list.iter() {
-                check(&item, path, errors);
+                check_type_names(&item, path, errors);
             }
         }
         Value::Map(Map::Owned(map)) => {
             for value in map.values() {
-                check(value, path, errors);
+                check_type_names(value, path, errors);
             }
         }
         _ => {}
@@ -142,7 +142,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
             let mut fields = JsonMap::new();
             for (key, value) in map.iter() {
                 let Key::String(key) = &key else {
-                    return Err(ToJsonError::NonStringKey(key.value().ty()));
+                    return Err(ToJsonError::NonStringKey(key.to_value().ty()));
                 };
                 fields.insert(key.as_str().to_owned(), json_at(&value, depth + 1)?);
             }
@@ -156,7 +156,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
     })
 }
 
-pub(crate) fn made<'a>(ty: Arc<Object>, fields: BTreeMap<Key<'a>, Value<'a>>) -> Value<'a> {
+pub(crate) fn new_message<'a>(ty: Arc<Object>, fields: BTreeMap<Key<'a>, Value<'a>>) -> Value<'a> {
     Value::Map(Map::Message(Rc::new(Message { ty, fields })))
 }
 
@@ -171,7 +171,7 @@ mod tests {
     use serde_json::json;
 
     fn environment() -> Environment {
-        Environment::new().with_type("object", Type::Dyn).making_objects()
+        Environment::new().with_type("object", Type::Dyn).with_object_construction()
     }
 
     fn evaluate(source: &str) -> Result<(Json, Vec<String>), String> {
@@ -179,7 +179,7 @@ mod tests {
         let object = json!({"metadata": {"labels": {"a/b": "c~d"}}, "spec": {"replicas": 2}});
         let variables = Variables(vec![("object", Value::from_json(&object, None))]);
         let value = program.evaluate(&variables, PER_CALL_LIMIT).result.map_err(|error| error.to_string())?;
-        Ok((to_json(&value).map_err(|error| error.to_string())?, misnamed(&value)))
+        Ok((to_json(&value).map_err(|error| error.to_string())?, type_name_errors(&value)))
     }
 
     fn fine(source: &str) -> Json {

@@ -14,7 +14,7 @@ const MAX_PATTERN: usize = 64 << 10;
 const MAX_NESTING: u32 = 100;
 /// Go's limit on the product of nested counts. It decides only how a pattern that is too large is reported.
 const MAX_REPETITIONS: u32 = 1000;
-/// The limit on the work of compiling one pattern, in the unit of [`Pattern::measured`].
+/// The limit on the work of compiling one pattern, in the unit of [`Pattern::compile_measured`].
 const MAX_EFFORT: u64 = 250_000;
 /// The work charged for a pattern whose automaton exceeds the size limit.
 const TOO_LARGE: u64 = MAX_AUTOMATON as u64 / BYTES;
@@ -51,12 +51,12 @@ pub struct Pattern {
 impl Pattern {
     /// Compiles a pattern. The error has Go's wording.
     pub fn new(source: &str) -> Result<Pattern, PatternError> {
-        Pattern::measured(source).0
+        Pattern::compile_measured(source).0
     }
 
     /// Compiles a pattern and returns the work, in roughly the microseconds of a debug build. A short or invalid
     /// pattern can be much work.
-    pub fn measured(source: &str) -> (Result<Pattern, PatternError>, u64) {
+    pub fn compile_measured(source: &str) -> (Result<Pattern, PatternError>, u64) {
         if source.len() > MAX_PATTERN {
             return (Err(PatternError::TooLarge), 1);
         }
@@ -64,19 +64,19 @@ impl Pattern {
         let mut effort = source.len() as u64;
         let parsed = match ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated) {
             Ok(parsed) => parsed,
-            Err(error) => return (Err(explain(&error.into(), source)), effort),
+            Err(error) => return (Err(syntax_error(&error.into(), source)), effort),
         };
-        effort += classes(&parsed);
+        effort += class_effort(&parsed);
         if effort > MAX_EFFORT {
             return (Err(PatternError::TooLarge), source.len() as u64);
         }
         let hir = match TranslatorBuilder::new().build().translate(&translated, &parsed) {
             Ok(hir) => hir,
-            Err(error) => return (Err(explain(&error.into(), source)), effort),
+            Err(error) => return (Err(syntax_error(&error.into(), source)), effort),
         };
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
-            let error = match repetitions(&parsed) {
+            let error = match max_repetitions(&parsed) {
                 Ok(_) => Err(PatternError::TooLarge),
                 Err(span) => {
                     let operator = &translated[span.start.offset..span.end.offset];
@@ -104,26 +104,26 @@ impl Pattern {
 }
 
 /// How often the most repeated part of a pattern occurs, or the first operator that exceeds [`MAX_REPETITIONS`].
-fn repetitions(pattern: &Ast) -> Result<u32, ast::Span> {
+fn max_repetitions(pattern: &Ast) -> Result<u32, ast::Span> {
     use ast::RepetitionRange::{AtLeast, Bounded, Exactly};
     let parts = match pattern {
-        Ast::Group(group) => return repetitions(&group.ast),
+        Ast::Group(group) => return max_repetitions(&group.ast),
         Ast::Repetition(repetition) => {
             let count = match repetition.op.kind {
                 ast::RepetitionKind::Range(Exactly(count) | AtLeast(count) | Bounded(_, count)) => count,
                 _ => 1,
             };
-            let total = repetitions(&repetition.ast)?.saturating_mul(count);
+            let total = max_repetitions(&repetition.ast)?.saturating_mul(count);
             return if total > MAX_REPETITIONS { Err(repetition.op.span) } else { Ok(total) };
         }
         Ast::Alternation(alternation) => &alternation.asts,
         Ast::Concat(concat) => &concat.asts,
         _ => return Ok(1),
     };
-    parts.iter().try_fold(1, |most: u32, part| repetitions(part).map(|count| most.max(count)))
+    parts.iter().try_fold(1, |most: u32, part| max_repetitions(part).map(|count| most.max(count)))
 }
 
-fn classes(parsed: &Ast) -> u64 {
+fn class_effort(parsed: &Ast) -> u64 {
     let mut classes = Classes::default();
     let Ok(()) = ast::visit(parsed, &mut classes);
     if classes.fold { classes.folded } else { classes.named * 50 }
@@ -183,7 +183,7 @@ impl ast::Visitor for &mut Classes {
 }
 
 /// Go's words for what is wrong.
-fn explain(error: &regex_syntax::Error, source: &str) -> PatternError {
+fn syntax_error(error: &regex_syntax::Error, source: &str) -> PatternError {
     let problem = match error {
         regex_syntax::Error::Parse(error) => match error.kind() {
             ErrorKind::ClassUnclosed => "missing closing ]",
@@ -227,7 +227,7 @@ fn translate(source: &str) -> String {
                         characters.next();
                     }
                 } else {
-                    escape(escaped, in_class, &mut out);
+                    translate_escape(escaped, in_class, &mut out);
                 }
             }
             '[' if in_class => {
@@ -269,7 +269,7 @@ fn translate(source: &str) -> String {
     out
 }
 
-fn escape(escaped: char, in_class: bool, out: &mut String) {
+fn translate_escape(escaped: char, in_class: bool, out: &mut String) {
     let ascii = match escaped {
         'd' => "0-9",
         'w' => "0-9A-Za-z_",
@@ -340,7 +340,7 @@ mod tests {
         }
         assert!(Pattern::new(&"(".repeat(70_000)).is_err());
         for class in ["[\\pL]", "[\\x{0}-\\x{10ffff}]"] {
-            let (pattern, effort) = Pattern::measured(&format!("(?i){}", class.repeat(1_000)));
+            let (pattern, effort) = Pattern::compile_measured(&format!("(?i){}", class.repeat(1_000)));
             assert!(pattern.is_err() && effort < 50_000, "{effort}");
             assert!(Pattern::new(&format!("(?i){class}")).is_ok());
         }

@@ -11,7 +11,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value as Json;
 
-use crate::conditions::{self, Conditions, Verdict};
+use crate::conditions::{self, Conditions, MatchResult};
 use crate::cost::PER_CALL_LIMIT;
 use crate::eval::Activation;
 use crate::mutation::{self, to_json};
@@ -92,7 +92,8 @@ pub struct FailedValidation {
 
 /// The variables of a policy, apart from those that it defines itself. Messages may not use the authorizer.
 pub(crate) fn environment(spec: &Json, authorizer: bool) -> Environment {
-    let mut environment = if authorizer { conditions::environment() } else { conditions::objects() };
+    let mut environment =
+        if authorizer { conditions::environment() } else { conditions::environment_without_authorizer() };
     // Upstream does not declare `variables` in a validating policy that has none.
     if !spec.array_field("variables").is_empty() || !spec.array_field("mutations").is_empty() {
         // Each variable is declared by its dotted name; this makes any other one an undefined field.
@@ -161,7 +162,7 @@ impl Policy {
             .iter()
             .enumerate()
             .filter_map(|(index, entry)| {
-                validation(
+                compile_validation(
                     &with_authorizer,
                     &without_authorizer,
                     entry,
@@ -187,25 +188,25 @@ impl Policy {
                 Some((entry.str_field("key").to_owned(), compiled))
             })
             .collect();
-        let for_mutations = with_authorizer.making_objects();
+        let for_mutations = with_authorizer.with_object_construction();
         let mutations = spec
             .array_field("mutations")
             .iter()
             .enumerate()
             .filter_map(|(index, entry)| {
-                mutation(&for_mutations, entry, &path.child("mutations").index(index), errors)
+                compile_mutation(&for_mutations, entry, &path.child("mutations").index(index), errors)
             })
             .collect();
         Policy { conditions, variables, validations, annotations, mutations }
     }
 
     /// Whether its conditions hold of a request.
-    pub fn applies<'a>(&'a self, request: &dyn Activation<'a>) -> Verdict {
+    pub fn evaluate_match_conditions<'a>(&'a self, request: &dyn Activation<'a>) -> MatchResult {
         self.conditions.evaluate(&self.scope(request, conditions::BUDGET))
     }
 
     /// How many mutations it has.
-    pub fn mutations(&self) -> usize {
+    pub fn mutation_count(&self) -> usize {
         self.mutations.len()
     }
 
@@ -216,7 +217,7 @@ impl Policy {
     pub fn mutate<'a>(&'a self, index: usize, request: &dyn Activation<'a>) -> Result<Change, String> {
         let Mutation { expression, is_apply_configuration } = &self.mutations[index];
         let result = self.scope(request, BUDGET).evaluate(&expression.program);
-        let result = result.map_err(|error| expression.complaint(&error))?;
+        let result = result.map_err(|error| expression.describe_error(&error))?;
         let values = match &result {
             Value::List(steps) if !is_apply_configuration => {
                 let steps = steps.iter().filter_map(|step| match step {
@@ -227,7 +228,7 @@ impl Policy {
             }
             other => vec![other.clone()],
         };
-        let mismatches: Vec<String> = values.iter().flat_map(mutation::misnamed).collect();
+        let mismatches: Vec<String> = values.iter().flat_map(mutation::type_name_errors).collect();
         if !mismatches.is_empty() {
             return Err(format!("type mismatch: {}", mismatches.join("\n")));
         }
@@ -248,10 +249,10 @@ impl Policy {
 
     /// Evaluates the policy for a request; `None` if its match conditions exclude it.
     pub fn evaluate<'a>(&'a self, request: &dyn Activation<'a>) -> Option<Findings> {
-        match self.applies(request) {
-            Verdict::Matches => {}
-            Verdict::Excluded(_) => return None,
-            Verdict::Failed(why) => {
+        match self.evaluate_match_conditions(request) {
+            MatchResult::Matches => {}
+            MatchResult::Excluded(_) => return None,
+            MatchResult::Failed(why) => {
                 let complaint = FailedValidation::failure(0, api_machinery::field::aggregate(&why));
                 return Some(Findings { complaints: vec![complaint], ..Findings::default() });
             }
@@ -268,7 +269,7 @@ impl Policy {
                     failed: false,
                 }),
                 Err(error) => {
-                    let why = validation.expression.complaint(&error);
+                    let why = validation.expression.describe_error(&error);
                     findings.complaints.push(FailedValidation::failure(index, why));
                 }
             }
@@ -283,14 +284,14 @@ impl Policy {
                     findings.annotations.push((key.clone(), text[..cut].to_owned()));
                 }
                 Ok(_) => {}
-                Err(error) => findings.unreadable.push(expression.complaint(&error)),
+                Err(error) => findings.unreadable.push(expression.describe_error(&error)),
             }
         }
         Some(findings)
     }
 }
 
-fn validation(
+fn compile_validation(
     with_authorizer: &Environment,
     without_authorizer: &Environment,
     entry: &Json,
@@ -312,7 +313,7 @@ fn validation(
     Some(Validation { expression: expression?, message, message_expression, reason: reason.to_owned() })
 }
 
-fn mutation(
+fn compile_mutation(
     for_mutations: &Environment,
     entry: &Json,
     path: &Path<'_>,
@@ -343,7 +344,7 @@ impl FailedValidation {
 }
 
 impl Expression {
-    fn complaint(&self, error: &EvalError) -> String {
+    fn describe_error(&self, error: &EvalError) -> String {
         format!("expression '{}' resulted in error: {error}", self.text)
     }
 }
@@ -509,8 +510,8 @@ mod tests {
         let known = |object: &'static Json| Variables(vec![("object", Value::from_json(object, None))]);
         let large: &'static Json = Box::leak(Box::new(json!({"size": 2})));
         let small: &'static Json = Box::leak(Box::new(json!({"size": 1})));
-        assert_eq!(policy.applies(&known(large)), Verdict::Matches);
-        assert_eq!(policy.applies(&known(small)), Verdict::Excluded("c".to_owned()));
+        assert_eq!(policy.evaluate_match_conditions(&known(large)), MatchResult::Matches);
+        assert_eq!(policy.evaluate_match_conditions(&known(small)), MatchResult::Excluded("c".to_owned()));
         let steps = json!([{"op": "add", "path": "/spec", "value": {"a": 1}}]);
         let misnamed = |is: &str, expected: &str| {
             let what = "which matches field name path from root Object type";
@@ -524,7 +525,7 @@ mod tests {
             Err("expression 'Object{size: object.nothing}' resulted in error: no such key: nothing"
                 .to_owned()),
         ];
-        assert_eq!(policy.mutations(), wanted.len());
+        assert_eq!(policy.mutation_count(), wanted.len());
         for (index, wanted) in wanted.into_iter().enumerate() {
             assert_eq!(policy.mutate(index, &known(large)), wanted);
         }

@@ -51,7 +51,7 @@ impl Environment {
 
     /// Allows expressions to construct objects and JSON patches.
     #[must_use]
-    pub fn making_objects(mut self) -> Environment {
+    pub fn with_object_construction(mut self) -> Environment {
         self.may_construct = true;
         self
     }

@@ -35,19 +35,19 @@ const UNTYPED_DEFAULT: &str =
 
 /// The rules of a schema.
 #[derive(Debug, Default)]
-pub struct Rules(Option<Level>);
+pub struct Rules(Option<RuleNode>);
 
 /// A schema node with rules in it or below it.
 #[derive(Debug)]
-struct Level {
+struct RuleNode {
     /// Only with rules.
     declared: Option<Arc<Schema>>,
     type_name: String,
     rules: Vec<Rule>,
     /// Why rules are missing from `rules`. Only for [`Purpose::Default`].
     failures: Vec<String>,
-    properties: BTreeMap<String, Level>,
-    inner: Option<Box<Level>>,
+    properties: BTreeMap<String, RuleNode>,
+    inner: Option<Box<RuleNode>>,
     /// The map keys of a correlatable list.
     keys: Vec<String>,
 }
@@ -73,7 +73,7 @@ impl Rules {
 /// Compiles all rules of the schema at `path`. Invalid rules are reported in `errors` and left out.
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     let mut compiler = Compiler::new(errors, Purpose::New);
-    let level = compiler.level(schema, true, Some(1), path, 0);
+    let level = compiler.compile_node(schema, true, Some(1), path, 0);
     let total = compiler.total;
     let mut costs = compiler.costs;
     if total > SCHEMA_LIMIT {
@@ -84,7 +84,7 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
             errors.forbidden(&Path::new(&place), culprit);
         }
         let name = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        errors.forbidden(path, excess(name, total, SCHEMA_LIMIT));
+        errors.forbidden(path, budget_exceeded_detail(name, total, SCHEMA_LIMIT));
     }
     Rules(level)
 }
@@ -92,15 +92,21 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
 /// Compiles the rules of a stored schema. A rule with a conversion that always fails is kept: earlier releases stored
 /// such rules, and leaving one out would accept the objects that it refuses.
 pub fn load(schema: &Json) -> Rules {
-    Rules(Compiler::new(&mut Errors::new(), Purpose::Stored).level(schema, true, Some(1), &Path::root(), 0))
+    Rules(Compiler::new(&mut Errors::new(), Purpose::Stored).compile_node(
+        schema,
+        true,
+        Some(1),
+        &Path::root(),
+        0,
+    ))
 }
 
 /// Whether expressions see values of a schema at all.
-fn is_seen(schema: &Json) -> bool {
+fn has_cel_type(schema: &Json) -> bool {
     schema["type"].is_string() || schema["x-kubernetes-int-or-string"] == Json::Bool(true)
 }
 
-fn embedded(schema: &Json) -> bool {
+fn is_embedded_resource(schema: &Json) -> bool {
     schema["x-kubernetes-embedded-resource"] == Json::Bool(true)
 }
 
@@ -121,7 +127,7 @@ fn environment(declared: &Arc<Schema>, optional_old: bool) -> Environment {
     Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old)
 }
 
-fn excess(name: &str, cost: u64, limit: u64) -> String {
+fn budget_exceeded_detail(name: &str, cost: u64, limit: u64) -> String {
     let factor = cost as f64 / limit as f64;
     let factor = if factor > 100.0 {
         "more than 100x".to_owned()
@@ -201,16 +207,16 @@ impl<'e> Compiler<'e> {
     }
 
     /// `count` is how often the level can be in an object, if the schema bounds that.
-    fn level(
+    fn compile_node(
         &mut self,
         schema: &Json,
         root: bool,
         count: Option<u64>,
         path: &Path<'_>,
         depth: usize,
-    ) -> Option<Level> {
+    ) -> Option<RuleNode> {
         // Upstream compiles the rules below a node without a type, but does not evaluate them.
-        if depth >= MAX_DEPTH || (self.purpose == Purpose::Stored && !is_seen(schema)) {
+        if depth >= MAX_DEPTH || (self.purpose == Purpose::Stored && !has_cel_type(schema)) {
             return None;
         }
         let mut rules = Vec::new();
@@ -221,7 +227,7 @@ impl<'e> Compiler<'e> {
         let outer = self.scope;
         self.scope = match outer {
             _ if given.is_some() && declared.is_none() => Scope::Untyped,
-            Scope::Typed if !is_seen(schema) => Scope::Untyped,
+            Scope::Typed if !has_cel_type(schema) => Scope::Untyped,
             Scope::Outside if given.is_some() => Scope::Typed,
             _ => outer,
         };
@@ -230,14 +236,16 @@ impl<'e> Compiler<'e> {
             self.note_failure(UNTYPED_DEFAULT.to_owned());
         } else if let Some(declared) = &declared {
             for (index, rule) in given.into_iter().flatten().enumerate() {
-                rules.extend(self.rule(rule, schema, declared, count, &list.index(index)));
+                rules.extend(self.compile_rule(rule, schema, declared, count, &list.index(index)));
             }
         }
         let failures = std::mem::take(&mut self.failures);
         let mut properties = BTreeMap::new();
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
             let at = path.child("properties");
-            if let Some(level) = self.level(inner, embedded(inner), count, &at.key(name), depth + 1) {
+            if let Some(level) =
+                self.compile_node(inner, is_embedded_resource(inner), count, &at.key(name), depth + 1)
+            {
                 properties.insert(name.clone(), level);
             }
         }
@@ -250,7 +258,8 @@ impl<'e> Compiler<'e> {
                 if key == "items" && schema["x-kubernetes-list-type"] != "map" {
                     self.uncorrelatable.get_or_insert_with(|| path.to_string());
                 }
-                inner = self.level(below, embedded(below), times, &path.child(key), depth + 1);
+                inner =
+                    self.compile_node(below, is_embedded_resource(below), times, &path.child(key), depth + 1);
                 self.uncorrelatable = outside;
             }
         }
@@ -261,10 +270,10 @@ impl<'e> Compiler<'e> {
         let type_name = schema["type"].as_str().unwrap_or_default().to_owned();
         let inner = inner.map(Box::new);
         let keys = map_keys(schema);
-        Some(Level { declared, type_name, rules, failures, properties, inner, keys })
+        Some(RuleNode { declared, type_name, rules, failures, properties, inner, keys })
     }
 
-    fn rule(
+    fn compile_rule(
         &mut self,
         rule: &Json,
         schema: &Json,
@@ -289,29 +298,29 @@ impl<'e> Compiler<'e> {
         }
         let optional_old = rule["optionalOldSelf"] == Json::Bool(true);
         let environment = environment(declared, optional_old);
-        let program = match self.program(&environment, source, &Type::Bool) {
+        let program = match self.compile_expression(&environment, source, &Type::Bool) {
             Ok(program) => program,
             Err(error) => {
                 self.note_failure(format!("rule compile error: {error}"));
                 // Errors show the whole rule, as upstream's do.
                 self.errors.invalid(&path.child("rule"), rule.clone(), error.to_string());
-                self.transition(rule, false, path);
+                self.check_old_self_use(rule, false, path);
                 return None;
             }
         };
         // Without a bound in the schema, the value can occur as often as it fits into a request.
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
-        self.spend(&program, times, "estimated rule cost", &path.child("rule"));
+        self.add_estimated_cost(&program, times, "estimated rule cost", &path.child("rule"));
         let at = path.child("messageExpression");
         let message_source = rule["messageExpression"].as_str().filter(|source| !source.is_empty());
         let message_expression = message_source.and_then(|source| {
-            let compiled = self.program(&environment, source, &Type::String);
+            let compiled = self.compile_expression(&environment, source, &Type::String);
             compiled.map_err(|error| self.errors.invalid(&at, rule.clone(), error.to_string())).ok()
         });
         if let Some(program) = &message_expression {
-            self.spend(program, 1, "estimated messageExpression cost", &at);
+            self.add_estimated_cost(program, 1, "estimated messageExpression cost", &at);
         }
-        self.transition(rule, program.uses("oldSelf"), path);
+        self.check_old_self_use(rule, program.uses("oldSelf"), path);
         if message_source.is_some() && message_expression.is_none() && !is_lenient {
             return None;
         }
@@ -331,7 +340,7 @@ impl<'e> Compiler<'e> {
 
     /// `oldSelf` needs a correlatable schema. A stored rule that violates this is kept, and evaluated whenever there is
     /// an old value.
-    fn transition(&mut self, rule: &Json, uses_old: bool, path: &Path<'_>) {
+    fn check_old_self_use(&mut self, rule: &Json, uses_old: bool, path: &Path<'_>) {
         match (uses_old, &self.uncorrelatable, rule["optionalOldSelf"].as_bool()) {
             (true, Some(within), _) => {
                 let detail = format!(
@@ -348,7 +357,7 @@ impl<'e> Compiler<'e> {
     }
 
     /// Compiles a rule, whose type is `bool`, or a message.
-    fn program(
+    fn compile_expression(
         &self,
         environment: &Environment,
         source: &str,
@@ -374,14 +383,14 @@ impl<'e> Compiler<'e> {
         }
     }
 
-    fn spend(&mut self, program: &Program, times: u64, name: &str, path: &Path<'_>) {
+    fn add_estimated_cost(&mut self, program: &Program, times: u64, name: &str, path: &Path<'_>) {
         let cost = program.estimated_cost().max.saturating_mul(times);
         self.total = self.total.saturating_add(cost);
         if cost >= SCHEMA_LIMIT / 100 {
             self.costs.push((cost, path.to_string()));
         }
         if cost > RULE_LIMIT {
-            self.errors.forbidden(path, excess(name, cost, RULE_LIMIT));
+            self.errors.forbidden(path, budget_exceeded_detail(name, cost, RULE_LIMIT));
         }
     }
 }
@@ -402,7 +411,7 @@ pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) 
     let pair = CorrelatedValue { new, old, nearest: None };
     // If evaluation stops early, an error says why.
     if let Some(level) = &rules.0 {
-        evaluator.level(level, pair, path);
+        evaluator.evaluate_node(level, pair, path);
     }
     evaluator.findings
 }
@@ -412,12 +421,14 @@ pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) 
 pub fn validate_default(schema: &Json, is_resource: bool, default: &Json, path: &Path<'_>) -> Errors {
     let mut reported_later = Errors::new();
     let mut compiler = Compiler::new(&mut reported_later, Purpose::Default);
-    let Some(level) = compiler.level(schema, is_resource, Some(1), path, 0) else { return Errors::new() };
+    let Some(level) = compiler.compile_node(schema, is_resource, Some(1), path, 0) else {
+        return Errors::new();
+    };
     let mut evaluator =
         RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: false };
     for old in [Some(default), None] {
         if evaluator.findings.errors.is_empty() {
-            evaluator.level(&level, CorrelatedValue { new: default, old, nearest: None }, path);
+            evaluator.evaluate_node(&level, CorrelatedValue { new: default, old, nearest: None }, path);
         }
     }
     evaluator.findings.errors
@@ -433,7 +444,7 @@ struct CorrelatedValue<'a> {
 }
 
 impl<'a> CorrelatedValue<'a> {
-    fn below(self, new: &'a Json, old: Option<&'a Json>) -> CorrelatedValue<'a> {
+    fn child(self, new: &'a Json, old: Option<&'a Json>) -> CorrelatedValue<'a> {
         CorrelatedValue { new, old, nearest: self.old.map(|old| (self.new, old)).or(self.nearest) }
     }
 
@@ -457,7 +468,7 @@ struct RuleEvaluator {
 type Continue = Option<()>;
 
 impl RuleEvaluator {
-    fn level(&mut self, level: &Level, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
+    fn evaluate_node(&mut self, level: &RuleNode, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
         if pair.new.is_null() {
             return Some(());
         }
@@ -465,16 +476,16 @@ impl RuleEvaluator {
             self.findings.errors.invalid(path, level.type_name.as_str(), failure.as_str());
         }
         for rule in &level.rules {
-            self.rule(rule, level, pair, path)?;
+            self.evaluate_rule(rule, level, pair, path)?;
         }
         match pair.new {
             Json::Object(entries) => {
                 for (name, value) in entries {
                     let before = pair.old.and_then(|old| old.get(name)).filter(|old| !old.is_null());
                     if let Some(inner) = level.properties.get(name) {
-                        self.level(inner, pair.below(value, before), &path.child(name))?;
+                        self.evaluate_node(inner, pair.child(value, before), &path.child(name))?;
                     } else if let Some(inner) = &level.inner {
-                        self.level(inner, pair.below(value, before), &path.key(name))?;
+                        self.evaluate_node(inner, pair.child(value, before), &path.key(name))?;
                     }
                 }
             }
@@ -482,7 +493,11 @@ impl RuleEvaluator {
                 let Some(inner) = &level.inner else { return Some(()) };
                 let old_items = OldItems::new(&level.keys, pair.old, items.len());
                 for (index, item) in items.iter().enumerate() {
-                    self.level(inner, pair.below(item, old_items.of(item)), &path.index(index))?;
+                    self.evaluate_node(
+                        inner,
+                        pair.child(item, old_items.old_value_of(item)),
+                        &path.index(index),
+                    )?;
                 }
             }
             _ => {}
@@ -490,7 +505,13 @@ impl RuleEvaluator {
         Some(())
     }
 
-    fn rule(&mut self, rule: &Rule, level: &Level, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
+    fn evaluate_rule(
+        &mut self,
+        rule: &Rule,
+        level: &RuleNode,
+        pair: CorrelatedValue<'_>,
+        path: &Path<'_>,
+    ) -> Continue {
         let transition = rule.program.uses("oldSelf");
         if transition && pair.old.is_none() && !rule.optional_old {
             return Some(());
@@ -533,15 +554,28 @@ impl RuleEvaluator {
                 return Some(());
             }
         }
-        let detail = match self.message(rule, &variables, path, type_name)? {
+        let detail = match self.evaluate_message(rule, &variables, path, type_name)? {
             Some(message) => message,
             None => rule.message.clone().unwrap_or_else(|| format!("failed rule: {}", rule.source)),
         };
-        self.fail(rule, type_name, detail, self.ratchets && !transition && pair.is_unchanged(), path);
+        self.report_failure(
+            rule,
+            type_name,
+            detail,
+            self.ratchets && !transition && pair.is_unchanged(),
+            path,
+        );
         Some(())
     }
 
-    fn fail(&mut self, rule: &Rule, type_name: &str, detail: String, unchanged: bool, path: &Path<'_>) {
+    fn report_failure(
+        &mut self,
+        rule: &Rule,
+        type_name: &str,
+        detail: String,
+        unchanged: bool,
+        path: &Path<'_>,
+    ) {
         let below = rule.field_path.as_deref().map(|below| path.child(below));
         let path = below.as_ref().unwrap_or(path);
         let value = Some(&Json::from(type_name));
@@ -562,7 +596,7 @@ impl RuleEvaluator {
     }
 
     /// The result of `messageExpression`; `Some(None)` if it is unusable.
-    fn message<'a>(
+    fn evaluate_message<'a>(
         &mut self,
         rule: &'a Rule,
         variables: &Variables<'a>,

@@ -29,21 +29,21 @@ pub fn declare(schema: &Json, root: bool) -> Option<Arc<Schema>> {
 
 /// Like [`declare`], with a name that tells the type from those of other schemas.
 pub fn declare_named(schema: &Json, root: bool, name: &str) -> Option<Arc<Schema>> {
-    at(schema, root, name, 0).map(Arc::new)
+    declare_node(schema, root, name, 0).map(Arc::new)
 }
 
-fn at(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
+fn declare_node(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
     if depth > MAX_DEPTH {
         return None;
     }
-    if is(schema, "x-kubernetes-int-or-string") {
+    if has_flag(schema, "x-kubernetes-int-or-string") {
         let most = bound(schema, "maxLength").map_or(MAX_REQUEST - 2, |length| length.saturating_mul(4));
         return Some(sized(Type::Dyn, most.min(MAX_REQUEST - 2), 1));
     }
     match schema["type"].as_str()? {
-        "array" => array(schema, name, depth),
-        "object" => object(schema, root, name, depth),
-        "string" => Some(string(schema)),
+        "array" => declare_array(schema, name, depth),
+        "object" => declare_object(schema, root, name, depth),
+        "string" => Some(declare_string(schema)),
         "boolean" => Some(sized(Type::Bool, 0, 4)),
         "number" => Some(sized(Type::Double, 0, 1)),
         "integer" => Some(sized(Type::Int, 0, 1)),
@@ -51,7 +51,7 @@ fn at(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
     }
 }
 
-fn is(schema: &Json, flag: &str) -> bool {
+fn has_flag(schema: &Json, flag: &str) -> bool {
     schema[flag] == Json::Bool(true)
 }
 
@@ -65,12 +65,17 @@ fn bound(schema: &Json, name: &str) -> Option<u64> {
     value.as_u64().or_else(|| value.is_number().then_some(0))
 }
 
-fn embedded(schema: &Json) -> bool {
-    is(schema, "x-kubernetes-embedded-resource")
+fn is_embedded_resource(schema: &Json) -> bool {
+    has_flag(schema, "x-kubernetes-embedded-resource")
 }
 
-fn array(schema: &Json, name: &str, depth: usize) -> Option<Schema> {
-    let items = at(&schema["items"], embedded(&schema["items"]), &format!("{name}.@items"), depth + 1)?;
+fn declare_array(schema: &Json, name: &str, depth: usize) -> Option<Schema> {
+    let items = declare_node(
+        &schema["items"],
+        is_embedded_resource(&schema["items"]),
+        &format!("{name}.@items"),
+        depth + 1,
+    )?;
     let most = bound(schema, "maxItems").unwrap_or((MAX_REQUEST - 2) / (items.min_size + 1));
     let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
     let list = match schema["x-kubernetes-list-type"].as_str() {
@@ -82,10 +87,11 @@ fn array(schema: &Json, name: &str, depth: usize) -> Option<Schema> {
     Some(Schema { ty, max_elements: most, min_size: 2, inner: Some(Arc::new(items)), list })
 }
 
-fn object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
+fn declare_object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
     let values = &schema["additionalProperties"];
     if values.is_object() {
-        let inner = at(values, embedded(values), &format!("{name}.@values"), depth + 1)?;
+        let inner =
+            declare_node(values, is_embedded_resource(values), &format!("{name}.@values"), depth + 1)?;
         let most = bound(schema, "maxProperties").unwrap_or((MAX_REQUEST - 2) / (inner.min_size + 6));
         let ty = Type::map(Type::String, inner.ty.clone());
         return Some(Schema { inner: Some(Arc::new(inner)), ..sized(ty, most, 2) });
@@ -102,7 +108,9 @@ fn object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema>
     let mut object = Object { name: name.to_owned(), fields: BTreeMap::new() };
     let mut min_size = 2;
     for (property, inner) in &properties {
-        let Some(field) = at(inner, embedded(inner), &format!("{name}.{property}"), depth + 1) else {
+        let Some(field) =
+            declare_node(inner, is_embedded_resource(inner), &format!("{name}.{property}"), depth + 1)
+        else {
             continue;
         };
         if required.contains(property) && inner["default"].is_null() {
@@ -132,7 +140,7 @@ fn add_identity(properties: &mut BTreeMap<&str, Cow<'_, Json>>) {
     properties.insert("metadata", Cow::Owned(metadata));
 }
 
-fn string(schema: &Json) -> Schema {
+fn declare_string(schema: &Json) -> Schema {
     let length = bound(schema, "maxLength");
     match schema["format"].as_str() {
         Some("byte") => sized(Type::Bytes, length.unwrap_or(MAX_REQUEST - 2), MIN_STRING),

@@ -24,8 +24,8 @@ pub struct Timestamp {
 const SECOND: i128 = 1_000_000_000;
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds of 0001-01-01T00:00:00Z and of the last second of 9999.
-const FIRST: i64 = -62_135_596_800;
-const LAST: i64 = 253_402_300_799;
+const MIN_SECONDS: i64 = -62_135_596_800;
+const MAX_SECONDS: i64 = 253_402_300_799;
 
 /// A unit of the OpenAPI format `duration`.
 struct Unit {
@@ -49,7 +49,7 @@ const UNITS: [Unit; 8] = [
 impl Duration {
     /// Go's notation: `1h30m`, `1.5s`, `-300ms`, `0`.
     pub fn parse(text: &str) -> Option<Duration> {
-        api_machinery::duration::nanoseconds(text).map(Duration)
+        api_machinery::duration::parse_nanoseconds(text).map(Duration)
     }
 
     /// A string of the OpenAPI format `duration`: Go's notation, or counts with units such as `1d` and `2 weeks`.
@@ -95,7 +95,7 @@ impl Timestamp {
     fn from_nanos(nanos: i128, offset: i32) -> Option<Timestamp> {
         let seconds = i64::try_from(nanos.div_euclid(SECOND)).ok()?;
         let nanos = i32::try_from(nanos.rem_euclid(SECOND)).ok()?;
-        (FIRST..=LAST).contains(&seconds).then_some(Timestamp { seconds, nanos, offset })
+        (MIN_SECONDS..=MAX_SECONDS).contains(&seconds).then_some(Timestamp { seconds, nanos, offset })
     }
 
     fn as_nanos(self) -> i128 {
@@ -108,7 +108,7 @@ impl Timestamp {
             Some(local) => (local, 0),
             None => {
                 let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
-                (local, fixed_offset(zone).filter(|_| zone.starts_with(['+', '-']))?)
+                (local, parse_fixed_offset(zone).filter(|_| zone.starts_with(['+', '-']))?)
             }
         };
         // jiff reads more than the standard has, but no digits beyond nanoseconds.
@@ -142,11 +142,11 @@ impl Timestamp {
 
     /// Whether it is Go's zero time, the start of the year 1.
     pub fn is_zero(self) -> bool {
-        self.seconds == FIRST && self.nanos == 0
+        self.seconds == MIN_SECONDS && self.nanos == 0
     }
 
     /// Returns `None` if the sum is outside the years 1 to 9999.
-    pub fn plus(self, duration: Duration) -> Option<Timestamp> {
+    pub fn checked_add(self, duration: Duration) -> Option<Timestamp> {
         Timestamp::from_nanos(self.as_nanos() + i128::from(duration.0), self.offset)
     }
 
@@ -156,26 +156,26 @@ impl Timestamp {
     }
 
     /// The local time in a zone: a fixed offset such as `+02:00`, or a name from the bundled IANA database.
-    pub fn at(self, zone: &str) -> Option<DateTime> {
+    pub fn in_zone(self, zone: &str) -> Option<DateTime> {
         let offset = match zone {
             "" | "UTC" | "Z" | "Local" => 0,
-            fixed if fixed.contains(':') => fixed_offset(fixed)?,
+            fixed if fixed.contains(':') => parse_fixed_offset(fixed)?,
             name => {
                 let zone = TimeZone::get(name).ok().filter(|zone| zone.iana_name() == Some(name))?;
                 let instant = jiff::Timestamp::from_second(self.seconds).unwrap_or(jiff::Timestamp::MAX);
                 zone.to_offset(instant).seconds()
             }
         };
-        self.local(offset)
+        self.at_offset(offset)
     }
 
-    fn local(self, offset: i32) -> Option<DateTime> {
+    fn at_offset(self, offset: i32) -> Option<DateTime> {
         EPOCH.checked_add(SignedDuration::new(self.seconds + i64::from(offset), self.nanos)).ok()
     }
 }
 
 /// The seconds of an offset such as `-02:30`.
-fn fixed_offset(text: &str) -> Option<i32> {
+fn parse_fixed_offset(text: &str) -> Option<i32> {
     let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
     let (hours, minutes) = digits.split_once(':')?;
     let hours: u8 = hours.parse().ok()?;
@@ -207,9 +207,9 @@ impl fmt::Display for Timestamp {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = if self.offset < 0 { '-' } else { '+' };
         let minutes = self.offset.abs() / 60;
-        match self.local(self.offset).filter(|_| self.offset != 0) {
+        match self.at_offset(self.offset).filter(|_| self.offset != 0) {
             Some(local) => write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
-            None => write!(out, "{}Z", self.local(0).unwrap_or(DateTime::MAX)),
+            None => write!(out, "{}Z", self.at_offset(0).unwrap_or(DateTime::MAX)),
         }
     }
 }

@@ -29,7 +29,7 @@ pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) ->
     for variable in spec.array_field("variables") {
         // Upstream reports nothing about variables, and takes one that does not compile to be `dyn`.
         let compiled = environment.compile(variable.str_field("expression"));
-        let ty = compiled.map_or(Type::Dyn, |program| erased(program.result()));
+        let ty = compiled.map_or(Type::Dyn, |program| erase_to_variable_type(program.result()));
         environment = environment.with_type(&variable_name(variable), ty);
     }
     let mut mismatches = Vec::new();
@@ -47,10 +47,10 @@ pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) ->
 }
 
 /// The type of a variable upstream, which keeps only primitive types, lists and maps.
-fn erased(ty: &Type) -> Type {
+fn erase_to_variable_type(ty: &Type) -> Type {
     match ty {
-        Type::List(items) => Type::list(erased(items)),
-        Type::Map(keys, values) => Type::map(erased(keys), erased(values)),
+        Type::List(items) => Type::list(erase_to_variable_type(items)),
+        Type::Map(keys, values) => Type::map(erase_to_variable_type(keys), erase_to_variable_type(values)),
         Type::Object(_) | Type::Optional(_) | Type::Opaque(_) | Type::Type(_) => Type::Dyn,
         primitive => primitive.clone(),
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-pub(crate) const RESERVED: &[&str] = &[
+pub(crate) const RESERVED_WORDS: &[&str] = &[
     "as",
     "break",
     "const",
@@ -131,7 +131,7 @@ pub struct Object {
 impl Object {
     /// A field by its escaped name. A reserved word such as `namespace` needs no escaping.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        let reserved = || RESERVED.contains(&name).then(|| self.fields.get(&format!("__{name}__")))?;
+        let reserved = || RESERVED_WORDS.contains(&name).then(|| self.fields.get(&format!("__{name}__")))?;
         self.fields.get(name).or_else(reserved)
     }
 }
@@ -203,7 +203,7 @@ pub fn escape(name: &str) -> Option<String> {
     if !may_start || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-/".contains(c)) {
         return None;
     }
-    if KEYWORDS.contains(&name) || RESERVED.contains(&name) {
+    if KEYWORDS.contains(&name) || RESERVED_WORDS.contains(&name) {
         return Some(format!("__{name}__"));
     }
     let escaped = name.replace("__", "__underscores__");

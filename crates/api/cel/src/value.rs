@@ -133,7 +133,7 @@ impl Ord for Key<'_> {
 
 impl<'a> Key<'a> {
     /// A value as a key. A double that is whole finds the key that is that number.
-    pub fn of(value: &Value<'a>) -> Option<Key<'a>> {
+    pub fn from_value(value: &Value<'a>) -> Option<Key<'a>> {
         Some(match value {
             Value::Bool(value) => Key::Bool(*value),
             Value::Int(value) => Key::Int(*value),
@@ -145,7 +145,7 @@ impl<'a> Key<'a> {
     }
 
     /// As a value.
-    pub fn value(&self) -> Value<'a> {
+    pub fn to_value(&self) -> Value<'a> {
         match self {
             Key::Bool(value) => Value::Bool(*value),
             Key::Int(value) => Value::Int(*value),
@@ -187,9 +187,9 @@ impl<'a> Value<'a> {
                 (_, Some(value)) => Value::Int(value),
                 (_, None) => Value::Double(number.as_f64().unwrap_or(f64::NAN)),
             },
-            Json::String(text) => {
-                ty.and_then(|ty| formatted(text, ty)).unwrap_or(Value::String(Text::Borrowed(text)))
-            }
+            Json::String(text) => ty
+                .and_then(|ty| parse_formatted_string(text, ty))
+                .unwrap_or(Value::String(Text::Borrowed(text))),
             Json::Array(items) => {
                 Value::List(List::Json(items, schema.filter(|schema| matches!(schema.ty, Type::List(_)))))
             }
@@ -237,7 +237,7 @@ impl<'a> Value<'a> {
 }
 
 /// Strings of a format that expressions see as something else.
-fn formatted<'a>(text: &str, ty: &Type) -> Option<Value<'a>> {
+fn parse_formatted_string<'a>(text: &str, ty: &Type) -> Option<Value<'a>> {
     match ty {
         Type::Bytes => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
         Type::Duration => Duration::parse_format(text).map(Value::Duration),
@@ -265,7 +265,9 @@ impl<'a> List<'a> {
     /// The item at an index.
     pub fn get(&self, index: usize) -> Option<Value<'a>> {
         match self {
-            List::Json(items, schema) => items.get(index).map(|item| Value::from_json(item, inner(*schema))),
+            List::Json(items, schema) => {
+                items.get(index).map(|item| Value::from_json(item, element_schema(*schema)))
+            }
             List::Owned(items) | List::Merged(items, _) => items.get(index).cloned(),
         }
     }
@@ -285,7 +287,7 @@ impl<'a> List<'a> {
     }
 }
 
-fn inner(schema: Option<&Schema>) -> Option<&Schema> {
+fn element_schema(schema: Option<&Schema>) -> Option<&Schema> {
     schema.and_then(|schema| schema.inner.as_deref())
 }
 
@@ -329,7 +331,7 @@ impl<'a> Map<'a> {
                 Some(Value::from_json(value, Some(&field.schema)))
             }
             Map::Json(entries, schema) => {
-                entries.get(name).map(|value| Value::from_json(value, inner(*schema)))
+                entries.get(name).map(|value| Value::from_json(value, element_schema(*schema)))
             }
         }
     }
@@ -346,7 +348,7 @@ impl<'a> Map<'a> {
                     Some(schema) if matches!(schema.ty, Type::Object(_)) => crate::types::escape(name)
                         .and_then(|name| schema.field(&name))
                         .map(|field| &*field.schema),
-                    other => inner(*other),
+                    other => element_schema(*other),
                 };
                 (Key::String(Text::Borrowed(name)), Value::from_json(value, schema))
             })),

@@ -22,24 +22,24 @@ impl<'a> OldItems<'a> {
         let mut earlier = OldItems { keys: keys.iter().map(AsRef::as_ref).collect(), items, index: None };
         if items.len().saturating_mul(times) > MAX_UNINDEXED_COMPARISONS {
             // Among items with equal keys the first wins, as without an index.
-            let named = items.iter().rev().map(|item| (earlier.name(item), item));
+            let named = items.iter().rev().map(|item| (earlier.index_key(item), item));
             earlier.index = Some(named.collect_btree());
         }
         earlier
     }
 
-    fn name(&self, item: &Value) -> String {
+    fn index_key(&self, item: &Value) -> String {
         let values = self.keys.iter().map(|key| item.get(key).map(Value::to_string).unwrap_or_default());
         values.collect::<Vec<String>>().join("\n")
     }
 
     /// The old value of an item.
-    pub fn of(&self, item: &Value) -> Option<&'a Value> {
+    pub fn old_value_of(&self, item: &Value) -> Option<&'a Value> {
         if self.items.is_empty() {
             return None;
         }
         match &self.index {
-            Some(index) => index.get(&self.name(item)).copied(),
+            Some(index) => index.get(&self.index_key(item)).copied(),
             None => {
                 let same = |before: &&Value| self.keys.iter().all(|key| before.get(key) == item.get(key));
                 self.items.iter().find(same)
@@ -59,12 +59,12 @@ mod tests {
         let old = json!([{"a": 1, "v": 1}, {"a": 1, "b": "x", "v": 2}, {"a": 1, "b": "x", "v": 3}, null]);
         for times in [1, 1000] {
             let earlier = OldItems::new(&keys, Some(&old), times);
-            let found = |item: Value| earlier.of(&item).map(|old| old["v"].clone());
+            let found = |item: Value| earlier.old_value_of(&item).map(|old| old["v"].clone());
             assert_eq!(found(json!({"a": 1, "b": "x"})), Some(json!(2)), "{times}");
             assert_eq!(found(json!({"a": 1, "c": 1})), Some(json!(1)), "{times}");
             assert_eq!(found(json!({"a": "1"})), None, "{times}");
         }
-        assert_eq!(OldItems::new::<&str>(&[], Some(&old), 1).of(&json!({"a": 1})), None);
-        assert_eq!(OldItems::new(&keys, None, 1).of(&json!({"a": 1})), None);
+        assert_eq!(OldItems::new::<&str>(&[], Some(&old), 1).old_value_of(&json!({"a": 1})), None);
+        assert_eq!(OldItems::new(&keys, None, 1).old_value_of(&json!({"a": 1})), None);
     }
 }

@@ -17,16 +17,16 @@ pub enum Schedule {
     Every(Duration),
 }
 
-type Set = u64;
+type BitSet = u64;
 
 /// The minutes, hours, days and months that match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Calendar {
-    minutes: Set,
-    hours: Set,
-    days: Set,
-    months: Set,
-    weekdays: Set,
+    minutes: BitSet,
+    hours: BitSet,
+    days: BitSet,
+    months: BitSet,
+    weekdays: BitSet,
     /// Whether days of the month, or of the week, are not restricted.
     any_day: bool,
     any_weekday: bool,
@@ -43,7 +43,7 @@ struct FieldBounds {
 /// The values that a field of a schedule matches.
 #[derive(Default)]
 struct FieldValues {
-    numbers: Set,
+    numbers: BitSet,
     /// Whether the field is `*` or `?`, which differs from listing every number when days are matched.
     is_wildcard: bool,
 }
@@ -68,7 +68,7 @@ impl Schedule {
         }
         if let Some(every) = text.strip_prefix("@every ") {
             let wrong = || format!("failed to parse duration {text}: time: invalid duration {every:?}");
-            let every = crate::duration::nanoseconds(every).ok_or_else(wrong)?;
+            let every = crate::duration::parse_nanoseconds(every).ok_or_else(wrong)?;
             let seconds = u64::try_from(every / 1_000_000_000).unwrap_or(0).max(1);
             return Ok(Self::Every(Duration::from_secs(seconds)));
         }
@@ -85,12 +85,12 @@ impl Schedule {
         let [minutes, hours, days, months, weekdays] = fields[..] else {
             return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
         };
-        let days = field(days, &DAY)?;
-        let weekdays = field(weekdays, &WEEKDAY)?;
+        let days = parse_field(days, &DAY)?;
+        let weekdays = parse_field(weekdays, &WEEKDAY)?;
         Ok(Self::Calendar(Calendar {
-            minutes: field(minutes, &MINUTE)?.numbers,
-            hours: field(hours, &HOUR)?.numbers,
-            months: field(months, &MONTH)?.numbers,
+            minutes: parse_field(minutes, &MINUTE)?.numbers,
+            hours: parse_field(hours, &HOUR)?.numbers,
+            months: parse_field(months, &MONTH)?.numbers,
             days: days.numbers,
             weekdays: weekdays.numbers,
             any_day: days.is_wildcard,
@@ -112,10 +112,10 @@ impl Schedule {
 }
 
 /// Parses a comma-separated list of ranges.
-fn field(text: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
+fn parse_field(text: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
     let mut values = FieldValues::default();
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let range = part_of(part, bounds)?;
+        let range = parse_range(part, bounds)?;
         values.numbers |= range.numbers;
         values.is_wildcard |= range.is_wildcard;
     }
@@ -123,7 +123,7 @@ fn field(text: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
 }
 
 /// Parses `*`, `5` or `1-5`, each with an optional `/step`.
-fn part_of(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
+fn parse_range(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
     let FieldBounds { low, high, names } = *bounds;
     let mut halves = part.split('/');
     let range = halves.next().unwrap_or_default();
@@ -140,12 +140,12 @@ fn part_of(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
     let any = matches!(first, "*" | "?");
     let (begin, end) = match (any, last) {
         (true, _) => (low, high),
-        (false, Some(last)) => (number(first, low, names)?, number(last, low, names)?),
+        (false, Some(last)) => (parse_number(first, low, names)?, parse_number(last, low, names)?),
         // One number with a step goes on to the highest.
-        (false, None) if step.is_some() => (number(first, low, names)?, high),
-        (false, None) => number(first, low, names).map(|only| (only, only))?,
+        (false, None) if step.is_some() => (parse_number(first, low, names)?, high),
+        (false, None) => parse_number(first, low, names).map(|only| (only, only))?,
     };
-    let step = step.map_or(Ok(1), |step| number(step, low, &[]))?;
+    let step = step.map_or(Ok(1), |step| parse_number(step, low, &[]))?;
     if begin < low {
         return Err(format!("beginning of range ({begin}) below minimum ({low}): {part}"));
     }
@@ -163,7 +163,7 @@ fn part_of(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> {
 }
 
 /// A number, or a name of which the first is `low`.
-fn number(text: &str, low: u32, names: &[&str]) -> Result<u32, String> {
+fn parse_number(text: &str, low: u32, names: &[&str]) -> Result<u32, String> {
     if let Some(at) = names.iter().position(|name| name.eq_ignore_ascii_case(text)) {
         return Ok(low + u32::try_from(at).unwrap_or(0));
     }
@@ -176,14 +176,14 @@ fn number(text: &str, low: u32, names: &[&str]) -> Result<u32, String> {
     }
 }
 
-fn holds(set: Set, number: i8) -> bool {
+fn has_bit(set: BitSet, number: i8) -> bool {
     u32::try_from(number).is_ok_and(|number| set & (1 << number) != 0)
 }
 
 impl Calendar {
     fn has_day(&self, date: Date) -> bool {
-        let day = holds(self.days, date.day());
-        let weekday = holds(self.weekdays, date.weekday().to_sunday_zero_offset());
+        let day = has_bit(self.days, date.day());
+        let weekday = has_bit(self.weekdays, date.weekday().to_sunday_zero_offset());
         if self.any_day || self.any_weekday { day && weekday } else { day || weekday }
     }
 
@@ -192,15 +192,15 @@ impl Calendar {
         let mut at = after.round(minute).ok()?.checked_add(1.minute()).ok()?;
         let last = at.year().saturating_add(MAX_SEARCH_YEARS);
         while at.year() <= last {
-            at = if !holds(self.months, at.month()) {
+            at = if !has_bit(self.months, at.month()) {
                 let month = at.date().first_of_month().checked_add(1.month()).ok()?;
                 month.to_zoned(at.time_zone().clone()).ok()?
             } else if !self.has_day(at.date()) {
                 at.tomorrow().ok()?.start_of_day().ok()?
-            } else if !holds(self.hours, at.hour()) {
+            } else if !has_bit(self.hours, at.hour()) {
                 let into = i64::from(at.minute());
                 at.checked_sub(into.minutes()).ok()?.checked_add(1.hour()).ok()?
-            } else if !holds(self.minutes, at.minute()) {
+            } else if !has_bit(self.minutes, at.minute()) {
                 at.checked_add(1.minute()).ok()?
             } else {
                 return Some(at);

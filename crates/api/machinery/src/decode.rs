@@ -97,15 +97,15 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
     }
     let findings = RefCell::default();
     let mut reader = serde_json::Deserializer::from_slice(bytes);
-    let seed = Seed { path: Path::root(), schema, findings: &findings, depth: 0 };
+    let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
     let value = seed.deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
-    let value = value.map_err(|error| match malformed(&error, error.is_eof()) {
+    let value = value.map_err(|error| match classify_error(&error, error.is_eof()) {
         DecodeError::Malformed(text) if !error.is_eof() => {
             DecodeError::Malformed(format!("json parse error: {text}"))
         }
         other => other,
     });
-    finish(value, findings)
+    with_findings(value, findings)
 }
 
 /// Whether JSON nests deeper than [`MAX_DEPTH`]. This runs first, since unknown fields are skipped without being
@@ -134,7 +134,7 @@ const TOO_DEEP: &str = "exceeded max depth";
 const TOO_MANY: &str = "too many values";
 
 /// The visitor's own errors come back as text in the deserializer's error.
-fn malformed(error: &dyn fmt::Display, is_eof: bool) -> DecodeError {
+fn classify_error(error: &dyn fmt::Display, is_eof: bool) -> DecodeError {
     let text = error.to_string();
     if text.contains(TOO_DEEP) {
         DecodeError::TooDeep
@@ -152,7 +152,10 @@ pub fn yaml(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
     yaml::decode(bytes, schema)
 }
 
-fn finish(value: Result<Value, DecodeError>, findings: RefCell<Findings>) -> Result<Decoded, DecodeError> {
+fn with_findings(
+    value: Result<Value, DecodeError>,
+    findings: RefCell<Findings>,
+) -> Result<Decoded, DecodeError> {
     let findings = findings.into_inner();
     value.map(|value| Decoded { value, findings: findings.list })
 }
@@ -175,12 +178,12 @@ pub struct MemoryBudget(usize);
 
 impl MemoryBudget {
     /// Charges one list item.
-    pub fn item(&mut self) -> Result<(), DecodeError> {
+    pub fn charge_item(&mut self) -> Result<(), DecodeError> {
         self.charge(ITEM_BYTES)
     }
 
     /// Charges one field of an object that already has `others`.
-    pub fn field(&mut self, key: &str, others: usize) -> Result<(), DecodeError> {
+    pub fn charge_field(&mut self, key: &str, others: usize) -> Result<(), DecodeError> {
         self.charge(FIELD_BYTES + key.len() + if others == 0 { OBJECT_BYTES } else { 0 })
     }
 
@@ -199,11 +202,11 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    pub(crate) fn unknown(&mut self, path: &Path<'_>) {
+    pub(crate) fn add_unknown(&mut self, path: &Path<'_>) {
         self.add("unknown", path);
     }
 
-    fn duplicate(&mut self, path: &Path<'_>) {
+    fn add_duplicate(&mut self, path: &Path<'_>) {
         self.add("duplicate", path);
     }
 
@@ -219,14 +222,14 @@ impl Findings {
 }
 
 /// Deserializes the value at one path.
-struct Seed<'a> {
+struct ValueSeed<'a> {
     path: Path<'a>,
     schema: Option<View<'a>>,
     findings: &'a RefCell<Findings>,
     depth: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Seed<'_> {
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: de::Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -234,13 +237,13 @@ impl<'de> DeserializeSeed<'de> for Seed<'_> {
     }
 }
 
-impl Seed<'_> {
-    fn deeper<E: de::Error>(&self) -> Result<usize, E> {
+impl ValueSeed<'_> {
+    fn child_depth<E: de::Error>(&self) -> Result<usize, E> {
         if self.depth >= MAX_DEPTH { Err(E::custom(TOO_DEEP)) } else { Ok(self.depth + 1) }
     }
 }
 
-impl<'de> Visitor<'de> for Seed<'_> {
+impl<'de> Visitor<'de> for ValueSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -284,23 +287,23 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let depth = self.deeper()?;
+        let depth = self.child_depth()?;
         let schema = self.schema.and_then(View::items);
         let mut list = Vec::new();
         loop {
             let path = self.path.index(list.len());
             let Some(item) =
-                items.next_element_seed(Seed { path, schema, findings: self.findings, depth })?
+                items.next_element_seed(ValueSeed { path, schema, findings: self.findings, depth })?
             else {
                 return Ok(Value::Array(list));
             };
-            self.findings.borrow_mut().memory.item().map_err(de::Error::custom)?;
+            self.findings.borrow_mut().memory.charge_item().map_err(de::Error::custom)?;
             list.push(item);
         }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let depth = self.deeper()?;
+        let depth = self.child_depth()?;
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             let others = fields.len();
@@ -309,18 +312,22 @@ impl<'de> Visitor<'de> for Seed<'_> {
             let schema = match (self.schema, self.schema.and_then(|schema| schema.field(entry.key()))) {
                 (Some(here), None) if is_closed(here) => {
                     entries.next_value::<de::IgnoredAny>()?;
-                    self.findings.borrow_mut().unknown(&path);
+                    self.findings.borrow_mut().add_unknown(&path);
                     continue;
                 }
                 (_, schema) => schema,
             };
             if matches!(entry, Entry::Occupied(_)) {
-                self.findings.borrow_mut().duplicate(&path);
+                self.findings.borrow_mut().add_duplicate(&path);
             }
-            let seed = Seed { path, schema, findings: self.findings, depth };
+            let seed = ValueSeed { path, schema, findings: self.findings, depth };
             let value = entries.next_value_seed(seed)?;
             if !(value.is_null() && schema.is_some_and(null_is_absence)) {
-                self.findings.borrow_mut().memory.field(entry.key(), others).map_err(de::Error::custom)?;
+                self.findings
+                    .borrow_mut()
+                    .memory
+                    .charge_field(entry.key(), others)
+                    .map_err(de::Error::custom)?;
                 *entry.or_insert(Value::Null) = value;
             } else if let Entry::Occupied(earlier) = entry {
                 earlier.remove();

@@ -3,7 +3,7 @@
 const SECOND: i128 = 1_000_000_000;
 
 /// Reads a span in nanoseconds; `None` if it is none, or too long.
-pub fn nanoseconds(text: &str) -> Option<i64> {
+pub fn parse_nanoseconds(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -20,7 +20,7 @@ pub fn nanoseconds(text: &str) -> Option<i64> {
         let (number, tail) = rest.split_at(end);
         let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(end);
-        total = total.checked_add(scaled(number, unit)?)?;
+        total = total.checked_add(component_nanoseconds(number, unit)?)?;
         rest = tail;
     }
     i64::try_from(if negative { -total } else { total }).ok()
@@ -29,12 +29,13 @@ pub fn nanoseconds(text: &str) -> Option<i64> {
 /// Parses the non-negative duration of a flag or a configuration file. Besides Go's syntax it accepts ISO 8601 (`PT90S`)
 /// and spelled-out units (`1 hour 30 mins`), as released versions did.
 pub fn parse_setting(text: &str) -> Result<std::time::Duration, String> {
-    let duration = nanoseconds(text).map(jiff::SignedDuration::from_nanos).or_else(|| text.parse().ok());
+    let duration =
+        parse_nanoseconds(text).map(jiff::SignedDuration::from_nanos).or_else(|| text.parse().ok());
     let duration = duration.ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1m30s"))?;
     duration.try_into().map_err(|_| format!("{text:?} is negative"))
 }
 
-fn scaled(number: &str, unit: &str) -> Option<i128> {
+fn component_nanoseconds(number: &str, unit: &str) -> Option<i128> {
     let unit: i128 = match unit {
         "ns" => 1,
         "us" | "µs" | "μs" => 1_000,

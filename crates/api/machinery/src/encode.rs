@@ -31,28 +31,28 @@ pub enum EncodeError {
 
 /// The stored form: metadata first, the rest in order of name, no `resourceVersion`.
 pub fn stored(object: &Value) -> Result<Bytes, EncodeError> {
-    write(object, None, None)
+    write_stored(object, None, None)
 }
 
 /// The storage encoding with this JSON as `metadata.managedFields`, or with none if it is empty. The object's own list
 /// is ignored.
-pub fn stored_with(object: &Value, managed_fields: &str) -> Result<Bytes, EncodeError> {
-    spliced(object, managed_fields.as_bytes(), None)
+pub fn stored_with_managed_fields(object: &Value, managed_fields: &str) -> Result<Bytes, EncodeError> {
+    stored_with_section(object, managed_fields.as_bytes(), None)
 }
 
 /// The field names that lead to a value of an object, and the JSON that is written in its place.
 pub type Splice<'a> = (&'a [&'a str], &'a [u8]);
 
-/// Like [`stored_with`], for an object of which a section was not decoded.
-pub fn spliced(
+/// Like [`stored_with_managed_fields`], for an object of which a section was not decoded.
+pub fn stored_with_section(
     object: &Value,
     managed_fields: &[u8],
     section: Option<Splice<'_>>,
 ) -> Result<Bytes, EncodeError> {
-    write(object, Some(managed_fields), section)
+    write_stored(object, Some(managed_fields), section)
 }
 
-fn write(
+fn write_stored(
     object: &Value,
     managed_fields: Option<&[u8]>,
     section: Option<Splice<'_>>,
@@ -108,7 +108,7 @@ fn write_member(out: &mut Vec<u8>, key: &str, value: &Value, section: Option<Spl
 }
 
 /// The pieces of an object at a revision, to be streamed one after the other.
-pub fn parts(stored: &Bytes, revision: u64) -> Result<[Bytes; 3], EncodeError> {
+pub fn chunks_at_revision(stored: &Bytes, revision: u64) -> Result<[Bytes; 3], EncodeError> {
     if !stored.starts_with(PREFIX.as_bytes()) {
         return Err(EncodeError::NotStored);
     }
@@ -145,7 +145,7 @@ pub fn splice_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(
 
 /// Appends the metadata of the object at a revision, and nothing else of it.
 pub fn splice_metadata_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(), EncodeError> {
-    let (metadata, _) = metadata(stored).ok_or(EncodeError::NotStored)?;
+    let (metadata, _) = split_metadata(stored).ok_or(EncodeError::NotStored)?;
     out.reserve(metadata.len() + MAX_REVISION_BYTES);
     out.extend_from_slice(b"{");
     write_revision(out, revision);
@@ -154,14 +154,14 @@ pub fn splice_metadata_into(out: &mut BytesMut, stored: &[u8], revision: u64) ->
 }
 
 /// The metadata of an object in stored form, and what is behind it.
-fn metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
     let metadata = stored.strip_prefix(&PREFIX.as_bytes()[..PREFIX.len() - 1])?;
     Some(metadata.split_at(crate::scan::value_end(metadata, 0)?))
 }
 
 /// The `apiVersion` of a stored object, if it directly follows the metadata, as it does unless a field sorts before it.
 pub fn api_version(stored: &[u8]) -> Option<&str> {
-    let rest = metadata(stored)?.1.strip_prefix(b",\"apiVersion\":\"")?;
+    let rest = split_metadata(stored)?.1.strip_prefix(b",\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     std::str::from_utf8(&rest[..end]).ok()
 }
@@ -219,7 +219,7 @@ fn parse_with_extra_levels(json: &[u8], levels: usize) -> serde_json::Result<Val
 }
 
 /// Parses without `managedFields`, which are as large as the rest of most objects and rarely needed.
-pub fn parse_unowned(stored: &[u8], revision: u64) -> Result<Value, EncodeError> {
+pub fn parse_without_managed_fields(stored: &[u8], revision: u64) -> Result<Value, EncodeError> {
     let mut reader = serde_json::Deserializer::from_slice(stored);
     let object = SkipManaged::Object.deserialize(&mut reader);
     let mut object = object.map_err(|error| EncodeError::NotJson(error.to_string()))?;
@@ -284,22 +284,23 @@ mod tests {
         let mut expected = object;
         expected["metadata"]["resourceVersion"] = "17".into();
         assert_eq!(serde_json::from_slice::<Value>(&whole).expect("JSON"), expected);
-        assert_eq!(parts(&bytes, 17).expect("is stored form").concat(), whole);
+        assert_eq!(chunks_at_revision(&bytes, 17).expect("is stored form").concat(), whole);
         assert_eq!(parse(&bytes, 17).expect("is stored form"), expected);
     }
 
     #[test]
     fn managed_fields_are_written_verbatim() {
         let object = json!({"metadata": {"name": "a", "managedFields": [{"manager": "old"}]}, "spec": {}});
-        let with = |list| stored_with(&object, list).expect("has metadata");
+        let with = |list| stored_with_managed_fields(&object, list).expect("has metadata");
         assert_eq!(&with("[1]")[..], br#"{"metadata":{"name":"a","managedFields":[1]},"spec":{}}"#);
         assert_eq!(&with("")[..], br#"{"metadata":{"name":"a"},"spec":{}}"#);
-        let read = parse_unowned(&with("[{\"manager\":\"m\"}]"), 3);
+        let read = parse_without_managed_fields(&with("[{\"manager\":\"m\"}]"), 3);
         assert_eq!(read, Ok(json!({"metadata": {"name": "a", "resourceVersion": "3"}, "spec": {}})));
         let elsewhere = json!({"metadata": {"name": "a"}, "spec": {"managedFields": [1]}});
-        let read = parse_unowned(&stored(&elsewhere).expect("has metadata"), 3).expect("is stored form");
+        let read = parse_without_managed_fields(&stored(&elsewhere).expect("has metadata"), 3)
+            .expect("is stored form");
         assert_eq!(read["spec"], elsewhere["spec"]);
-        assert!(matches!(parse_unowned(b"{\"metadata\":1}", 3), Err(EncodeError::NotJson(_))));
+        assert!(matches!(parse_without_managed_fields(b"{\"metadata\":1}", 3), Err(EncodeError::NotJson(_))));
     }
 
     #[test]

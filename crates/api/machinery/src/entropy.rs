@@ -29,7 +29,7 @@ impl RandomBuffer {
     fn take(&mut self, buffer: &mut [u8], random: &SystemRandom) {
         if self.0.len() < buffer.len() {
             self.0.resize(1024, 0);
-            draw(random, &mut self.0);
+            fill_from_os(random, &mut self.0);
         }
         let rest = self.0.len() - buffer.len();
         buffer.copy_from_slice(&self.0[rest..]);
@@ -38,7 +38,7 @@ impl RandomBuffer {
     }
 }
 
-fn draw(random: &SystemRandom, buffer: &mut [u8]) {
+fn fill_from_os(random: &SystemRandom, buffer: &mut [u8]) {
     random.fill(buffer).expect("a Linux that booted always answers getrandom");
 }
 
@@ -80,7 +80,7 @@ impl Entropy {
             Source::Os(random, drawn) if buffer.len() <= 64 => {
                 drawn.lock().unwrap_or_else(PoisonError::into_inner).take(buffer, random);
             }
-            Source::Os(random, _) => draw(random, buffer),
+            Source::Os(random, _) => fill_from_os(random, buffer),
             Source::Seeded(state) => {
                 let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
                 for chunk in buffer.chunks_mut(8) {

@@ -154,7 +154,7 @@ impl FieldError {
         value: Option<&Value>,
         detail: impl Into<String>,
     ) -> FieldError {
-        FieldError { kind, field: path.to_string(), value: value.map(shown), detail: detail.into() }
+        FieldError { kind, field: path.to_string(), value: value.map(format_value), detail: detail.into() }
     }
 
     /// Whether this stands for errors that were not collected.
@@ -178,7 +178,7 @@ impl FieldError {
 }
 
 /// A value as messages show it: strings quoted as Go does, everything else as JSON.
-fn shown(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => go_quote(text),
         other => other.to_string(),

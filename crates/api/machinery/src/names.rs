@@ -6,10 +6,10 @@
 pub fn is_dns1123_label(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > DNS1123_LABEL_MAX {
-        messages.push(max_len(DNS1123_LABEL_MAX));
+        messages.push(max_len_error(DNS1123_LABEL_MAX));
     }
-    if !dns1123_label(value) {
-        if dns1123_subdomain(value) {
+    if !matches_dns1123_label(value) {
+        if matches_dns1123_subdomain(value) {
             messages.push("must not contain dots".to_owned());
         } else {
             messages.push(regex_error(DNS1123_LABEL_MESSAGE, DNS1123_LABEL, &["my-name", "123-abc"]));
@@ -22,9 +22,9 @@ pub fn is_dns1123_label(value: &str) -> Vec<String> {
 pub fn is_dns1123_subdomain(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > DNS1123_SUBDOMAIN_MAX {
-        messages.push(max_len(DNS1123_SUBDOMAIN_MAX));
+        messages.push(max_len_error(DNS1123_SUBDOMAIN_MAX));
     }
-    if !dns1123_subdomain(value) {
+    if !matches_dns1123_subdomain(value) {
         messages.push(regex_error(DNS1123_SUBDOMAIN_MESSAGE, DNS1123_SUBDOMAIN, &["example.com"]));
     }
     messages
@@ -34,10 +34,10 @@ pub fn is_dns1123_subdomain(value: &str) -> Vec<String> {
 pub fn is_dns1035_label(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > DNS1035_LABEL_MAX {
-        messages.push(max_len(DNS1035_LABEL_MAX));
+        messages.push(max_len_error(DNS1035_LABEL_MAX));
     }
     let starts = value.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
-    if !starts || !dns1123_label(value) {
+    if !starts || !matches_dns1123_label(value) {
         messages.push(regex_error(DNS1035_LABEL_MESSAGE, DNS1035_LABEL, &["my-name", "abc-123"]));
     }
     messages
@@ -47,9 +47,9 @@ pub fn is_dns1035_label(value: &str) -> Vec<String> {
 pub fn is_wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > DNS1123_SUBDOMAIN_MAX {
-        messages.push(max_len(DNS1123_SUBDOMAIN_MAX));
+        messages.push(max_len_error(DNS1123_SUBDOMAIN_MAX));
     }
-    if !value.strip_prefix("*.").is_some_and(dns1123_subdomain) {
+    if !value.strip_prefix("*.").is_some_and(matches_dns1123_subdomain) {
         messages.push(regex_error(WILDCARD_MESSAGE, WILDCARD, &["*.example.com"]));
     }
     messages
@@ -82,9 +82,9 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
     if name.is_empty() {
         messages.push("name part must be non-empty".to_owned());
     } else if name.len() > QUALIFIED_NAME_MAX {
-        messages.push(format!("name part {}", max_len(QUALIFIED_NAME_MAX)));
+        messages.push(format!("name part {}", max_len_error(QUALIFIED_NAME_MAX)));
     }
-    if !qualified_name(name) {
+    if !matches_qualified_name(name) {
         let shape = regex_error(QUALIFIED_NAME_MESSAGE, QUALIFIED_NAME, &["MyName", "my.name", "123-abc"]);
         messages.push(format!("name part {shape}"));
     }
@@ -95,9 +95,9 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
 pub fn is_valid_label_value(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > LABEL_VALUE_MAX {
-        messages.push(max_len(LABEL_VALUE_MAX));
+        messages.push(max_len_error(LABEL_VALUE_MAX));
     }
-    if !value.is_empty() && !qualified_name(value) {
+    if !value.is_empty() && !matches_qualified_name(value) {
         messages.push(regex_error(LABEL_VALUE_MESSAGE, LABEL_VALUE, &["MyValue", "my_value", "12345"]));
     }
     messages
@@ -130,7 +130,7 @@ pub fn is_c_identifier(value: &str) -> Vec<String> {
 pub fn is_config_map_key(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > DNS1123_SUBDOMAIN_MAX {
-        messages.push(max_len(DNS1123_SUBDOMAIN_MAX));
+        messages.push(max_len_error(DNS1123_SUBDOMAIN_MAX));
     }
     let shape = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if value.is_empty() || !value.bytes().all(shape) {
@@ -140,11 +140,11 @@ pub fn is_config_map_key(value: &str) -> Vec<String> {
             &["key.name", "KEY_NAME", "key-name"],
         ));
     }
-    messages.extend(has_relative_path(value));
+    messages.extend(relative_path_error(value));
     messages
 }
 
-fn has_relative_path(value: &str) -> Option<String> {
+fn relative_path_error(value: &str) -> Option<String> {
     match value {
         "." => Some("must not be '.'".to_owned()),
         ".." => Some("must not be '..'".to_owned()),
@@ -157,7 +157,7 @@ fn has_relative_path(value: &str) -> Option<String> {
 pub fn is_valid_port_name(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > 15 {
-        messages.push(max_len(15));
+        messages.push(max_len_error(15));
     }
     let shape = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if value.is_empty() || !value.bytes().all(shape) {
@@ -205,12 +205,12 @@ fn path_segment_prefix(value: &str) -> Vec<String> {
 
 /// Name rule of most kinds: a DNS subdomain.
 pub fn dns_subdomain_name(name: &str, prefix: bool) -> Vec<String> {
-    is_dns1123_subdomain(&unprefixed(name, prefix))
+    is_dns1123_subdomain(&mask_trailing_dash(name, prefix))
 }
 
 /// Name rule of kinds whose names become host names, such as namespaces: a DNS label.
 pub fn dns_label_name(name: &str, prefix: bool) -> Vec<String> {
-    is_dns1123_label(&unprefixed(name, prefix))
+    is_dns1123_label(&mask_trailing_dash(name, prefix))
 }
 
 /// Name rule of kinds with free names, such as roles: anything that is one segment of a path.
@@ -220,7 +220,7 @@ pub fn path_segment_name(name: &str, prefix: bool) -> Vec<String> {
 
 /// A prefix may end in a dash. As upstream, one letter stands in for the dash and the character before it, so such a
 /// prefix may be one character longer than a name.
-fn unprefixed(name: &str, prefix: bool) -> String {
+fn mask_trailing_dash(name: &str, prefix: bool) -> String {
     match name.strip_suffix('-') {
         Some(stem) if prefix && !stem.is_empty() => {
             format!("{}a", stem.strip_suffix(|last: char| last.is_ascii()).unwrap_or(stem))
@@ -254,7 +254,7 @@ const CONFIG_MAP_KEY: &str = r"[-._a-zA-Z0-9]+";
 const CONFIG_MAP_KEY_MESSAGE: &str =
     "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
 
-fn max_len(length: usize) -> String {
+fn max_len_error(length: usize) -> String {
     format!("must be no more than {length} bytes")
 }
 
@@ -269,7 +269,7 @@ fn regex_error(message: &str, pattern: &str, examples: &[&str]) -> String {
     text
 }
 
-fn dns1123_label(value: &str) -> bool {
+fn matches_dns1123_label(value: &str) -> bool {
     is_label(value.as_bytes())
 }
 
@@ -278,11 +278,11 @@ fn is_label(label: &[u8]) -> bool {
     !matches!(label, [] | [b'-', ..] | [.., b'-']) && label.iter().all(inner)
 }
 
-fn dns1123_subdomain(value: &str) -> bool {
+fn matches_dns1123_subdomain(value: &str) -> bool {
     value.as_bytes().split(|byte| *byte == b'.').all(is_label)
 }
 
-fn qualified_name(value: &str) -> bool {
+fn matches_qualified_name(value: &str) -> bool {
     let alphanumeric = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
     let inner = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     alphanumeric(value.bytes().next()) && alphanumeric(value.bytes().last()) && value.bytes().all(inner)

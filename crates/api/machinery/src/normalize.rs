@@ -24,7 +24,7 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Normalizes an object and returns whether that changed it. Of a custom resource only the metadata has a Go type.
 pub fn object(resource: &Resource, object: &mut Value) -> bool {
-    run(resource, object, Stage::Stored)
+    normalize_to_stage(resource, object, Stage::Stored)
 }
 
 /// Applies the defaults of the schema and of the kind, and normalizes the result.
@@ -32,12 +32,12 @@ pub fn with_defaults(resource: &Resource, value: &mut Value) {
     run_with_defaults(resource, value, Stage::Stored);
 }
 
-/// Like [`object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
+/// Like [`normalize_object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
 /// in this form, so the sender of such a list owns it. Returns the fields of a built-in object that were empty.
 pub fn decoded(resource: &Resource, object: &mut Value) -> EmptyFields {
     let mut normalizer =
         Normalizer { records_empty_fields: resource.defined.is_none(), ..Normalizer::new(Stage::Decoded) };
-    normalizer.object(resource, object);
+    normalizer.normalize_object(resource, object);
     normalizer.empty
 }
 
@@ -53,9 +53,9 @@ enum Stage {
     Stored,
 }
 
-fn run(resource: &Resource, object: &mut Value, stage: Stage) -> bool {
+fn normalize_to_stage(resource: &Resource, object: &mut Value, stage: Stage) -> bool {
     let mut normalizer = Normalizer::new(stage);
-    normalizer.object(resource, object);
+    normalizer.normalize_object(resource, object);
     normalizer.changed
 }
 
@@ -63,7 +63,7 @@ fn run_with_defaults(resource: &Resource, value: &mut Value, stage: Stage) {
     let pass = |value: &mut Value| {
         structural::apply_defaults(value, resource.schema.view());
         (resource.rules.default)(value);
-        run(resource, value, stage)
+        normalize_to_stage(resource, value, stage)
     };
     // A zero value that was dropped, or a struct that was filled in, may have defaults.
     if pass(value) {
@@ -84,18 +84,18 @@ impl Normalizer {
         Normalizer { stage, changed: false, records_empty_fields: false, empty: EmptyFields::default() }
     }
 
-    fn object(&mut self, resource: &Resource, object: &mut Value) {
+    fn normalize_object(&mut self, resource: &Resource, object: &mut Value) {
         let schema = resource.schema.view();
         if resource.defined.is_none() {
-            self.value(object, schema);
+            self.normalize_value(object, schema);
         } else if let Some(metadata) = schema.field("metadata") {
-            self.metadata(object, schema, metadata.id);
+            self.normalize_metadata(object, schema, metadata.id);
         }
     }
 
-    fn value(&mut self, value: &mut Value, schema: View<'_>) {
+    fn normalize_value(&mut self, value: &mut Value, schema: View<'_>) {
         match (schema.kind(), &mut *value) {
-            (Kind::Object(fields), Value::Object(object)) => self.fields(object, fields, schema),
+            (Kind::Object(fields), Value::Object(object)) => self.normalize_struct(object, fields, schema),
             (Kind::Map(inner), Value::Object(entries)) => {
                 for (key, entry) in entries {
                     if self.records_empty_fields
@@ -105,14 +105,14 @@ impl Normalizer {
                         self.empty.push(key, Value::Null);
                     }
                     let start = self.empty.count();
-                    self.element(entry, schema.arena.view(*inner));
+                    self.normalize_element(entry, schema.arena.view(*inner));
                     self.empty.nest(start, key);
                 }
             }
             (Kind::Array(inner), Value::Array(items)) => {
                 for (index, item) in items.iter_mut().enumerate() {
                     let start = self.empty.count();
-                    self.element(item, schema.arena.view(*inner));
+                    self.normalize_element(item, schema.arena.view(*inner));
                     self.empty.nest(start, index);
                 }
             }
@@ -120,15 +120,17 @@ impl Normalizer {
                 (Some(inner), Value::Array(items)) => {
                     for (index, item) in items.iter_mut().enumerate() {
                         let start = self.empty.count();
-                        self.value(item, inner);
+                        self.normalize_value(item, inner);
                         self.empty.nest(start, index);
                     }
                 }
-                (Some(inner), value) => self.value(value, inner),
+                (Some(inner), value) => self.normalize_value(value, inner),
                 (None, _) => {}
             },
             _ => {
-                if let Some(canonical) = canonical(value, schema).filter(|canonical| canonical != &*value) {
+                if let Some(canonical) =
+                    canonical_scalar(value, schema).filter(|canonical| canonical != &*value)
+                {
                     *value = canonical;
                     self.changed = true;
                 }
@@ -137,15 +139,15 @@ impl Normalizer {
     }
 
     /// An item of a list or an entry of a map, where null is the zero value. That of a list is null itself.
-    fn element(&mut self, value: &mut Value, schema: View<'_>) {
+    fn normalize_element(&mut self, value: &mut Value, schema: View<'_>) {
         if value.is_null() && !matches!(schema.kind(), Kind::Array(_)) {
             *value = zero(schema);
             self.changed |= !value.is_null();
         }
-        self.value(value, schema);
+        self.normalize_value(value, schema);
     }
 
-    fn fields(&mut self, object: &mut Map<String, Value>, fields: &[Field], schema: View<'_>) {
+    fn normalize_struct(&mut self, object: &mut Map<String, Value>, fields: &[Field], schema: View<'_>) {
         let mut written = 0;
         let mut dropped = Vec::new();
         for (name, value) in object.iter_mut() {
@@ -158,7 +160,7 @@ impl Normalizer {
                     self.empty.push(name, value.clone());
                 }
                 let start = self.empty.count();
-                let keep = self.field(value, inner, field.required);
+                let keep = self.normalize_field(value, inner, field.required);
                 self.empty.nest(start, name);
                 keep
             });
@@ -177,7 +179,7 @@ impl Normalizer {
             let inner = schema.arena.view(field.node);
             if !object.contains_key(&field.name) {
                 let mut value = absent_value(inner).unwrap_or_default();
-                self.value(&mut value, inner);
+                self.normalize_value(&mut value, inner);
                 object.insert(field.name.clone(), value);
                 self.changed = true;
             }
@@ -185,13 +187,13 @@ impl Normalizer {
     }
 
     /// Normalizes a field that is present and returns whether it stays.
-    fn field(&mut self, value: &mut Value, schema: View<'_>, required: bool) -> bool {
+    fn normalize_field(&mut self, value: &mut Value, schema: View<'_>, required: bool) -> bool {
         if value.is_null() {
             let Some(absent) = absent_value(schema) else { return false };
             self.changed |= !absent.is_null();
             *value = absent;
         }
-        self.value(value, schema);
+        self.normalize_value(value, schema);
         match schema.presence() {
             Presence::Optional => !is_time(schema) || !is_empty(value, schema),
             Presence::OmitEmpty => !is_empty(value, schema),
@@ -212,22 +214,22 @@ impl Normalizer {
     }
 
     /// Normalizes the metadata of a custom resource and of the resources embedded in it, which share one schema node.
-    fn metadata(&mut self, value: &mut Value, schema: View<'_>, metadata: NodeId) {
+    fn normalize_metadata(&mut self, value: &mut Value, schema: View<'_>, metadata: NodeId) {
         match value {
-            _ if schema.id == metadata => self.value(value, schema),
+            _ if schema.id == metadata => self.normalize_value(value, schema),
             Value::Object(fields) => {
                 for (name, value) in
                     fields.iter_mut().filter(|(_, value)| value.is_object() || value.is_array())
                 {
                     if let Some(inner) = schema.field(name) {
-                        self.metadata(value, inner, metadata);
+                        self.normalize_metadata(value, inner, metadata);
                     }
                 }
             }
             Value::Array(items) => {
                 if let Some(inner) = schema.items() {
                     for item in items.iter_mut() {
-                        self.metadata(item, inner, metadata);
+                        self.normalize_metadata(item, inner, metadata);
                     }
                 }
             }
@@ -282,7 +284,7 @@ fn is_time(schema: View<'_>) -> bool {
 }
 
 /// How Go writes a scalar that it has decoded; `None` if that is how it is written already, or if it does not decode.
-fn canonical(value: &Value, schema: View<'_>) -> Option<Value> {
+fn canonical_scalar(value: &Value, schema: View<'_>) -> Option<Value> {
     match (schema.kind(), value) {
         (Kind::Quantity, Value::String(text)) => Some(Quantity::parse(text.trim()).ok()?.to_string().into()),
         (Kind::Quantity, _) => Some(Quantity::from_json(value)?.to_string().into()),

@@ -205,7 +205,7 @@ mod tests {
         let mut object = json!({
             "kind": "K", "metadata": {"name": "a"}, "spec": {"replicas": 1, "template": {"a": 1, "b": ["\""]}, "z": 1},
         });
-        let stored = encode::stored_with(&object, "[1]").expect("has metadata");
+        let stored = encode::stored_with_managed_fields(&object, "[1]").expect("has metadata");
         let outline = Outline::of(&stored, Some(&TEMPLATE)).expect("compact JSON");
         let mut reduced = encode::parse(&outline.reduced(), 7).expect("JSON");
         assert_eq!(
@@ -215,7 +215,10 @@ mod tests {
         reduced["spec"]["replicas"] = 2.into();
         object["spec"]["replicas"] = 2.into();
         let section = outline.section().map(|text| (TEMPLATE.path, text));
-        assert_eq!(encode::spliced(&reduced, b"[2]", section), encode::stored_with(&object, "[2]"));
+        assert_eq!(
+            encode::stored_with_section(&reduced, b"[2]", section),
+            encode::stored_with_managed_fields(&object, "[2]")
+        );
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::scan::{self, Cursor};
 
 /// An object with at least what the stored one has at and below these JSON pointers.
 pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
-    match select(&mut Cursor::new(stored), pointers) {
+    match read_selected(&mut Cursor::new(stored), pointers) {
         Some(partial) => Ok(partial),
         // Decode everything in the rare case that a pointer passes through a non-object.
         None => serde_json::from_slice(stored).map_err(|error| EncodeError::NotJson(error.to_string())),
@@ -27,32 +27,32 @@ pub fn write(stored: &[u8], partial: &Value) -> Result<Bytes, EncodeError> {
     Ok(Bytes::copy_from_slice(&out))
 }
 
-fn select(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
+fn read_selected(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
     if pointers.contains(&"") {
         return serde_json::from_slice(cursor.skip()?).ok();
     }
     let mut fields = Map::new();
     let mut inner = Vec::with_capacity(pointers.len());
     cursor.members(|key, cursor| {
-        let key = scan::text(key)?;
+        let key = scan::decode_string(key)?;
         let step = if key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
             Cow::Owned(key.replace('~', "~0").replace('/', "~1"))
         } else {
             Cow::Borrowed(&*key)
         };
         inner.clear();
-        inner.extend(pointers.iter().filter_map(|pointer| below(pointer, &step)));
+        inner.extend(pointers.iter().filter_map(|pointer| strip_step(pointer, &step)));
         if inner.is_empty() {
             return cursor.skip().map(drop);
         }
-        fields.insert(key.into_owned(), select(cursor, &inner)?);
+        fields.insert(key.into_owned(), read_selected(cursor, &inner)?);
         Some(())
     })?;
     Some(Value::Object(fields))
 }
 
 /// The rest of a pointer that starts with this step.
-fn below<'a>(pointer: &'a str, step: &str) -> Option<&'a str> {
+fn strip_step<'a>(pointer: &'a str, step: &str) -> Option<&'a str> {
     let (first, rest) = pointer.get(1..)?.split_at_checked(step.len())?;
     (matches!(rest.as_bytes(), [] | [b'/', ..]) && first == step).then_some(rest)
 }
@@ -82,7 +82,7 @@ fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Optio
     };
     let mut members: Vec<(Cow<'_, str>, &[u8])> = Vec::with_capacity(16);
     Cursor::new(text).members(|key, cursor| {
-        members.push((scan::text(key)?, cursor.skip()?));
+        members.push((scan::decode_string(key)?, cursor.skip()?));
         Some(())
     })?;
     members.extend(changed.keys().map(|key| (Cow::Borrowed(key.as_str()), &b"null"[..])));
@@ -110,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::encode::{stored, stored_with};
+    use crate::encode::{stored, stored_with_managed_fields};
 
     #[test]
     fn selected_fields_are_read_alone() {
@@ -143,8 +143,8 @@ mod tests {
             "kind": "K", "metadata": {"name": "a", "labels": {"a": "b"}, "uid": "u"},
             "spec": {"a\"": [1], "list": [2], "metadata": 1, "odd": {"a": 1}, "z": {}}, "status": {},
         });
-        let bytes = stored_with(&before, "[1]").expect("has metadata");
-        assert_eq!(write(&bytes, &partial), stored_with(&after, "[1]"));
+        let bytes = stored_with_managed_fields(&before, "[1]").expect("has metadata");
+        assert_eq!(write(&bytes, &partial), stored_with_managed_fields(&after, "[1]"));
         assert!(write(b"{\"a\":", &partial).is_err());
     }
 }

@@ -167,13 +167,13 @@ impl Scale {
             "Ti" => Scale::Two(40),
             "Pi" => Scale::Two(50),
             "Ei" => Scale::Two(60),
-            _ => return Scale::exponent(suffix).map(|scale| (scale, Notation::DecimalExponent)),
+            _ => return Scale::parse_exponent(suffix).map(|scale| (scale, Notation::DecimalExponent)),
         };
         let binary = matches!(scale, Scale::Two(_));
         Ok((scale, if binary { Notation::BinarySi } else { Notation::DecimalSi }))
     }
 
-    fn exponent(suffix: &str) -> Result<Scale, QuantityError> {
+    fn parse_exponent(suffix: &str) -> Result<Scale, QuantityError> {
         let allowed = |c: char| c.is_ascii_digit() || "eEinumkKMGTP+-".contains(c);
         if !suffix.chars().all(allowed) {
             return Err(QuantityError::Format);
@@ -190,7 +190,7 @@ impl Scale {
         let mut power = 9 - i64::try_from(fraction.len()).unwrap_or(i64::MAX);
         match self {
             Scale::Ten(ten) => power = power.saturating_add(i64::from(ten)),
-            Scale::Two(two) => digits = times(&digits, 1 << two),
+            Scale::Two(two) => digits = multiply_digits(&digits, 1 << two),
         }
         // Digits below a nano only matter for rounding.
         let mut has_remainder = false;
@@ -213,7 +213,7 @@ impl Scale {
 }
 
 /// The digits of a multiple of a number of any length.
-fn times(digits: &[u8], factor: u64) -> Vec<u8> {
+fn multiply_digits(digits: &[u8], factor: u64) -> Vec<u8> {
     let mut product = Vec::with_capacity(digits.len() + 20);
     let mut carry = 0u128;
     let mut digits = digits.iter().rev();

@@ -84,7 +84,7 @@ impl Range {
     /// The address at an offset; `None` beyond the last.
     #[must_use]
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
-        (offset < self.size()).then(|| address(self.bits() | offset, self.is_v4()))
+        (offset < self.size()).then(|| address_from_bits(self.bits() | offset, self.is_v4()))
     }
 
     /// Whether an address is in both.
@@ -95,7 +95,7 @@ impl Range {
 
     /// The number of subnets with this prefix length; zero if the range is smaller than one.
     #[must_use]
-    pub fn parts(&self, prefix: u8) -> u128 {
+    pub fn subnet_count(&self, prefix: u8) -> u128 {
         match prefix.checked_sub(self.prefix()) {
             Some(bits) if prefix <= self.width() => 1_u128.checked_shl(u32::from(bits)).unwrap_or(u128::MAX),
             _ => 0,
@@ -104,22 +104,22 @@ impl Range {
 
     /// The part with this number; `None` beyond the last.
     #[must_use]
-    pub fn part(&self, prefix: u8, number: u128) -> Option<Range> {
-        if number >= self.parts(prefix) {
+    pub fn nth_subnet(&self, prefix: u8, number: u128) -> Option<Range> {
+        if number >= self.subnet_count(prefix) {
             return None;
         }
         let bits = self.bits() | number.checked_shl(u32::from(self.width() - prefix)).unwrap_or(0);
-        IpNet::new(address(bits, self.is_v4()), prefix).ok().map(Range)
+        IpNet::new(address_from_bits(bits, self.is_v4()), prefix).ok().map(Range)
     }
 
     /// The numbers of the parts that share an address with `other`, first and last.
     #[must_use]
-    pub fn parts_within(&self, prefix: u8, other: &Range) -> Option<(u128, u128)> {
-        if !self.overlaps(other) || self.parts(prefix) == 0 {
+    pub fn overlapping_subnets(&self, prefix: u8, other: &Range) -> Option<(u128, u128)> {
+        if !self.overlaps(other) || self.subnet_count(prefix) == 0 {
             return None;
         }
         if other.prefix() <= self.prefix() {
-            return Some((0, self.parts(prefix) - 1));
+            return Some((0, self.subnet_count(prefix) - 1));
         }
         let shift = u32::from(self.width() - prefix);
         let number = |bits: u128| (bits ^ self.bits()).checked_shr(shift).unwrap_or(0);
@@ -135,7 +135,7 @@ pub fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn address(bits: u128, v4: bool) -> IpAddr {
+fn address_from_bits(bits: u128, v4: bool) -> IpAddr {
     if v4 {
         // The upper bits are zero by construction.
         IpAddr::V4(Ipv4Addr::from_bits(u32::try_from(bits).unwrap_or_default()))

@@ -77,7 +77,9 @@ pub fn is_ascending(first: &[u8], second: &[u8]) -> bool {
     let ours = a.get(common);
     let theirs = b.get(common);
     if a[..common].contains(&b'\\') || ours == Some(&b'\\') || theirs == Some(&b'\\') {
-        return scan::text(first).zip(scan::text(second)).is_some_and(|(first, second)| first < second);
+        return scan::decode_string(first)
+            .zip(scan::decode_string(second))
+            .is_some_and(|(first, second)| first < second);
     }
     ours.cmp(&theirs) == Ordering::Less
 }

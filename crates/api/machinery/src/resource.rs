@@ -50,7 +50,7 @@ pub struct Resource {
     /// The columns of server-side tables, name first; age is a column like any other.
     pub columns: Vec<Column>,
     /// Fields for field selectors beyond `metadata.name` and `metadata.namespace`.
-    pub selectable: Vec<Selectable>,
+    pub selectable: Vec<SelectableField>,
     /// The schema of an object.
     pub schema: SchemaRef,
     /// The name of the schema in OpenAPI documents, such as `io.k8s.api.apps.v1.Deployment`.
@@ -131,7 +131,7 @@ impl Resource {
     }
 
     /// The part of the object that a subresource of this name changes.
-    pub fn part(&self, subresource: &str) -> Option<&'static Part> {
+    pub fn part(&self, subresource: &str) -> Option<&'static PartialUpdate> {
         self.rules.parts.iter().find(|part| part.name == subresource)
     }
 
@@ -289,7 +289,7 @@ pub struct Subresource {
 
 /// A field that field selectors support.
 #[derive(Clone, Debug)]
-pub struct Selectable {
+pub struct SelectableField {
     /// Such as `spec.nodeName`.
     pub field: Text,
     /// JSON pointers to the value; the first that is set wins.
@@ -298,11 +298,11 @@ pub struct Selectable {
     pub absent: Text,
 }
 
-impl Selectable {
+impl SelectableField {
     /// A field whose name is its path, such as `status.phase`.
-    pub fn plain(field: &'static str) -> Selectable {
+    pub fn plain(field: &'static str) -> SelectableField {
         let pointer = format!("/{}", field.replace('.', "/"));
-        Selectable { field: field.into(), pointers: vec![pointer.into()], absent: "".into() }
+        SelectableField { field: field.into(), pointers: vec![pointer.into()], absent: "".into() }
     }
 
     /// The value in `object` as text.
@@ -378,7 +378,7 @@ pub struct Rules {
     /// Whether a finalizer needs a domain, unless it is a standard one.
     pub qualified_finalizers: bool,
     /// Subresources other than `status` through which a part of the object itself is changed, such as `approval`.
-    pub parts: &'static [Part],
+    pub parts: &'static [PartialUpdate],
     /// The part of an object that is not decoded by the writes that leave it unchanged.
     pub section: Option<&'static Section>,
 }
@@ -431,7 +431,7 @@ impl WarningRules {
 
 /// A subresource that returns the whole object and updates a part of it, such as `approval`.
 #[derive(Clone, Copy, Debug)]
-pub struct Part {
+pub struct PartialUpdate {
     /// Its name in paths, such as `approval`; the catalogue entry lists it with the object's own kind.
     pub name: &'static str,
     /// Resets what clients may not change through it.
@@ -531,7 +531,8 @@ mod tests {
 
     #[test]
     fn selectable_values() {
-        let entry = Selectable { absent: "false".into(), ..Selectable::plain("spec.unschedulable") };
+        let entry =
+            SelectableField { absent: "false".into(), ..SelectableField::plain("spec.unschedulable") };
         assert_eq!(entry.value(&json!({"spec": {"unschedulable": true}})), "true");
         assert_eq!(entry.value(&json!({"spec": {}})), "false");
     }

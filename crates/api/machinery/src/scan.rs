@@ -82,7 +82,7 @@ impl<'a> Cursor<'a> {
     pub fn members(&mut self, mut visit: impl FnMut(&'a [u8], &mut Self) -> Option<()>) -> Option<()> {
         self.sequence(b'{', b'}', |cursor| {
             let key = cursor.skip().filter(|key| key.starts_with(b"\""))?;
-            if !cursor.take(b':') {
+            if !cursor.consume(b':') {
                 return None;
             }
             visit(key, cursor)
@@ -100,21 +100,21 @@ impl<'a> Cursor<'a> {
         close: u8,
         mut visit: impl FnMut(&mut Self) -> Option<()>,
     ) -> Option<()> {
-        if !self.take(open) {
+        if !self.consume(open) {
             return None;
         }
-        if self.take(close) {
+        if self.consume(close) {
             return Some(());
         }
         loop {
             visit(self)?;
-            if !self.take(b',') {
-                return self.take(close).then_some(());
+            if !self.consume(b',') {
+                return self.consume(close).then_some(());
             }
         }
     }
 
-    fn take(&mut self, byte: u8) -> bool {
+    fn consume(&mut self, byte: u8) -> bool {
         let found = self.json.get(self.at) == Some(&byte);
         self.at += usize::from(found);
         found
@@ -130,7 +130,7 @@ pub fn unquoted(string: &[u8]) -> &[u8] {
 }
 
 /// The value of a string, borrowed unless it has escapes.
-pub fn text(string: &[u8]) -> Option<std::borrow::Cow<'_, str>> {
+pub fn decode_string(string: &[u8]) -> Option<std::borrow::Cow<'_, str>> {
     match string {
         [b'"', text @ .., b'"'] if !text.contains(&b'\\') => std::str::from_utf8(text).ok().map(Into::into),
         _ => serde_json::from_slice::<String>(string).ok().map(Into::into),
@@ -166,7 +166,7 @@ mod tests {
             let object = Value::Object([(format!("z{key}"), second), (key, first)].into_iter().collect());
             let (json, mut found) = (object.to_string(), serde_json::Map::new());
             let passed = Cursor::new(json.as_bytes()).members(|key, cursor| {
-                found.insert(text(key)?.into_owned(), serde_json::from_slice(cursor.skip()?).ok()?);
+                found.insert(decode_string(key)?.into_owned(), serde_json::from_slice(cursor.skip()?).ok()?);
                 Some(())
             });
             prop_assert_eq!((passed, Value::Object(found)), (Some(()), object));

@@ -357,10 +357,10 @@ impl Arena {
         });
         links
             && self.definitions.values().all(known)
-            && (0..self.nodes.len()).all(|start| self.ref_ends(start))
+            && (0..self.nodes.len()).all(|start| self.is_reference_acyclic(start))
     }
 
-    fn ref_ends(&self, start: usize) -> bool {
+    fn is_reference_acyclic(&self, start: usize) -> bool {
         let mut at = start;
         for _ in 0..=self.nodes.len() {
             match &self.nodes[at].kind {
@@ -523,7 +523,7 @@ enum MaybeLazy {
 
 impl SharedArena {
     /// An arena that is built on first use.
-    pub fn later(build: impl FnOnce() -> Arena + Send + 'static) -> SharedArena {
+    pub fn lazy(build: impl FnOnce() -> Arena + Send + 'static) -> SharedArena {
         let build: Build = Box::new(move || Box::new(build()));
         SharedArena(MaybeLazy::Lazy(Arc::new(LazyLock::new(build))))
     }

@@ -83,7 +83,7 @@ impl Reason {
     }
 
     /// The reason with a word on the wire, if it is one of these.
-    pub fn of(word: &str) -> Option<Reason> {
+    pub fn parse(word: &str) -> Option<Reason> {
         Reason::ALL.into_iter().find(|reason| reason.as_str() == word)
     }
 
@@ -161,7 +161,7 @@ pub fn qualified(group: &str, name: &str) -> String {
     if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
 }
 
-fn about(group: &str, kind: &str, name: &str) -> Details {
+fn details_about(group: &str, kind: &str, name: &str) -> Details {
     Details { group: group.to_owned(), kind: kind.to_owned(), name: name.to_owned(), ..Details::default() }
 }
 
@@ -198,7 +198,7 @@ impl ApiError {
     /// 404: `pods "x" not found`.
     pub fn not_found(group: &str, plural: &str, name: &str) -> ApiError {
         let message = format!("{} {} not found", qualified(group, plural), go_quote(name));
-        ApiError::new(Reason::NotFound, message).with_details(about(group, plural, name))
+        ApiError::new(Reason::NotFound, message).with_details(details_about(group, plural, name))
     }
 
     /// 404 for a path that leads nowhere.
@@ -210,7 +210,7 @@ impl ApiError {
     /// 409: `pods "x" already exists`.
     pub fn already_exists(group: &str, plural: &str, name: &str) -> ApiError {
         let message = format!("{} {} already exists", qualified(group, plural), go_quote(name));
-        ApiError::new(Reason::AlreadyExists, message).with_details(about(group, plural, name))
+        ApiError::new(Reason::AlreadyExists, message).with_details(details_about(group, plural, name))
     }
 
     /// 409 when names made from `generateName` keep colliding.
@@ -220,7 +220,7 @@ impl ApiError {
             qualified(group, plural),
             go_quote(name)
         );
-        let details = Details { retry_after_seconds: retry_after, ..about(group, plural, name) };
+        let details = Details { retry_after_seconds: retry_after, ..details_about(group, plural, name) };
         ApiError::new(Reason::AlreadyExists, message).with_details(details)
     }
 
@@ -228,7 +228,7 @@ impl ApiError {
     pub fn conflict(group: &str, plural: &str, name: &str, why: impl fmt::Display) -> ApiError {
         let resource = qualified(group, plural);
         let message = format!("Operation cannot be fulfilled on {resource} {}: {why}", go_quote(name));
-        ApiError::new(Reason::Conflict, message).with_details(about(group, plural, name))
+        ApiError::new(Reason::Conflict, message).with_details(details_about(group, plural, name))
     }
 
     /// 409 for a stale `resourceVersion`.
@@ -254,7 +254,8 @@ impl ApiError {
                 field: error.field,
             })
             .collect();
-        ApiError::new(Reason::Invalid, message).with_details(Details { causes, ..about(group, kind, name) })
+        ApiError::new(Reason::Invalid, message)
+            .with_details(Details { causes, ..details_about(group, kind, name) })
     }
 
     /// 400.
@@ -269,7 +270,7 @@ impl ApiError {
             (_, "") => format!("{} is forbidden: {why}", qualified(group, plural)),
             _ => format!("{} {} is forbidden: {why}", qualified(group, plural), go_quote(name)),
         };
-        ApiError::new(Reason::Forbidden, message).with_details(about(group, plural, name))
+        ApiError::new(Reason::Forbidden, message).with_details(details_about(group, plural, name))
     }
 
     /// 401, without details, so that it reveals nothing.
@@ -352,7 +353,7 @@ impl ApiError {
         let message = format!(
             "The {verb} operation against {resource} could not be completed at this time, please try again."
         );
-        let details = Details { retry_after_seconds: retry_after, ..about(group, plural, "") };
+        let details = Details { retry_after_seconds: retry_after, ..details_about(group, plural, "") };
         ApiError::new(Reason::ServerTimeout, message).with_details(details)
     }
 

@@ -74,7 +74,7 @@ fn prune_at(value: &mut Value, schema: View<'_>, path: &Path<'_>, findings: &mut
                 }
                 None => {
                     if closed {
-                        findings.unknown(&path.child(key));
+                        findings.add_unknown(&path.child(key));
                     }
                     !closed
                 }
@@ -203,13 +203,13 @@ impl Checks {
 
 /// Checks that values have the types of the schema; quantities, times and encoded bytes too.
 pub fn validate(value: &Value, schema: View<'_>, checks: Checks, errors: &mut Errors) {
-    Validator { checks, errors }.at(value, schema, &Path::root());
+    Validator { checks, errors }.validate_value(value, schema, &Path::root());
 }
 
 /// The same for one field of the object and what is in it.
 pub fn validate_field(value: &Value, schema: View<'_>, field: &str, checks: Checks, errors: &mut Errors) {
     if let (Some(value), Some(schema)) = (value.get(field), schema.field(field)) {
-        Validator { checks, errors }.at(value, schema, &Path::new(field));
+        Validator { checks, errors }.validate_value(value, schema, &Path::new(field));
     }
 }
 
@@ -219,7 +219,7 @@ struct Validator<'a> {
 }
 
 impl Validator<'_> {
-    fn at(&mut self, value: &Value, schema: View<'_>, path: &Path<'_>) {
+    fn validate_value(&mut self, value: &Value, schema: View<'_>, path: &Path<'_>) {
         if value.is_null() && schema.nullable() {
             return;
         }
@@ -233,25 +233,29 @@ impl Validator<'_> {
                         }
                     }
                 }
-                self.members(object, schema, |key| path.child(key));
+                self.validate_members(object, schema, |key| path.child(key));
             }
-            (Kind::Map(_), Value::Object(object)) => self.members(object, schema, |key| path.child(key)),
+            (Kind::Map(_), Value::Object(object)) => {
+                self.validate_members(object, schema, |key| path.child(key))
+            }
             (Kind::Array(items), Value::Array(list)) => {
                 for (index, item) in list.iter().enumerate() {
-                    self.at(item, schema.arena.view(*items), &path.index(index));
+                    self.validate_value(item, schema.arena.view(*items), &path.index(index));
                 }
             }
-            (Kind::String, Value::String(text)) => self.text(text, schema, path),
-            (Kind::Integer | Kind::IntOrString, Value::Number(number)) => self.integer(number, schema, path),
+            (Kind::String, Value::String(text)) => self.validate_string(text, schema, path),
+            (Kind::Integer | Kind::IntOrString, Value::Number(number)) => {
+                self.validate_integer(number, schema, path)
+            }
             (Kind::Number, Value::Number(_)) | (Kind::IntOrString, Value::String(_)) => {}
-            (Kind::Quantity, Value::String(text)) => self.quantity(text, path),
-            (Kind::Quantity, Value::Number(number)) => self.quantity(&number.to_string(), path),
+            (Kind::Quantity, Value::String(text)) => self.validate_quantity(text, path),
+            (Kind::Quantity, Value::Number(number)) => self.validate_quantity(&number.to_string(), path),
             (kind, _) => self.wrong_type(value, type_name(kind), path),
         }
-        self.enumeration(value, schema, path);
+        self.validate_enum(value, schema, path);
     }
 
-    fn members<'p>(
+    fn validate_members<'p>(
         &mut self,
         object: &'p Map<String, Value>,
         schema: View<'_>,
@@ -260,7 +264,7 @@ impl Validator<'_> {
         let null_is_absent = self.checks.stored && matches!(schema.kind(), Kind::Object(_));
         for (key, value) in object.iter().filter(|(_, value)| !(null_is_absent && value.is_null())) {
             if let Some(inner) = schema.field(key) {
-                self.at(value, inner, &path(key));
+                self.validate_value(value, inner, &path(key));
             }
         }
     }
@@ -284,9 +288,9 @@ impl Validator<'_> {
         self.errors.type_invalid(path, shown, detail);
     }
 
-    fn text(&mut self, text: &str, schema: View<'_>, path: &Path<'_>) {
+    fn validate_string(&mut self, text: &str, schema: View<'_>, path: &Path<'_>) {
         let (is_valid, expected) = match schema.format() {
-            Format::Byte => return self.base64(text, path),
+            Format::Byte => return self.validate_base64(text, path),
             format @ (Format::DateTime | Format::MicroTime) if self.checks.stored => {
                 (timestamp::is_portable(text, format), "date-time")
             }
@@ -299,7 +303,7 @@ impl Validator<'_> {
     }
 
     /// Bytes are often secret, so the error gives a position and never the text.
-    fn base64(&mut self, text: &str, path: &Path<'_>) {
+    fn validate_base64(&mut self, text: &str, path: &Path<'_>) {
         let offset = match STANDARD.decode(text) {
             Ok(_) => return,
             Err(base64::DecodeError::InvalidByte(offset, _)) => offset,
@@ -310,7 +314,7 @@ impl Validator<'_> {
         self.errors.type_invalid(path, "<redacted>", detail);
     }
 
-    fn integer(&mut self, number: &serde_json::Number, schema: View<'_>, path: &Path<'_>) {
+    fn validate_integer(&mut self, number: &serde_json::Number, schema: View<'_>, path: &Path<'_>) {
         let whole = number.as_i64();
         let int32 = *schema.kind() == Kind::IntOrString || schema.format() == Format::Int32;
         match whole {
@@ -323,13 +327,13 @@ impl Validator<'_> {
         }
     }
 
-    fn quantity(&mut self, text: &str, path: &Path<'_>) {
+    fn validate_quantity(&mut self, text: &str, path: &Path<'_>) {
         if let Err(error) = Quantity::parse(text) {
             self.errors.invalid(path, text, error.to_string());
         }
     }
 
-    fn enumeration(&mut self, value: &Value, schema: View<'_>, path: &Path<'_>) {
+    fn validate_enum(&mut self, value: &Value, schema: View<'_>, path: &Path<'_>) {
         let allowed = schema.enumeration();
         let unset = value.as_str() == Some("");
         if !self.checks.enumerations || allowed.is_empty() || unset || allowed.contains(value) {

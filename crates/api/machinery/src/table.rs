@@ -81,12 +81,12 @@ pub fn table<'a>(
         objects.into_iter().map(|object| row(columns, object, version, include, now)).collect();
     json!({
         "kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"), "metadata": list_meta,
-        "columnDefinitions": definitions(columns), "rows": rows,
+        "columnDefinitions": column_definitions(columns), "rows": rows,
     })
 }
 
 /// The `columnDefinitions` of a table.
-pub fn definitions(columns: &[Column]) -> Value {
+pub fn column_definitions(columns: &[Column]) -> Value {
     let definition = |column: &Column| {
         json!({
             "name": column.name, "type": column.kind, "format": column.format,
@@ -118,16 +118,16 @@ pub fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
     match &column.cell {
         Cell::Age => age(object, now).into(),
         Cell::Fn(compute) | Cell::Reading(_, compute) => compute(object, now),
-        Cell::Path(path) => shown(&find(object, path), &column.kind, now),
+        Cell::Path(path) => format_cell(&evaluate_json_path(object, path), &column.kind, now),
     }
 }
 
 /// Formats a value for the column's type.
-fn shown(found: &[&Value], kind: &str, now: Timestamp) -> Value {
+fn format_cell(found: &[&Value], kind: &str, now: Timestamp) -> Value {
     let Some(first) = found.first() else { return Value::Null };
     match (kind, first) {
         ("string", _) => {
-            let texts: Vec<String> = found.iter().map(|value| plain(value)).collect();
+            let texts: Vec<String> = found.iter().map(|value| unquoted_text(value)).collect();
             texts.join(",").into()
         }
         ("integer", Value::Number(number)) => match number.as_i64() {
@@ -144,7 +144,7 @@ fn shown(found: &[&Value], kind: &str, now: Timestamp) -> Value {
     }
 }
 
-fn plain(value: &Value) -> String {
+fn unquoted_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -206,7 +206,7 @@ pub fn human_duration(seconds: i64) -> String {
 }
 
 /// All values that a simple JSON path leads to.
-pub fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
+pub fn evaluate_json_path<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![object];
     let mut rest = steps_of(path);
     while !rest.is_empty() {
@@ -233,7 +233,7 @@ impl<'a> Step<'a> {
     fn parse(text: &'a str) -> Option<(Step<'a>, &'a str)> {
         if let Some(inner) = text.strip_prefix("[?(@") {
             let (condition, after) = inner.split_once(")]")?;
-            return Some((Step::condition(condition)?, after));
+            return Some((Step::parse_filter(condition)?, after));
         }
         if let Some(inner) = text.strip_prefix("['") {
             let (name, after) = inner.split_once("']")?;
@@ -259,7 +259,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    fn condition(text: &'a str) -> Option<Step<'a>> {
+    fn parse_filter(text: &'a str) -> Option<Step<'a>> {
         let negated = text.contains("!=");
         let (path, wanted) = text.split_once(if negated { "!=" } else { "==" })?;
         let wanted = wanted.trim().trim_matches(|quote| matches!(quote, '"' | '\''));
@@ -282,8 +282,11 @@ impl<'a> Step<'a> {
             },
             Step::Where { path, wanted, negated } => {
                 let items = value.array_or_empty().iter();
-                let equal =
-                    |item: &Value| find(item, path).first().is_some_and(|found| plain(found) == *wanted);
+                let equal = |item: &Value| {
+                    evaluate_json_path(item, path)
+                        .first()
+                        .is_some_and(|found| unquoted_text(found) == *wanted)
+                };
                 items.filter(|item| equal(item) != *negated).collect()
             }
         }
@@ -350,7 +353,7 @@ mod tests {
             ("", json!([object])),
         ];
         for (path, expected) in cases {
-            assert_eq!(json!(find(&object, path)), expected, "{path}");
+            assert_eq!(json!(evaluate_json_path(&object, path)), expected, "{path}");
         }
     }
 

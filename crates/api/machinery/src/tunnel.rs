@@ -36,7 +36,7 @@ pub const TIMEOUT: &str = "i/o timeout";
 
 /// Whether an address is unicast, and neither loopback nor a cloud metadata service. Neither end of a tunnel dials any
 /// other address, whatever a Node, pod or EndpointSlice names.
-pub fn is_ordinary(address: IpAddr) -> bool {
+pub fn is_dialable(address: IpAddr) -> bool {
     let is_special = match address {
         IpAddr::V4(address) => {
             address.is_loopback()
@@ -79,10 +79,10 @@ mod tests {
             "::ffff:10.42.0.7",
         ];
         for address in special {
-            assert!(!is_ordinary(address.parse().expect("an address")), "{address}");
+            assert!(!is_dialable(address.parse().expect("an address")), "{address}");
         }
         for address in ["10.42.0.7", "192.0.2.1", "fd00::7", "2001:db8::1"] {
-            assert!(is_ordinary(address.parse().expect("an address")), "{address}");
+            assert!(is_dialable(address.parse().expect("an address")), "{address}");
         }
     }
 

@@ -26,12 +26,12 @@ pub fn matches_required(pod: &impl PodView, node: &Node) -> bool {
 }
 
 /// The weights of all preferred terms that the node matches, added up.
-pub fn preference(pod: &impl PodView, node: &Node) -> i64 {
-    node_affinity(pod).map_or(0, |affinity| preferred(affinity, node))
+pub fn preferred_weight(pod: &impl PodView, node: &Node) -> i64 {
+    node_affinity(pod).map_or(0, |affinity| preferred_weight_of_affinity(affinity, node))
 }
 
 /// The same for a `NodeAffinity`.
-pub fn preferred(affinity: &NodeAffinity, node: &Node) -> i64 {
+pub fn preferred_weight_of_affinity(affinity: &NodeAffinity, node: &Node) -> i64 {
     let terms = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
     terms
         .filter(|preferred| matches_term(&preferred.preference, node))
@@ -75,13 +75,15 @@ pub fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
     let empty = BTreeMap::new();
     let labels = node.metadata.labels.as_ref().unwrap_or(&empty);
     let name = node.metadata.name.as_deref().unwrap_or("");
-    expressions.iter().all(|requirement| meets(requirement, labels.get(&requirement.key).map(String::as_str)))
-        && fields
-            .iter()
-            .all(|requirement| requirement.key == "metadata.name" && meets(requirement, Some(name)))
+    expressions
+        .iter()
+        .all(|requirement| matches_requirement(requirement, labels.get(&requirement.key).map(String::as_str)))
+        && fields.iter().all(|requirement| {
+            requirement.key == "metadata.name" && matches_requirement(requirement, Some(name))
+        })
 }
 
-fn meets(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+fn matches_requirement(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = requirement.values.as_deref().unwrap_or_default();
     let listed = || value.is_some_and(|value| values.iter().any(|listed| listed == value));
     let numbers = || {

@@ -34,7 +34,7 @@ pub fn add(to: &mut Amounts, more: &Amounts) {
 }
 
 /// Takes the maximum of two lists, resource by resource.
-pub fn raise(to: &mut Amounts, other: &Amounts) {
+pub fn raise_to(to: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
         let most = to.entry(name.clone()).or_insert(*amount);
         if *amount > *most {
@@ -82,14 +82,14 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
         if container.get("restartPolicy").is_some_and(|policy| policy == "Always") {
             add(&mut running, &own);
             add(&mut sidecars, &own);
-            raise(&mut init_peak, &sidecars);
+            raise_to(&mut init_peak, &sidecars);
         } else {
             let mut with_sidecars = sidecars.clone();
             add(&mut with_sidecars, &own);
-            raise(&mut init_peak, &with_sidecars);
+            raise_to(&mut init_peak, &with_sidecars);
         }
     }
-    raise(&mut running, &init_peak);
+    raise_to(&mut running, &init_peak);
     running.extend(side.of(spec).into_iter().filter(|(name, _)| is_pod_level(name)));
     let mut overhead = read(spec.get("overhead"));
     if side == Side::Limits {
@@ -110,9 +110,9 @@ fn of_container(pod: &Value, container: &Value, statuses: &str, side: Side) -> A
         own.clear();
     }
     if side == Side::Requests {
-        raise(&mut own, &read(status.get("allocatedResources")));
+        raise_to(&mut own, &read(status.get("allocatedResources")));
     }
-    raise(&mut own, &side.of(status));
+    raise_to(&mut own, &side.of(status));
     own
 }
 

@@ -9,7 +9,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sha2::{Digest, Sha256};
 
 /// The name of a CSI volume in a node's status.
-pub fn volume(driver: &str, handle: &str) -> String {
+pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
@@ -39,7 +39,7 @@ pub struct AttachmentChanges {
 
 /// An attachment is deleted when no pod needs it and the node has unmounted the volume. Unless the volume allows
 /// multi-attach, the next node gets it only after the last attachment is deleted.
-pub fn wanted(
+pub fn plan_changes(
     nodes: &BTreeSet<String>,
     existing: &[Arc<VolumeAttachment>],
     mounted: &BTreeSet<String>,
@@ -74,7 +74,8 @@ mod tests {
             |names: &[&str]| -> BTreeSet<String> { names.iter().map(|name| (*name).to_owned()).collect() };
         let plan = |nodes: &[&str], attached: &[&str], mounted: &[&str], by_many: bool| {
             let attached: Vec<_> = attached.iter().map(|node| there(node)).collect();
-            let AttachmentChanges { create, delete } = wanted(&set(nodes), &attached, &set(mounted), by_many);
+            let AttachmentChanges { create, delete } =
+                plan_changes(&set(nodes), &attached, &set(mounted), by_many);
             (create.join(" "), delete.join(" "))
         };
         let is = |create: &str, delete: &str| (create.to_owned(), delete.to_owned());

@@ -49,7 +49,7 @@ partial_structs! {
     struct PartialPodSpec {
         active_deadline_seconds: Option<i64>,
         affinity: Option<Affinity>,
-        #[serde(deserialize_with = "list")]
+        #[serde(deserialize_with = "deserialize_exact_list")]
         containers: Vec<PartialContainer>,
         hostname: Option<String>,
         #[serde(deserialize_with = "optional_list")]
@@ -247,12 +247,14 @@ fn optional_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 ) -> Result<Option<Vec<T>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(transparent, bound = "T: Deserialize<'de>")]
-    struct List<T>(#[serde(deserialize_with = "list")] Vec<T>);
+    struct List<T>(#[serde(deserialize_with = "deserialize_exact_list")] Vec<T>);
     Ok(Option::<List<T>>::deserialize(deserializer)?.map(|items| items.0))
 }
 
 /// Decodes a list without spare capacity if it is short: nearly all are, and they live as long as their pod.
-fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+fn deserialize_exact_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     const MAX_EXACT_LEN: usize = 8;
     struct Items<T>(Vec<T>);
 

@@ -51,6 +51,6 @@ pub fn host_ports(pod: &impl PodView) -> Vec<HostPort> {
 }
 
 /// Whether any of the wanted ports is taken.
-pub fn conflict<'a>(wanted: &[HostPort], taken: impl IntoIterator<Item = &'a HostPort>) -> bool {
+pub fn any_conflict<'a>(wanted: &[HostPort], taken: impl IntoIterator<Item = &'a HostPort>) -> bool {
     taken.into_iter().any(|taken| wanted.iter().any(|wanted| wanted.conflicts(taken)))
 }

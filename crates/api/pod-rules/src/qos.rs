@@ -58,7 +58,7 @@ pub fn class(pod: &Pod) -> QosClass {
 }
 
 /// A request or limit of zero counts as none.
-fn positive_quantity(list: Option<&crate::resources::List>, name: &str) -> Option<Quantity> {
+fn positive_quantity(list: Option<&crate::resources::ResourceList>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok().filter(|quantity| *quantity > Quantity::ZERO)
 }
 
@@ -70,6 +70,6 @@ fn add_to_sum(sums: &mut Sums, name: &'static str, quantity: Option<Quantity>) {
 }
 
 fn is_empty(resources: &ResourceRequirements) -> bool {
-    let empty = |list: &Option<crate::resources::List>| list.as_ref().is_none_or(BTreeMap::is_empty);
+    let empty = |list: &Option<crate::resources::ResourceList>| list.as_ref().is_none_or(BTreeMap::is_empty);
     empty(&resources.requests) && empty(&resources.limits)
 }

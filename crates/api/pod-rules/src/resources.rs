@@ -29,7 +29,7 @@ pub struct Resources {
 }
 
 /// A `ResourceList`.
-pub type List = BTreeMap<String, Text>;
+pub type ResourceList = BTreeMap<String, Text>;
 
 /// A quantity in its resource's unit. Invalid quantities, which the API server rejects, count as zero.
 fn amount(name: &str, text: &Text) -> i64 {
@@ -39,15 +39,15 @@ fn amount(name: &str, text: &Text) -> i64 {
 
 impl Resources {
     /// Parses a list, ignoring `pods`; see [`allowed_pods`].
-    pub fn of(list: Option<&List>) -> Resources {
+    pub fn of(list: Option<&ResourceList>) -> Resources {
         let mut resources = Resources::default();
         for (name, text) in list.into_iter().flatten().filter(|(name, _)| *name != "pods") {
-            *resources.slot(name) = amount(name, text);
+            *resources.amount_mut(name) = amount(name, text);
         }
         resources
     }
 
-    fn slot(&mut self, name: &str) -> &mut i64 {
+    fn amount_mut(&mut self, name: &str) -> &mut i64 {
         match name {
             "cpu" => &mut self.milli_cpu,
             "memory" => &mut self.memory,
@@ -104,20 +104,25 @@ pub fn allowed_pods(node: &Node) -> i64 {
 /// The pod's effective requests. During a resize the larger of the desired and the allocated or actual amount counts;
 /// an infeasible resize does not count.
 pub fn requests(pod: &impl PodView) -> Resources {
-    total(pod.containers(), pod.resources(), pod.overhead(), |container| held(pod, container))
+    aggregate_requests(pod.containers(), pod.resources(), pod.overhead(), |container| {
+        container_requests(pod, container)
+    })
 }
 
 /// The effective requests of a spec, ignoring any resize status.
 pub fn spec_requests(spec: &PodSpec) -> Resources {
-    total(view::spec_containers(spec), spec.resources.as_ref(), spec.overhead.as_ref(), |container| {
-        Resources::of(container.requests)
-    })
+    aggregate_requests(
+        view::spec_containers(spec),
+        spec.resources.as_ref(),
+        spec.overhead.as_ref(),
+        |container| Resources::of(container.requests),
+    )
 }
 
 /// As [`requests`], with the scoring defaults for containers without a CPU or memory request.
 pub fn nonzero_requests(pod: &impl PodView) -> Resources {
-    total(pod.containers(), pod.resources(), pod.overhead(), |container| {
-        let mut resources = held(pod, container);
+    aggregate_requests(pod.containers(), pod.resources(), pod.overhead(), |container| {
+        let mut resources = container_requests(pod, container);
         let is_requested = |name: &str| container.requests.is_some_and(|list| list.contains_key(name));
         if !is_requested("cpu") {
             resources.milli_cpu = resources.milli_cpu.max(DEFAULT_MILLI_CPU);
@@ -129,27 +134,27 @@ pub fn nonzero_requests(pod: &impl PodView) -> Resources {
     })
 }
 
-fn held(pod: &impl PodView, container: ContainerView<'_>) -> Resources {
+fn container_requests(pod: &impl PodView, container: ContainerView<'_>) -> Resources {
     let requested = || Resources::of(container.requests);
     let Some(status) = pod.container_statuses().find(|status| status.name == container.name) else {
         return requested();
     };
     let is_known = status.allocated.is_some() || status.actual.is_some();
-    let mut held = if is_known && is_infeasible(pod) { Resources::default() } else { requested() };
+    let mut held = if is_known && is_resize_infeasible(pod) { Resources::default() } else { requested() };
     held.raise_to(&Resources::of(status.allocated));
     held.raise_to(&Resources::of(status.actual));
     held
 }
 
 /// Whether the kubelet reported the pending resize as infeasible.
-pub fn is_infeasible(pod: &impl PodView) -> bool {
+pub fn is_resize_infeasible(pod: &impl PodView) -> bool {
     condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"))
 }
 
-fn total<'a>(
+fn aggregate_requests<'a>(
     containers: impl Iterator<Item = ContainerView<'a>>,
     pod_level: Option<&ResourceRequirements>,
-    overhead: Option<&List>,
+    overhead: Option<&ResourceList>,
     requests_of: impl Fn(ContainerView<'a>) -> Resources,
 ) -> Resources {
     let mut running = Resources::default();
@@ -174,7 +179,7 @@ fn total<'a>(
     running.raise_to(&init_peak);
     for (name, text) in view::requests(pod_level).into_iter().flatten().filter(|(name, _)| is_pod_level(name))
     {
-        *running.slot(name) = amount(name, text);
+        *running.amount_mut(name) = amount(name, text);
     }
     running.add(&Resources::of(overhead));
     running

@@ -37,7 +37,7 @@ pub struct PvcUse {
 }
 
 /// The PVCs that a pod uses.
-pub fn uses(pod: &impl PodView) -> Vec<PvcUse> {
+pub fn pvcs_of(pod: &impl PodView) -> Vec<PvcUse> {
     let pod_name = pod.metadata().name.as_deref().unwrap_or_default();
     let claim = |volume: VolumeView<'_>| match volume.claim_name {
         Some(name) => Some(PvcUse { claim: name.to_owned(), ephemeral: false }),
@@ -57,7 +57,7 @@ pub fn ephemeral_name(pod: &str, volume: &str) -> String {
 ///
 /// # Errors
 /// Upstream's message for a PVC with another owner.
-pub fn made_for(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(), String> {
+pub fn check_ephemeral_owner(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref()) {
         return Ok(());
@@ -107,7 +107,7 @@ pub fn waits_for_consumer(class: &StorageClass) -> bool {
 }
 
 /// Whether the PV's `claimRef` names this PVC.
-pub fn is_promised(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+pub fn is_prebound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(claim_ref) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let uid = claim_ref.uid.as_deref().unwrap_or_default();
     claim_ref.name == claim.metadata.name
@@ -116,7 +116,7 @@ pub fn is_promised(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
 }
 
 /// A copy of the PV, pre-bound to a PVC.
-pub fn promise(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> PersistentVolume {
+pub fn prebind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> PersistentVolume {
     let mut changed = volume.clone();
     let spec = changed.spec.get_or_insert_default();
     if spec.claim_ref.is_none() {
@@ -136,34 +136,34 @@ pub fn promise(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Pers
 }
 
 /// The index value of a PV: the PVC that it is pre-bound to, else its StorageClass.
-pub fn offer_of(volume: &PersistentVolume) -> String {
+pub fn index_value(volume: &PersistentVolume) -> String {
     match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
-        Some(claim_ref) => offered_to(
+        Some(claim_ref) => pvc_index_value(
             claim_ref.namespace.as_deref().unwrap_or_default(),
             claim_ref.name.as_deref().unwrap_or_default(),
         ),
-        None => offered_in(class_of_volume(volume)),
+        None => class_index_value(class_of_volume(volume)),
     }
 }
 
 /// The index values of the PVs that may match a PVC.
-pub fn offers_for(claim: &PersistentVolumeClaim) -> [String; 2] {
+pub fn lookup_values(claim: &PersistentVolumeClaim) -> [String; 2] {
     let meta = &claim.metadata;
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let name = meta.name.as_deref().unwrap_or_default();
-    [offered_to(namespace, name), offered_in(class_of_claim(claim))]
+    [pvc_index_value(namespace, name), class_index_value(class_of_claim(claim))]
 }
 
-fn offered_to(namespace: &str, claim: &str) -> String {
+fn pvc_index_value(namespace: &str, claim: &str) -> String {
     format!("claim {namespace}/{claim}")
 }
 
-fn offered_in(class: &str) -> String {
+fn class_index_value(class: &str) -> String {
     format!("class {class}")
 }
 
 /// Whether a node can reach a volume.
-pub fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
+pub fn matches_node_affinity(node: &Node, volume: &PersistentVolume) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
     let required = affinity.and_then(|affinity| affinity.required.as_ref());
     required.is_none_or(|selector| affinity::matches_selector(selector, node))
@@ -175,23 +175,23 @@ pub fn capacity(volume: &PersistentVolume) -> Option<Quantity> {
 }
 
 /// A PVC's requested size.
-pub fn requested(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     storage(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref())
 }
 
-fn storage(amounts: Option<&crate::resources::List>) -> Option<Quantity> {
+fn storage(amounts: Option<&crate::resources::ResourceList>) -> Option<Quantity> {
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
 /// Whether a PVC's access mode is `ReadWriteOncePod`.
-pub fn is_exclusive(claim: &PersistentVolumeClaim) -> bool {
+pub fn is_read_write_once_pod(claim: &PersistentVolumeClaim) -> bool {
     let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
     modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
 }
 
 /// Upstream's message for a pre-bound PV that does not satisfy its PVC.
 pub fn mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<&'static str> {
-    if capacity(volume) < requested(claim) {
+    if capacity(volume) < requested_size(claim) {
         Some("requested PV is too small")
     } else if class_of_volume(volume) != class_of_claim(claim) {
         Some("storageClassName does not match")
@@ -244,7 +244,7 @@ pub fn best_match<'a>(
     node: Option<&Node>,
     waits_for_consumer: bool,
 ) -> Option<&'a Arc<PersistentVolume>> {
-    let wanted = requested(claim);
+    let wanted = requested_size(claim);
     let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let mut best: Option<(i128, &Arc<PersistentVolume>)> = None;
     for volume in volumes {
@@ -253,8 +253,8 @@ pub fn best_match<'a>(
             && mode_of_volume(volume) == mode_of_claim(claim)
             && attributes_of_volume(volume) == attributes_of_claim(claim)
             && volume.metadata.deletion_timestamp.is_none();
-        let is_reachable = node.is_none_or(|node| reaches(node, volume));
-        if fits && is_promised(volume, claim) {
+        let is_reachable = node.is_none_or(|node| matches_node_affinity(node, volume));
+        if fits && is_prebound_to(volume, claim) {
             return is_reachable.then_some(volume);
         }
         let is_available = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none())

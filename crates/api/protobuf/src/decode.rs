@@ -14,16 +14,16 @@ use serde_json::{Map, Value, json};
 
 use crate::tags::{self, Entry, MESSAGES};
 use crate::unions::{SCHEMA, Union};
-use crate::wire::{self, MAGIC, Malformed, Reader, Wire};
+use crate::wire::{self, MAGIC, ProtobufError, Reader, WireValue};
 
 /// Decodes an object of a known resource.
-pub fn object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
+pub fn decode_object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
     let envelope = Envelope::read(bytes)?;
     envelope.decode(&resource.definition, resource.schema.view())
 }
 
 /// Decodes an object of the kind that its envelope names, such as `DeleteOptions`.
-pub fn any(bytes: &[u8]) -> Result<Value, ApiError> {
+pub fn decode_any(bytes: &[u8]) -> Result<Value, ApiError> {
     let envelope = Envelope::read(bytes)?;
     let name = tags::kind_definition(envelope.api_version, envelope.kind);
     let arena = api_catalog::catalog().arena();
@@ -52,25 +52,25 @@ impl<'a> Envelope<'a> {
             .strip_prefix(MAGIC)
             .ok_or_else(|| ApiError::bad_request("the body does not have the Kubernetes protobuf prefix"))?;
         let mut envelope = Envelope::default();
-        envelope.fill(bytes).map_err(bad)?;
+        envelope.fill(bytes).map_err(invalid_body)?;
         Ok(envelope)
     }
 
-    fn fill(&mut self, bytes: &'a [u8]) -> Result<(), Malformed> {
+    fn fill(&mut self, bytes: &'a [u8]) -> Result<(), ProtobufError> {
         let mut reader = Reader::new(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (number, wire) {
-                (1, Wire::Bytes(meta)) => {
+                (1, WireValue::Bytes(meta)) => {
                     let mut meta = Reader::new(meta);
                     while let Some((number, wire)) = meta.next()? {
                         match (number, wire) {
-                            (1, Wire::Bytes(text)) => self.api_version = wire::text(text)?,
-                            (2, Wire::Bytes(text)) => self.kind = wire::text(text)?,
+                            (1, WireValue::Bytes(text)) => self.api_version = wire::text(text)?,
+                            (2, WireValue::Bytes(text)) => self.kind = wire::text(text)?,
                             _ => {}
                         }
                     }
                 }
-                (2, Wire::Bytes(raw)) => self.raw = raw,
+                (2, WireValue::Bytes(raw)) => self.raw = raw,
                 _ => {}
             }
         }
@@ -85,13 +85,13 @@ impl<'a> Envelope<'a> {
             }
         }
         let memory = RefCell::default();
-        message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, memory: &memory })
-            .map_err(bad)?;
+        decode_message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, memory: &memory })
+            .map_err(invalid_body)?;
         Ok(Value::Object(fields))
     }
 }
 
-fn bad(error: Malformed) -> ApiError {
+fn invalid_body(error: ProtobufError) -> ApiError {
     ApiError::bad_request(format!("invalid protobuf body: {error}"))
 }
 
@@ -108,58 +108,58 @@ impl DecodeState<'_> {
     }
 }
 
-fn message(
+fn decode_message(
     schema: View<'_>,
     name: &str,
     bytes: &[u8],
     out: &mut Map<String, Value>,
     state: DecodeState<'_>,
-) -> Result<(), Malformed> {
+) -> Result<(), ProtobufError> {
     if state.depth > MAX_DEPTH {
         return Err(DecodeError::TooDeep.into());
     }
     // Searching by name compares long strings, and is only needed for inlined messages.
     let own = tags::numbers(schema).filter(|(own, _)| *own == name).map(|(_, numbers)| numbers);
     let numbers = own.or_else(|| MESSAGES.get(name));
-    let numbers = numbers.ok_or_else(|| Malformed::NoFieldNumbers { message: name.to_owned() })?;
+    let numbers = numbers.ok_or_else(|| ProtobufError::NoFieldNumbers { message: name.to_owned() })?;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match numbers.get(&number) {
-            Some(Entry::Inline(inner)) => message(schema, inner, wire.bytes()?, out, state.deeper())?,
+            Some(Entry::Inline(inner)) => decode_message(schema, inner, wire.bytes()?, out, state.deeper())?,
             Some(Entry::Field(field)) => {
                 let Some(inner) = schema.field(field) else { continue };
-                add(inner, field, wire, out, state)?;
+                decode_field(inner, field, wire, out, state)?;
             }
             None if wire.is_zero() => {}
-            None => return Err(Malformed::UnknownField { number, message: name.to_owned() }),
+            None => return Err(ProtobufError::UnknownField { number, message: name.to_owned() }),
         }
     }
     Ok(())
 }
 
 /// Adds one occurrence of a field: of lists and maps there may be many.
-fn add(
+fn decode_field(
     schema: View<'_>,
     field: &str,
-    wire: Wire<'_>,
+    wire: WireValue<'_>,
     out: &mut Map<String, Value>,
     state: DecodeState<'_>,
-) -> Result<(), Malformed> {
+) -> Result<(), ProtobufError> {
     if matches!(schema.kind(), Kind::Array(_) | Kind::Map(_)) && !out.contains_key(field) {
-        state.memory.borrow_mut().field(field, out.len())?;
+        state.memory.borrow_mut().charge_field(field, out.len())?;
     }
     match schema.kind() {
         Kind::Array(items) => {
-            let item = value(schema.arena.view(*items), wire, state)?.unwrap_or(Value::Null);
+            let item = decode_value(schema.arena.view(*items), wire, state)?.unwrap_or(Value::Null);
             if let Value::Array(list) = out.entry(field).or_insert_with(|| json!([])) {
-                state.memory.borrow_mut().item()?;
+                state.memory.borrow_mut().charge_item()?;
                 list.push(item);
             }
         }
         Kind::Map(values) => {
-            let (key, item) = entry(schema.arena.view(*values), wire.bytes()?, state)?;
+            let (key, item) = decode_map_entry(schema.arena.view(*values), wire.bytes()?, state)?;
             if let Value::Object(map) = out.entry(field).or_insert_with(|| json!({})) {
-                state.memory.borrow_mut().field(&key, map.len())?;
+                state.memory.borrow_mut().charge_field(&key, map.len())?;
                 map.insert(key, item);
             }
         }
@@ -168,8 +168,8 @@ fn add(
             if wire.is_zero() && schema.presence() == Presence::OmitEmpty {
                 return Ok(());
             }
-            if let Some(found) = value(schema, wire, state)? {
-                state.memory.borrow_mut().field(field, out.len())?;
+            if let Some(found) = decode_value(schema, wire, state)? {
+                state.memory.borrow_mut().charge_field(field, out.len())?;
                 out.insert(field.to_owned(), found);
             }
         }
@@ -178,7 +178,11 @@ fn add(
 }
 
 /// One entry of a map: its key and value are fields 1 and 2.
-fn entry(values: View<'_>, bytes: &[u8], state: DecodeState<'_>) -> Result<(String, Value), Malformed> {
+fn decode_map_entry(
+    values: View<'_>,
+    bytes: &[u8],
+    state: DecodeState<'_>,
+) -> Result<(String, Value), ProtobufError> {
     let mut key = String::new();
     let mut item = None;
     let mut reader = Reader::new(bytes);
@@ -190,11 +194,11 @@ fn entry(values: View<'_>, bytes: &[u8], state: DecodeState<'_>) -> Result<(Stri
                 let mut list = Map::from_iter([("items".to_owned(), json!([]))]);
                 let mut inner = Reader::new(wire.bytes()?);
                 while let Some((_, wire)) = inner.next()? {
-                    add(values, "items", wire, &mut list, state.deeper())?;
+                    decode_field(values, "items", wire, &mut list, state.deeper())?;
                 }
                 item = list.remove("items");
             }
-            (2, _) => item = value(values, wire, state.deeper())?,
+            (2, _) => item = decode_value(values, wire, state.deeper())?,
             _ => {}
         }
     }
@@ -208,44 +212,48 @@ fn entry(values: View<'_>, bytes: &[u8], state: DecodeState<'_>) -> Result<(Stri
 }
 
 /// A single value; `None` is a time that was not set.
-fn value(schema: View<'_>, wire: Wire<'_>, state: DecodeState<'_>) -> Result<Option<Value>, Malformed> {
+fn decode_value(
+    schema: View<'_>,
+    wire: WireValue<'_>,
+    state: DecodeState<'_>,
+) -> Result<Option<Value>, ProtobufError> {
     Ok(Some(match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => STANDARD.encode(wire.bytes()?).into(),
-            Format::DateTime => return time(wire.bytes()?, rfc3339),
-            Format::MicroTime => return time(wire.bytes()?, rfc3339_micro),
+            Format::DateTime => return decode_time(wire.bytes()?, rfc3339),
+            Format::MicroTime => return decode_time(wire.bytes()?, rfc3339_micro),
             _ => wire::text(wire.bytes()?)?.into(),
         },
         Kind::Integer => wire.integer()?.into(),
         Kind::Boolean => (wire.integer()? != 0).into(),
         Kind::Number => json!(wire.double()?),
-        Kind::Quantity => match first(wire.bytes()?)? {
+        Kind::Quantity => match first_field(wire.bytes()?)? {
             Some(text) => wire::text(text.bytes()?)?.into(),
             None => "0".into(),
         },
-        Kind::IntOrString => int_or_string(wire.bytes()?)?,
+        Kind::IntOrString => decode_int_or_string(wire.bytes()?)?,
         Kind::Any if let Some(union) = Union::of(schema) => read_union(union, wire.bytes()?, state.deeper())?,
         // A struct without fields.
         Kind::Any if schema.decoded_as().is_some() => json!({}),
         // Free-form JSON travels as bytes in a message of its own.
-        Kind::Any => match first(wire.bytes()?)? {
+        Kind::Any => match first_field(wire.bytes()?)? {
             Some(raw) => decode::json(raw.bytes()?, None)?.value,
             None => return Ok(None),
         },
         Kind::Object(_) => {
-            let name = tags::definition(schema).ok_or(Malformed::UnnamedMessage)?;
+            let name = tags::definition(schema).ok_or(ProtobufError::UnnamedMessage)?;
             let mut fields = Map::new();
-            message(schema, name, wire.bytes()?, &mut fields, state.deeper())?;
+            decode_message(schema, name, wire.bytes()?, &mut fields, state.deeper())?;
             Value::Object(fields)
         }
         Kind::Array(_) | Kind::Map(_) | Kind::Ref(_) => {
-            return Err(Malformed::NestedList);
+            return Err(ProtobufError::NestedList);
         }
     }))
 }
 
 /// Field 1 of a message that has no other of interest.
-fn first(bytes: &[u8]) -> Result<Option<Wire<'_>>, Malformed> {
+fn first_field(bytes: &[u8]) -> Result<Option<WireValue<'_>>, ProtobufError> {
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         if number == 1 {
@@ -255,7 +263,7 @@ fn first(bytes: &[u8]) -> Result<Option<Wire<'_>>, Malformed> {
     Ok(None)
 }
 
-fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, Malformed> {
+fn decode_time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, ProtobufError> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -265,7 +273,7 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, M
     while let Some((number, wire)) = reader.next()? {
         match number {
             1 => seconds = wire.integer()?,
-            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| Malformed::NanosecondsOutOfRange)?,
+            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| ProtobufError::NanosecondsOutOfRange)?,
             _ => {}
         }
     }
@@ -273,7 +281,7 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, M
     Ok(Some(write(time).into()))
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
+fn decode_int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
     let mut is_text = false;
     let mut number = 0;
     let mut text = "";
@@ -289,7 +297,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Value, Malformed> {
+fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Value, ProtobufError> {
     let mut schema = None;
     let mut allows = false;
     let mut list = Vec::new();
@@ -301,11 +309,11 @@ fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Valu
             }
             (Union::Allowed, 1) => allows = wire.integer()? != 0,
             (Union::Schemas, 2) => {
-                state.memory.borrow_mut().item()?;
+                state.memory.borrow_mut().charge_item()?;
                 list.push(read_schema(wire.bytes()?, state)?);
             }
             (Union::Names, 2) => {
-                state.memory.borrow_mut().item()?;
+                state.memory.borrow_mut().charge_item()?;
                 list.push(wire::text(wire.bytes()?)?.into());
             }
             _ => {}
@@ -314,10 +322,10 @@ fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Valu
     Ok(schema.unwrap_or_else(|| if union == Union::Allowed { json!(allows) } else { list.into() }))
 }
 
-fn read_schema(bytes: &[u8], state: DecodeState<'_>) -> Result<Value, Malformed> {
+fn read_schema(bytes: &[u8], state: DecodeState<'_>) -> Result<Value, ProtobufError> {
     let arena = api_catalog::catalog().arena();
-    let id = arena.definition(SCHEMA).ok_or(Malformed::NoSchemaDefinition)?;
+    let id = arena.definition(SCHEMA).ok_or(ProtobufError::NoSchemaDefinition)?;
     let mut fields = Map::new();
-    message(arena.view(id), SCHEMA, bytes, &mut fields, state.deeper())?;
+    decode_message(arena.view(id), SCHEMA, bytes, &mut fields, state.deeper())?;
     Ok(Value::Object(fields))
 }

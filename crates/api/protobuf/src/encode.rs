@@ -21,16 +21,16 @@ use crate::wire::{MAGIC, Writer};
 pub const ENVELOPE_END: &[u8] = b"\x1a\x00\x22\x00";
 
 /// Encodes an object, a `Status` or a review.
-pub fn reply(object: &Value) -> Result<Bytes, ApiError> {
-    let raw = known_kind(object)?;
+pub fn encode_response(object: &Value) -> Result<Bytes, ApiError> {
+    let raw = encode_by_kind(object)?;
     Ok(envelope(object, &raw.0))
 }
 
 /// Encodes watch events from JSON lines, each prefixed with its length in four bytes.
-pub fn events(lines: &[u8]) -> Bytes {
+pub fn encode_watch_events(lines: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(lines.len());
     for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-        let event = event(line).or_else(|error| wrapped("ERROR", &error.to_value()));
+        let event = encode_event_line(line).or_else(|error| encode_watch_event("ERROR", &error.to_value()));
         let event = event.expect("every field of a Status has a number").0;
         out.extend_from_slice(&u32::try_from(event.len()).unwrap_or(u32::MAX).to_be_bytes());
         out.extend_from_slice(&event);
@@ -38,17 +38,17 @@ pub fn events(lines: &[u8]) -> Bytes {
     out.into()
 }
 
-fn event(line: &[u8]) -> Result<Writer, ApiError> {
+fn encode_event_line(line: &[u8]) -> Result<Writer, ApiError> {
     let event: Value = serde_json::from_slice(line)
         .map_err(|error| ApiError::internal(format!("an event is not JSON: {error}")))?;
-    wrapped(event["type"].as_str().unwrap_or_default(), &event["object"])
+    encode_watch_event(event["type"].as_str().unwrap_or_default(), &event["object"])
 }
 
 /// A `WatchEvent`, whose object is a complete envelope inside a `RawExtension`.
-fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
+fn encode_watch_event(kind: &str, object: &Value) -> Result<Writer, ApiError> {
     let mut event = Writer::default();
     let mut extension = Writer::default();
-    extension.bytes(1, &reply(object)?);
+    extension.bytes(1, &encode_response(object)?);
     event.bytes(1, kind.as_bytes());
     event.bytes(2, &extension.0);
     Ok(event)
@@ -79,40 +79,40 @@ pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
 }
 
 /// The message of an object, chosen by its `apiVersion` and `kind`.
-pub(crate) fn known_kind(object: &Value) -> Result<Writer, ApiError> {
+pub(crate) fn encode_by_kind(object: &Value) -> Result<Writer, ApiError> {
     let text = |field: &str| object[field].as_str().unwrap_or_default();
     let name = tags::kind_definition(text("apiVersion"), text("kind"));
-    message(view(&name)?, &name, object)
+    encode_message(schema_of(&name)?, &name, object)
 }
 
-fn view(name: &str) -> Result<View<'static>, ApiError> {
+fn schema_of(name: &str) -> Result<View<'static>, ApiError> {
     let arena = api_catalog::catalog().arena();
     let id =
-        arena.definition(name).ok_or_else(|| unwritable(format!("{name} has no protobuf definition")))?;
+        arena.definition(name).ok_or_else(|| not_encodable(format!("{name} has no protobuf definition")))?;
     Ok(arena.view(id))
 }
 
-fn unwritable(why: String) -> ApiError {
+fn not_encodable(why: String) -> ApiError {
     ApiError::new(Reason::NotAcceptable, format!("the response cannot be encoded as protobuf: {why}"))
 }
 
-fn message(schema: View<'_>, name: &str, object: &Value) -> Result<Writer, ApiError> {
+fn encode_message(schema: View<'_>, name: &str, object: &Value) -> Result<Writer, ApiError> {
     let none = Map::new();
     let object = object.as_object().unwrap_or(&none);
     let mut out = Writer::default();
     let mut written = BTreeSet::new();
-    fields(schema, name, object, &mut out, &mut written)?;
+    encode_fields(schema, name, object, &mut out, &mut written)?;
     // The version and kind of a whole object are in its envelope.
     let lost = |field: &&String| {
         !written.contains(field.as_str()) && !matches!(field.as_str(), "apiVersion" | "kind")
     };
     match object.keys().find(lost) {
-        Some(field) => Err(unwritable(format!("{name} has no number for {field}"))),
+        Some(field) => Err(not_encodable(format!("{name} has no number for {field}"))),
         None => Ok(out),
     }
 }
 
-fn fields(
+fn encode_fields(
     schema: View<'_>,
     name: &str,
     object: &Map<String, Value>,
@@ -120,18 +120,18 @@ fn fields(
     written: &mut BTreeSet<&'static str>,
 ) -> Result<(), ApiError> {
     let numbers =
-        MESSAGES.get(name).ok_or_else(|| unwritable(format!("{name} has no protobuf field numbers")))?;
+        MESSAGES.get(name).ok_or_else(|| not_encodable(format!("{name} has no protobuf field numbers")))?;
     for (number, entry) in numbers {
         match entry {
             Entry::Inline(inner) => {
                 let mut part = Writer::default();
-                fields(schema, inner, object, &mut part, written)?;
+                encode_fields(schema, inner, object, &mut part, written)?;
                 out.bytes(*number, &part.0);
             }
             Entry::Field(field) => {
                 let Some((value, inner)) = object.get(*field).zip(schema.field(field)) else { continue };
                 written.insert(field);
-                add(inner, *number, value, out)?;
+                encode_field(inner, *number, value, out)?;
             }
         }
     }
@@ -139,12 +139,12 @@ fn fields(
 }
 
 /// Encodes a field. Lists and maps are repeated fields.
-fn add(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
+fn encode_field(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     match (schema.kind(), value) {
         (_, Value::Null) => Ok(()),
         (Kind::Array(items), Value::Array(list)) => {
             let items = schema.arena.view(*items);
-            list.iter().try_for_each(|item| one(items, number, item, out))
+            list.iter().try_for_each(|item| encode_value(items, number, item, out))
         }
         (Kind::Map(values), Value::Object(map)) => {
             let values = schema.arena.view(*values);
@@ -154,28 +154,28 @@ fn add(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
                 if matches!(values.kind(), Kind::Array(_)) {
                     // Lists in maps are wrapped in a message.
                     let mut list = Writer::default();
-                    add(values, 1, item, &mut list)?;
+                    encode_field(values, 1, item, &mut list)?;
                     entry.bytes(2, &list.0);
                 } else {
-                    add(values, 2, item, &mut entry)?;
+                    encode_field(values, 2, item, &mut entry)?;
                 }
                 out.bytes(number, &entry.0);
                 Ok(())
             })
         }
-        _ => one(schema, number, value, out),
+        _ => encode_value(schema, number, value, out),
     }
 }
 
-fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
+fn encode_value(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     let text = value.as_str().unwrap_or_default();
     match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => {
-                let bytes = STANDARD.decode(text).map_err(|error| unwritable(error.to_string()))?;
+                let bytes = STANDARD.decode(text).map_err(|error| not_encodable(error.to_string()))?;
                 out.bytes(number, &bytes);
             }
-            Format::DateTime | Format::MicroTime => out.bytes(number, &time(text)?.0),
+            Format::DateTime | Format::MicroTime => out.bytes(number, &encode_time(text)?.0),
             _ => out.bytes(number, text.as_bytes()),
         },
         Kind::Integer => out.integer(number, value.as_i64().unwrap_or_default()),
@@ -206,22 +206,22 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
         }
         Kind::Object(_) => {
             let name =
-                tags::definition(schema).ok_or_else(|| unwritable("unnamed message type".to_owned()))?;
-            out.bytes(number, &message(schema, name, value)?.0);
+                tags::definition(schema).ok_or_else(|| not_encodable("unnamed message type".to_owned()))?;
+            out.bytes(number, &encode_message(schema, name, value)?.0);
         }
         Kind::Array(_) | Kind::Map(_) | Kind::Ref(_) => {
-            return Err(unwritable("nested lists are not supported".to_owned()));
+            return Err(not_encodable("nested lists are not supported".to_owned()));
         }
     }
     Ok(())
 }
 
-pub(crate) fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
-    Ok(message(view(name)?, name, value)?.0)
+pub(crate) fn encode_named_message(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
+    Ok(encode_message(schema_of(name)?, name, value)?.0)
 }
 
-fn time(text: &str) -> Result<Writer, ApiError> {
-    let time: Timestamp = text.parse().map_err(|error: jiff::Error| unwritable(error.to_string()))?;
+fn encode_time(text: &str) -> Result<Writer, ApiError> {
+    let time: Timestamp = text.parse().map_err(|error: jiff::Error| not_encodable(error.to_string()))?;
     let mut out = Writer::default();
     out.integer(1, time.as_second());
     out.integer(2, time.subsec_nanosecond().into());
@@ -230,17 +230,19 @@ fn time(text: &str) -> Result<Writer, ApiError> {
 
 fn write_union(union: Union, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     match (union, value) {
-        (Union::Schemas | Union::Names, Value::Object(_)) => out.bytes(1, &named(SCHEMA, value)?),
+        (Union::Schemas | Union::Names, Value::Object(_)) => {
+            out.bytes(1, &encode_named_message(SCHEMA, value)?)
+        }
         (Union::Allowed, Value::Object(_)) => {
             out.integer(1, 1);
-            out.bytes(2, &named(SCHEMA, value)?);
+            out.bytes(2, &encode_named_message(SCHEMA, value)?);
         }
         (Union::Allowed, _) => out.integer(1, value.as_bool().unwrap_or_default().into()),
         (_, Value::Array(list)) => {
             for item in list {
                 match item.as_str() {
                     Some(name) => out.bytes(2, name.as_bytes()),
-                    None => out.bytes(2, &named(SCHEMA, item)?),
+                    None => out.bytes(2, &encode_named_message(SCHEMA, item)?),
                 }
             }
         }

@@ -12,8 +12,8 @@ mod transcode;
 mod unions;
 mod wire;
 
-pub use decode::{any, api_version, object};
-pub use encode::{ENVELOPE_END, events, reply};
+pub use decode::{api_version, decode_any, decode_object};
+pub use encode::{ENVELOPE_END, encode_response, encode_watch_events};
 pub use transcode::Transcoder;
 
 #[cfg(test)]

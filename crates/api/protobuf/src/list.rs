@@ -4,7 +4,7 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::encode::{ENVELOPE_END, envelope_of, known_kind, named};
+use crate::encode::{ENVELOPE_END, encode_by_kind, encode_named_message, envelope_of};
 use crate::wire::Writer;
 
 /// What follows the items.
@@ -13,7 +13,8 @@ pub const TAIL: &[u8] = ENVELOPE_END;
 /// What precedes items that have `item_bytes` together. `list` is all of it but its items.
 pub fn head(list: &Value, item_bytes: usize) -> Result<Bytes, ApiError> {
     let mut metadata = Writer::default();
-    metadata.bytes(1, &named("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?);
+    metadata
+        .bytes(1, &encode_named_message("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?);
     let mut head = envelope_of(list);
     head.length(2, metadata.0.len() + item_bytes);
     head.0.extend_from_slice(&metadata.0);
@@ -30,6 +31,6 @@ pub fn item_head(message_bytes: usize) -> Vec<u8> {
 /// One item, with its field number and length.
 pub fn item(object: &Value) -> Result<Vec<u8>, ApiError> {
     let mut item = Writer::default();
-    item.bytes(2, &known_kind(object)?.0);
+    item.bytes(2, &encode_by_kind(object)?.0);
     Ok(item.0)
 }

@@ -30,12 +30,12 @@ pub static MESSAGES: LazyLock<BTreeMap<String, Message>> = LazyLock::new(|| {
             continue;
         }
         let (name, fields) = line.split_once(':').expect("the tests read the whole table");
-        messages.insert(format!("{package}.{name}"), message(package, fields));
+        messages.insert(format!("{package}.{name}"), parse_message(package, fields));
     }
     messages
 });
 
-fn message(package: &str, fields: &'static str) -> Message {
+fn parse_message(package: &str, fields: &'static str) -> Message {
     let mut message = Message::new();
     let mut number = 0;
     for field in fields.split_whitespace() {
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn field_numbers_increment() {
-        let message = message("p", " a b=4 +C +q.D=9");
+        let message = parse_message("p", " a b=4 +C +q.D=9");
         let expected = [
             (1, Entry::Field("a")),
             (4, Entry::Field("b")),

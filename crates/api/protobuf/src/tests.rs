@@ -33,7 +33,7 @@ fn body(version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
 }
 
 fn read(group: &str, version: &str, plural: &str, body: &[u8]) -> Result<Value, ApiError> {
-    object(body, api_catalog::catalog().get(group, version, plural).expect("a kind"))
+    decode_object(body, api_catalog::catalog().get(group, version, plural).expect("a kind"))
 }
 
 /// What client-go sends for `kubectl create namespace x`, unset fields included.
@@ -58,7 +58,7 @@ fn a_namespace() {
     });
     let body = body("v1", "Namespace", &raw);
     assert_eq!(read("", "v1", "namespaces", &body), Ok(expected.clone()));
-    assert_eq!(any(&body), Ok(expected));
+    assert_eq!(decode_any(&body), Ok(expected));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn bytes_maps_of_lists_and_negative_numbers() {
     let raw = [bytes(1, bytes(1, "p")), number(2, (-5i64).cast_unsigned())].concat();
     let class = body("scheduling.k8s.io/v1", "PriorityClass", &raw);
     assert_eq!(read("scheduling.k8s.io", "v1", "priorityclasses", &class).expect("a class")["value"], -5);
-    let options = any(&body("v1", "DeleteOptions", &number(1, 0))).expect("options");
+    let options = decode_any(&body("v1", "DeleteOptions", &number(1, 0))).expect("options");
     assert_eq!(options["gracePeriodSeconds"], 0);
 }
 
@@ -134,7 +134,7 @@ fn invalid_messages_are_rejected() {
     assert!(message(&unknown).contains("unknown field number 900 in io.k8s.api.core.v1.Namespace"));
     let wrong = body("v1", "Namespace", &number(1, 5));
     assert!(message(&wrong).contains("expected bytes, found a number"));
-    assert_eq!(any(&body("v9", "Nothing", b"")).expect_err("no such kind").code(), 400);
+    assert_eq!(decode_any(&body("v9", "Nothing", b"")).expect_err("no such kind").code(), 400);
 }
 
 /// A value of a schema with every field set to a non-zero value. A recursive type is empty at its
@@ -189,8 +189,8 @@ fn every_kind_round_trips() {
         let mut written = full(resource.schema.view(), &[]);
         written["apiVersion"] = resource.api_version().into();
         written["kind"] = resource.kind.as_ref().into();
-        let bytes = reply(&written).unwrap_or_else(|error| panic!("{}: {error}", resource.kind));
-        assert_eq!(object(&bytes, resource), Ok(written), "{}", resource.kind);
+        let bytes = encode_response(&written).unwrap_or_else(|error| panic!("{}: {error}", resource.kind));
+        assert_eq!(decode_object(&bytes, resource), Ok(written), "{}", resource.kind);
     }
 }
 
@@ -221,7 +221,8 @@ fn zero_values_mean_the_same_in_json_and_protobuf() {
         let mut json = zeroed(&full(schema, &[]), schema);
         json["apiVersion"] = resource.api_version().into();
         json["kind"] = resource.kind.as_ref().into();
-        let mut protobuf = object(&reply(&json).expect("has numbers"), resource).expect("decodes");
+        let mut protobuf =
+            decode_object(&encode_response(&json).expect("has numbers"), resource).expect("decodes");
         api_machinery::normalize::object(resource, &mut json);
         api_machinery::normalize::object(resource, &mut protobuf);
         assert_eq!(protobuf, json, "{}", resource.kind);
@@ -240,10 +241,13 @@ fn transcodes(object: &Value) -> bool {
     let message = transcoder.message(&json);
     let around = |head: Vec<u8>, message: &[u8]| [&head[..], message, ENVELOPE_END].concat();
     let response = message.as_ref().map(|message| around(transcoder.response_head(message.len()), message));
-    assert_eq!(response, reply(&object).ok().map(Vec::from), "{object}");
+    assert_eq!(response, encode_response(&object).ok().map(Vec::from), "{object}");
     if let Some(message) = &message {
         let line = json!({"type": "ADDED", "object": object}).to_string();
-        assert_eq!(around(transcoder.event_head("ADDED", message.len()), message), events(line.as_bytes()));
+        assert_eq!(
+            around(transcoder.event_head("ADDED", message.len()), message),
+            encode_watch_events(line.as_bytes())
+        );
         assert_eq!(Ok([list::item_head(message.len()), message.clone()].concat()), list::item(&object));
     }
     transcoder.in_one_pass(&json).is_some()
@@ -290,7 +294,7 @@ fn unusual_values_are_transcoded_like_decoded_ones() {
     }
     let unordered = br#"{"metadata":{"labels":{"b":"1","a":"2"},"managedFields":[{"fieldsV1":{"k:80":{},"k:443":{}}}]},"apiVersion":"v1","kind":"Pod"}"#;
     let expected =
-        encode::known_kind(&serde_json::from_slice(unordered).expect("JSON")).expect("has numbers").0;
+        encode::encode_by_kind(&serde_json::from_slice(unordered).expect("JSON")).expect("has numbers").0;
     assert_eq!(Transcoder::new("v1", "Pod").message(unordered), Some(expected));
     assert_eq!(Transcoder::new("v1", "Node").message(unordered), None);
     assert!(
@@ -303,7 +307,7 @@ fn lists_events_and_errors() {
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "x"}});
     let message = bytes(1, bytes(1, "x"));
     let whole = body("v1", "Namespace", &message);
-    assert_eq!(reply(&object).expect("has numbers"), whole);
+    assert_eq!(encode_response(&object).expect("has numbers"), whole);
     let head = json!({"apiVersion": "v1", "kind": "NamespaceList", "metadata": {"resourceVersion": "7"}});
     let item = list::item(&object).expect("has numbers");
     let list = [&list::head(&head, item.len()).expect("has numbers")[..], &item[..], list::TAIL].concat();
@@ -312,20 +316,23 @@ fn lists_events_and_errors() {
     let event = [bytes(1, "ADDED"), bytes(2, bytes(1, &whole))].concat();
     let length = u32::try_from(event.len()).expect("short").to_be_bytes();
     let line = format!("{}\n", json!({"type": "ADDED", "object": object}));
-    assert_eq!(events(line.repeat(2).as_bytes()), [&length[..], &event, &length, &event].concat());
+    assert_eq!(
+        encode_watch_events(line.repeat(2).as_bytes()),
+        [&length[..], &event, &length, &event].concat()
+    );
     let status = ApiError::not_found("apps", "deployments", "d").to_value();
-    assert_eq!(any(&reply(&status).expect("has numbers")), Ok(status));
+    assert_eq!(decode_any(&encode_response(&status).expect("has numbers")), Ok(status));
 }
 
 #[test]
 fn a_field_without_a_number_is_an_error() {
     let mut job =
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"future": {}}});
-    let error = reply(&job).expect_err("newer than the numbers");
+    let error = encode_response(&job).expect_err("newer than the numbers");
     assert_eq!((error.code(), error.message().contains("no number for future")), (406, true), "{error}");
     let line = json!({"type": "MODIFIED", "object": job}).to_string();
-    let frame = events(line.as_bytes());
+    let frame = encode_watch_events(line.as_bytes());
     assert!(frame.windows(5).any(|part| part == b"ERROR"));
     job["spec"] = json!({"parallelism": 1});
-    assert!(reply(&job).is_ok());
+    assert!(encode_response(&job).is_ok());
 }

@@ -12,7 +12,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 
-use crate::encode::{ENVELOPE_END, envelope_start, known_kind};
+use crate::encode::{ENVELOPE_END, encode_by_kind, envelope_start};
 use crate::plan::{Plan, Type};
 use crate::tags;
 use crate::wire::Writer;
@@ -43,7 +43,7 @@ impl Transcoder {
             if object["apiVersion"] != self.api_version || object["kind"] != self.kind {
                 return None;
             }
-            Some(known_kind(&object).ok()?.0)
+            Some(encode_by_kind(&object).ok()?.0)
         })
     }
 
@@ -51,7 +51,7 @@ impl Transcoder {
         let out = Writer(Vec::with_capacity(json.len()));
         let mut pass = Pass { json, out, parts: Vec::with_capacity(64), scratch: Vec::new() };
         let mut type_meta = [None; 2];
-        pass.fields(self.plan?, &mut Cursor::new(json), &mut type_meta)?;
+        pass.write_fields(self.plan?, &mut Cursor::new(json), &mut type_meta)?;
         (type_meta == [Some(self.api_version.as_bytes()), Some(self.kind.as_bytes())]).then_some(pass.out.0)
     }
 
@@ -90,7 +90,7 @@ struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     /// The fields of a message. An `apiVersion` and a `kind` that have no number go to `type_meta`.
-    fn fields(
+    fn write_fields(
         &mut self,
         plan: &Plan,
         cursor: &mut Cursor<'a>,
@@ -111,7 +111,7 @@ impl<'a> Pass<'a> {
             let field = &plan.fields[at];
             let from = self.out.0.len() - start;
             next = at + 1;
-            self.field(&field.kind, field.number, cursor)?;
+            self.write_field(&field.kind, field.number, cursor)?;
             self.parts.push((field.rank, from..self.out.0.len() - start));
             Some(())
         })?;
@@ -152,7 +152,7 @@ impl<'a> Pass<'a> {
     }
 
     /// A field that holds what `write` appends.
-    fn nested(&mut self, number: u32, write: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
+    fn write_nested(&mut self, number: u32, write: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
         let start = self.out.open(number);
         write(self)?;
         self.out.close(start);
@@ -160,10 +160,10 @@ impl<'a> Pass<'a> {
     }
 
     /// A field. Lists and maps are repeated fields.
-    fn field(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+    fn write_field(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
         match kind {
             _ if self.json.get(cursor.position()) == Some(&b'n') => (cursor.skip()? == b"null").then_some(()),
-            Type::List(items) => cursor.items(|cursor| self.one(items, number, cursor)),
+            Type::List(items) => cursor.items(|cursor| self.write_value(items, number, cursor)),
             Type::Map(values) => {
                 let mut previous = None;
                 cursor.members(|key, cursor| {
@@ -171,39 +171,40 @@ impl<'a> Pass<'a> {
                         return None;
                     }
                     previous = Some(key);
-                    self.nested(number, |pass| {
-                        pass.out.bytes(1, &text(key)?);
+                    self.write_nested(number, |pass| {
+                        pass.out.bytes(1, &string_bytes(key)?);
                         match **values {
                             // Lists in maps are wrapped in a message.
-                            Type::List(_) => pass.nested(2, |pass| pass.field(values, 1, cursor)),
+                            Type::List(_) => pass.write_nested(2, |pass| pass.field(values, 1, cursor)),
                             _ => pass.field(values, 2, cursor),
                         }
                     })
                 })
             }
-            _ => self.one(kind, number, cursor),
+            _ => self.write_value(kind, number, cursor),
         }
     }
 
-    fn one(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+    fn write_value(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
         if let Type::Message(id) = kind {
-            return self.nested(number, |pass| pass.fields(Plan::of(*id)?, cursor, &mut [None; 2]));
+            return self
+                .write_nested(number, |pass| pass.write_fields(Plan::of(*id)?, cursor, &mut [None; 2]));
         }
-        scalar(kind, number, cursor.skip()?, &mut self.out)
+        write_scalar(kind, number, cursor.skip()?, &mut self.out)
     }
 }
 
 /// A value that is not encoded member by member.
-fn scalar(kind: &Type, number: u32, json: &[u8], out: &mut Writer) -> Option<()> {
+fn write_scalar(kind: &Type, number: u32, json: &[u8], out: &mut Writer) -> Option<()> {
     match kind {
-        Type::Text => out.bytes(number, &text(json)?),
-        Type::Base64 => out.bytes(number, &STANDARD.decode(text(json)?).ok()?),
-        Type::Integer => out.integer(number, integer(json)?),
+        Type::Text => out.bytes(number, &string_bytes(json)?),
+        Type::Base64 => out.bytes(number, &STANDARD.decode(string_bytes(json)?).ok()?),
+        Type::Integer => out.integer(number, parse_integer(json)?),
         Type::Boolean => out.integer(number, (json == b"true").into()),
         Type::Number => out.double(number, serde_json::from_slice(json).ok()?),
         _ => {
             let start = out.open(number);
-            wrapped(kind, json, out)?;
+            write_wrapper_fields(kind, json, out)?;
             out.close(start);
         }
     }
@@ -211,18 +212,18 @@ fn scalar(kind: &Type, number: u32, json: &[u8], out: &mut Writer) -> Option<()>
 }
 
 /// The fields of a message that is a single value in JSON.
-fn wrapped(kind: &Type, json: &[u8], out: &mut Writer) -> Option<()> {
+fn write_wrapper_fields(kind: &Type, json: &[u8], out: &mut Writer) -> Option<()> {
     match kind {
         Type::Time => {
-            let time: Timestamp = scan::text(json)?.parse().ok()?;
+            let time: Timestamp = scan::decode_string(json)?.parse().ok()?;
             out.integer(1, time.as_second());
             out.integer(2, time.subsec_nanosecond().into());
         }
-        Type::Quantity => out.bytes(1, &text(json)?),
+        Type::Quantity => out.bytes(1, &string_bytes(json)?),
         Type::IntOrString => {
-            let name = text(json);
+            let name = string_bytes(json);
             out.integer(1, name.is_some().into());
-            out.integer(2, if name.is_some() { 0 } else { integer(json)? });
+            out.integer(2, if name.is_some() { 0 } else { parse_integer(json)? });
             out.bytes(3, &name.unwrap_or_default());
         }
         Type::Json => {
@@ -237,14 +238,14 @@ fn wrapped(kind: &Type, json: &[u8], out: &mut Writer) -> Option<()> {
 }
 
 /// The bytes of a string; `None` for another value.
-fn text(json: &[u8]) -> Option<Cow<'_, [u8]>> {
+fn string_bytes(json: &[u8]) -> Option<Cow<'_, [u8]>> {
     match json {
         [b'"', text @ .., b'"'] if !text.contains(&b'\\') => Some(Cow::Borrowed(text)),
-        [b'"', ..] => Some(Cow::Owned(scan::text(json)?.into_owned().into_bytes())),
+        [b'"', ..] => Some(Cow::Owned(scan::decode_string(json)?.into_owned().into_bytes())),
         _ => None,
     }
 }
 
-fn integer(json: &[u8]) -> Option<i64> {
+fn parse_integer(json: &[u8]) -> Option<i64> {
     std::str::from_utf8(json).ok()?.parse().ok()
 }

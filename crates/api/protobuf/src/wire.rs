@@ -4,7 +4,7 @@ use api_machinery::decode::DecodeError;
 
 /// Invalid protobuf.
 #[derive(Debug, thiserror::Error)]
-pub enum Malformed {
+pub enum ProtobufError {
     #[error("unexpected end")]
     Truncated,
     #[error("varint too long")]
@@ -42,7 +42,7 @@ pub enum Malformed {
 
 /// The value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wire<'a> {
+pub enum WireValue<'a> {
     /// A number of variable length.
     Varint(u64),
     Fixed64(u64),
@@ -51,42 +51,42 @@ pub enum Wire<'a> {
     Bytes(&'a [u8]),
 }
 
-impl<'a> Wire<'a> {
-    pub fn bytes(self) -> Result<&'a [u8], Malformed> {
+impl<'a> WireValue<'a> {
+    pub fn bytes(self) -> Result<&'a [u8], ProtobufError> {
         match self {
-            Wire::Bytes(bytes) => Ok(bytes),
-            _ => Err(Malformed::ExpectedBytes),
+            WireValue::Bytes(bytes) => Ok(bytes),
+            _ => Err(ProtobufError::ExpectedBytes),
         }
     }
 
     /// A whole number; negative ones are sent as their two's complement.
-    pub fn integer(self) -> Result<i64, Malformed> {
+    pub fn integer(self) -> Result<i64, ProtobufError> {
         match self {
-            Wire::Varint(number) | Wire::Fixed64(number) => Ok(number.cast_signed()),
-            Wire::Fixed32(number) => Ok(number.into()),
-            Wire::Bytes(_) => Err(Malformed::ExpectedNumber),
+            WireValue::Varint(number) | WireValue::Fixed64(number) => Ok(number.cast_signed()),
+            WireValue::Fixed32(number) => Ok(number.into()),
+            WireValue::Bytes(_) => Err(ProtobufError::ExpectedNumber),
         }
     }
 
-    pub fn double(self) -> Result<f64, Malformed> {
+    pub fn double(self) -> Result<f64, ProtobufError> {
         match self {
-            Wire::Fixed64(bits) => Ok(f64::from_bits(bits)),
-            _ => Err(Malformed::ExpectedDouble),
+            WireValue::Fixed64(bits) => Ok(f64::from_bits(bits)),
+            _ => Err(ProtobufError::ExpectedDouble),
         }
     }
 
     /// Whether it is what an unset field holds.
     pub fn is_zero(self) -> bool {
         match self {
-            Wire::Varint(number) | Wire::Fixed64(number) => number == 0,
-            Wire::Fixed32(number) => number == 0,
-            Wire::Bytes(bytes) => bytes.is_empty(),
+            WireValue::Varint(number) | WireValue::Fixed64(number) => number == 0,
+            WireValue::Fixed32(number) => number == 0,
+            WireValue::Bytes(bytes) => bytes.is_empty(),
         }
     }
 }
 
-pub fn text(bytes: &[u8]) -> Result<&str, Malformed> {
-    std::str::from_utf8(bytes).map_err(Malformed::Utf8)
+pub fn text(bytes: &[u8]) -> Result<&str, ProtobufError> {
+    std::str::from_utf8(bytes).map_err(ProtobufError::Utf8)
 }
 
 /// Iterates over the fields of a message.
@@ -98,36 +98,36 @@ impl<'a> Reader<'a> {
         Reader(bytes)
     }
 
-    pub fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, Malformed> {
+    pub fn next(&mut self) -> Result<Option<(u32, WireValue<'a>)>, ProtobufError> {
         if self.0.is_empty() {
             return Ok(None);
         }
         let key = self.varint()?;
-        let number = u32::try_from(key >> 3).map_err(|_| Malformed::FieldNumberTooLarge)?;
+        let number = u32::try_from(key >> 3).map_err(|_| ProtobufError::FieldNumberTooLarge)?;
         let wire = match key & 7 {
-            0 => Wire::Varint(self.varint()?),
-            1 => Wire::Fixed64(u64::from_le_bytes(self.array()?)),
+            0 => WireValue::Varint(self.varint()?),
+            1 => WireValue::Fixed64(u64::from_le_bytes(self.array()?)),
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| Malformed::Truncated)?;
-                Wire::Bytes(self.take(length)?)
+                let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
+                WireValue::Bytes(self.take(length)?)
             }
-            5 => Wire::Fixed32(u32::from_le_bytes(self.array()?)),
-            other => return Err(Malformed::UnknownWireType(other)),
+            5 => WireValue::Fixed32(u32::from_le_bytes(self.array()?)),
+            other => return Err(ProtobufError::UnknownWireType(other)),
         };
         Ok(Some((number, wire)))
     }
 
-    fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(Malformed::Truncated)?;
+    fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(ProtobufError::Truncated)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        self.take(N)?.try_into().map_err(|_| Malformed::Truncated)
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], ProtobufError> {
+        self.take(N)?.try_into().map_err(|_| ProtobufError::Truncated)
     }
 
-    fn varint(&mut self) -> Result<u64, Malformed> {
+    fn varint(&mut self) -> Result<u64, ProtobufError> {
         let mut number = 0u64;
         for at in 0..10 {
             let byte = self.take(1)?[0];
@@ -136,7 +136,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(Malformed::VarintTooLong)
+        Err(ProtobufError::VarintTooLong)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::archive::{self, FORMAT};
 use crate::flags::{StorageFlags, parse_name};
 use crate::s3::Bucket;
 use crate::save::Installation;
-use crate::support::{interruptible, print_line};
+use crate::support::{print_line, run_interruptibly};
 use crate::{directory, restore};
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
@@ -116,7 +116,7 @@ enum SnapshotCommand {
 
 /// Runs the subcommand.
 pub async fn run(flags: SnapshotFlags, shutdown: CancellationToken) -> Result<()> {
-    interruptible(shutdown, Box::new(move || run_blocking(flags))).await
+    run_interruptibly(shutdown, Box::new(move || run_blocking(flags))).await
 }
 
 fn run_blocking(flags: SnapshotFlags) -> Result<()> {
@@ -139,7 +139,8 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         SnapshotCommand::List => list(&installation),
         SnapshotCommand::Verify { snapshot } => verify(&installation, &snapshot),
         SnapshotCommand::Restore { snapshot, force } => {
-            let restored = restore::restore(&installation, &mut open(&installation, &snapshot)?, force);
+            let restored =
+                restore::restore(&installation, &mut open_snapshot(&installation, &snapshot)?, force);
             restored.with_context(|| format!("cannot restore {}", snapshot.display()))
         }
         SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
@@ -172,7 +173,7 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
 }
 
 /// Opens a snapshot by its path, or by its name in the directory or the bucket.
-fn open(installation: &Installation, snapshot: &Path) -> Result<File> {
+fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
     let text = snapshot.to_string_lossy();
     let is_name = parse_name(&text).is_ok() && !snapshot.exists();
     let local = if is_name { installation.directory().join(snapshot) } else { snapshot.to_owned() };
@@ -193,19 +194,19 @@ fn open(installation: &Installation, snapshot: &Path) -> Result<File> {
     Ok(file)
 }
 
-fn time(seconds: i64) -> String {
+fn format_unix_time(seconds: i64) -> String {
     jiff::Timestamp::from_second(seconds).map_or_else(|_| "<invalid>".to_owned(), rfc3339)
 }
 
 fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     let passphrase = installation.storage.passphrase()?;
-    let verified = archive::verify(&mut open(installation, snapshot)?, passphrase.as_deref());
+    let verified = archive::verify(&mut open_snapshot(installation, snapshot)?, passphrase.as_deref());
     let (header, contents) = verified.with_context(|| snapshot.display().to_string())?;
     print_line(&format!(
         "{} is intact: format {FORMAT}, revision {}, taken {} on {} by {}, {}",
         snapshot.display(),
         header.revision,
-        time(header.created),
+        format_unix_time(header.created),
         header.node,
         header.version,
         if header.is_encrypted() { "encrypted" } else { "not encrypted" },
@@ -231,7 +232,13 @@ fn list(installation: &Installation) -> Result<()> {
         match archive::read_header(file) {
             Ok(header) => {
                 let is_encrypted = header.is_encrypted().to_string();
-                rows.push([name, time(header.created), size, is_encrypted, path.display().to_string()]);
+                rows.push([
+                    name,
+                    format_unix_time(header.created),
+                    size,
+                    is_encrypted,
+                    path.display().to_string(),
+                ]);
             }
             Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
         }

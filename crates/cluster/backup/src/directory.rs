@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use small_code::StableSort;
 
-use crate::support::{create_directory, names, sync_directory};
+use crate::support::{create_directory, list_file_names, sync_directory};
 
 /// Ends the name of a file that is being written.
 const PARTIAL: &str = ".skiff-partial";
@@ -85,7 +85,9 @@ pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>
 
 /// Removes the partial files of processes that were killed.
 fn remove_abandoned(directory: &Path) -> Result<()> {
-    for name in names(directory)?.iter().filter(|name| name.starts_with('.') && name.ends_with(PARTIAL)) {
+    for name in
+        list_file_names(directory)?.iter().filter(|name| name.starts_with('.') && name.ends_with(PARTIAL))
+    {
         let path = directory.join(name);
         if path.is_file()
             && File::open(&path).is_ok_and(|file| file.try_lock().is_ok())
@@ -99,7 +101,7 @@ fn remove_abandoned(directory: &Path) -> Result<()> {
 
 /// The names of the complete files in a directory.
 pub(crate) fn list(directory: &Path) -> Result<Vec<String>> {
-    let mut names = names(directory)?;
+    let mut names = list_file_names(directory)?;
     names.retain(|name| !name.starts_with('.') && directory.join(name).is_file());
     Ok(names)
 }
@@ -135,11 +137,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("file");
         create(&path, &mut |_| anyhow::bail!("the source failed")).expect_err("failed");
-        assert_eq!(names(directory.path()).expect("listed"), [""; 0]);
+        assert_eq!(list_file_names(directory.path()).expect("listed"), [""; 0]);
         fs::write(partial_path(&path), "left by a kill").expect("written");
         assert_eq!(create(&path, &mut |file| Ok(file.write_all(b"new")?)).expect("created"), 3);
         create(&path, &mut |_| Ok(())).expect_err("it exists");
-        assert_eq!(names(directory.path()).expect("listed"), ["file"]);
+        assert_eq!(list_file_names(directory.path()).expect("listed"), ["file"]);
         assert_eq!(fs::read(&path).expect("read"), b"new");
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use crate::support::{names, read_limited};
+use crate::support::{list_file_names, read_limited};
 
 /// Contents by path below `DATA_DIR/server`.
 pub(crate) type KeyFiles = BTreeMap<String, Vec<u8>>;
@@ -59,18 +59,19 @@ pub(crate) fn require_complete(files: &KeyFiles) -> Result<()> {
 pub(crate) fn collect(server: &Path) -> Result<KeyFiles> {
     let mut files = KeyFiles::new();
     for name in SINGLE_FILES.into_iter().chain(DIRECTORIES) {
-        add(server, name, &mut files)?;
+        add_recursively(server, name, &mut files)?;
     }
     Ok(files)
 }
 
-fn add(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
     let path = server.join(name);
     let added = if path.is_dir() && name.split('/').count() < MAX_DEPTH {
         // Hidden entries are temporary files, or the likes of `.git`.
-        let entries = names(&path).map(|all| all.into_iter().filter(|entry| !entry.starts_with('.')));
+        let entries =
+            list_file_names(&path).map(|all| all.into_iter().filter(|entry| !entry.starts_with('.')));
         entries.and_then(|mut entries| {
-            entries.try_for_each(|entry| add(server, &format!("{name}/{entry}"), files))
+            entries.try_for_each(|entry| add_recursively(server, &format!("{name}/{entry}"), files))
         })
     } else if path.is_file() && name != EXCLUDED {
         add_file(&path, name, files)

@@ -12,7 +12,9 @@ use store::FileDisk;
 use store::repair::Repair;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{create_directory, dated_path, interruptible, next_epoch, print_line, sync_directory};
+use crate::support::{
+    create_directory, dated_path, print_line, revision_after_recovery, run_interruptibly, sync_directory,
+};
 
 /// Flags of `skiff store`.
 #[derive(Args, Clone, Debug)]
@@ -38,7 +40,7 @@ enum StoreCommand {
 pub async fn run(flags: StoreFlags, shutdown: CancellationToken) -> Result<()> {
     let StoreCommand::Repair { dry_run } = flags.command;
     let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
-    interruptible(shutdown, Box::new(move || repair(&data_dir, dry_run))).await
+    run_interruptibly(shutdown, Box::new(move || repair(&data_dir, dry_run))).await
 }
 
 fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
@@ -53,12 +55,12 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     );
     checks::require_keys(data_dir, &[ENCRYPTION_KEYS], "the embedded store holds data")?;
     let disk = FileDisk::new(&directory)?;
-    let encryption = datastore::encryption(data_dir)?;
+    let encryption = datastore::load_encryption_keys(data_dir)?;
     let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
         print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
         return Ok(());
     };
-    let report = report(&repair);
+    let report = describe_losses(&repair);
     for line in &report {
         print_line(line);
     }
@@ -84,7 +86,7 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     }
     pki::write_private(&kept.join("REPORT"), (report.join("\n") + "\n").as_bytes())?;
     sync_directory(&kept)?;
-    let revision = next_epoch(repair.revision, &clock);
+    let revision = revision_after_recovery(repair.revision, &clock);
     repair
         .apply(&disk, &encryption, revision)
         .context("cannot write the repaired store; run the repair again")?;
@@ -95,7 +97,7 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     Ok(())
 }
 
-fn report(repair: &Repair) -> Vec<String> {
+fn describe_losses(repair: &Repair) -> Vec<String> {
     let loss = &repair.loss;
     let mut lines: Vec<String> = loss.damage.iter().map(|damage| format!("damage: {damage}")).collect();
     lines.extend(loss.revisions.iter().map(|range| match (range.start(), range.end()) {

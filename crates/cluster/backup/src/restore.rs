@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
-use data_dir::layout::{CA, EMBEDDED_STORE, MARKER, RESTORE_MARKER};
+use data_dir::layout::{CA, EMBEDDED_STORE, RESTORE_MARKER, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
 use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 
@@ -19,7 +19,8 @@ use crate::archive::{self, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::save::Installation;
 use crate::support::{
-    as_store_error, create_directory, dated_path, names, next_epoch, print_line, sync_directory, wait,
+    as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
+    revision_after_recovery, sync_directory,
 };
 
 /// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
@@ -51,7 +52,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         data_dir.display(),
         server_dir.join("replaced-TIME").display()
     );
-    let etcd = empty_etcd(target, is_resumed)?;
+    let etcd = require_empty_etcd(target, is_resumed)?;
     let store_dir = data_dir.join(EMBEDDED_STORE);
     let old_store = if store_dir.is_dir() { Some(FileDisk::new(store_dir)?) } else { None };
     // An older version's server holds only this lock.
@@ -61,7 +62,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         Ok(lock) => lock,
     };
     let highest_old_revision = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
-    let revision = next_epoch(header.revision.max(highest_old_revision.unwrap_or(0)), &clock);
+    let revision = revision_after_recovery(header.revision.max(highest_old_revision.unwrap_or(0)), &clock);
 
     lock.create()?;
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
@@ -69,7 +70,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let had_member =
         server_dir.join("etcd/member.json").exists() || reader.files.contains_key("tls/etcd/ca.pem");
     let is_embedded = etcd.is_none();
-    replace(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision).context(
+    replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision).context(
         "the restore is incomplete, and no server starts on this data directory until it is run again",
     )?;
     fs::remove_file(data_dir.join(RESTORE_MARKER)).context("cannot remove the restore's marker")?;
@@ -101,21 +102,21 @@ fn is_occupied(data_dir: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Res
     };
     Ok(existing.iter().any(is_replaced)
         || checks::has_embedded_store(data_dir)?
-        || [MARKER, "server/etcd/member.json", "server/etcd/data"]
+        || [STORE_KIND_MARKER, "server/etcd/member.json", "server/etcd/data"]
             .iter()
             .any(|path| data_dir.join(path).exists()))
 }
 
 /// The options of the etcd to restore into, if the flags name one. It is never overwritten: a server that still uses it would
 /// see all objects deleted, and its nodes would stop their pods.
-fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOptions>> {
+fn require_empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOptions>> {
     if target.datastore.datastore_endpoint.is_empty() {
         return Ok(None);
     }
     api_client::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
         .context("--datastore-endpoint")?;
     let options = EtcdOptions { timeout: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
-    let owner = wait(EtcdStore::owner(&options))
+    let owner = block_on(EtcdStore::owner(&options))
         .context("cannot use the etcd of --datastore-endpoint; nothing was changed")?;
     ensure!(
         owner.is_none() || is_resumed,
@@ -125,7 +126,7 @@ fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOpti
     Ok(Some(options))
 }
 
-fn replace(
+fn replace_cluster_state(
     data_dir: &Path,
     replaced_dir: &Path,
     existing: &KeyFiles,
@@ -134,19 +135,19 @@ fn replace(
     revision: Revision,
 ) -> Result<()> {
     let server_dir = data_dir.join("server");
-    wait(managed_etcd::command::uninstall(data_dir, false))
+    block_on(managed_etcd::command::uninstall(data_dir, false))
         .context("cannot stop this server's etcd member")?;
     replace_key_files(&server_dir, replaced_dir, existing, &reader.files)?;
     for name in STATE_DIRECTORIES {
         move_contents(&server_dir.join(name), replaced_dir, name)?;
     }
-    let encryption = datastore::encryption(data_dir)?;
+    let encryption = datastore::load_encryption_keys(data_dir)?;
     let mut entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
     let kind = if let Some(options) = etcd {
         let identity = datastore::identity(&fs::read_to_string(data_dir.join(CA))?)?;
-        let store = wait(EtcdStore::open(EtcdOptions { identity, encryption, ..options }))?;
-        wait(store::offset::begin_restore(&store)).context("cannot restore into this etcd")?;
-        wait(store::offset::finish_restore(&store, &mut entries, revision))?;
+        let store = block_on(EtcdStore::open(EtcdOptions { identity, encryption, ..options }))?;
+        block_on(store::offset::begin_restore(&store)).context("cannot restore into this etcd")?;
+        block_on(store::offset::finish_restore(&store, &mut entries, revision))?;
         StoreKind::Etcd
     } else {
         store::files::create(
@@ -158,7 +159,7 @@ fn replace(
         StoreKind::Embedded
     };
     checks::record_store(data_dir, kind);
-    ensure!(checks::recorded_store(data_dir)? == Some(kind), "cannot write {MARKER}");
+    ensure!(checks::recorded_store(data_dir)? == Some(kind), "cannot write {STORE_KIND_MARKER}");
     Ok(())
 }
 
@@ -197,8 +198,9 @@ fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()
         "db" => directory.join(entry).is_file(),
         _ => !entry.starts_with(REPLACED),
     };
-    for entry in
-        names(directory)?.into_iter().filter(|entry| is_state(entry) && !STATELESS.contains(&entry.as_str()))
+    for entry in list_file_names(directory)?
+        .into_iter()
+        .filter(|entry| is_state(entry) && !STATELESS.contains(&entry.as_str()))
     {
         create_directory(&target)?;
         let mut moved = fs::rename(directory.join(&entry), target.join(&entry));

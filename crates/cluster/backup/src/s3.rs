@@ -23,7 +23,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use transport::retry::Backoff;
 
 use crate::flags::{BucketLookup, S3Flags, parse_name};
-use crate::support::{read_limited, wait};
+use crate::support::{block_on, read_limited};
 
 /// The size of a part. S3 needs at least 5 MiB, and allows 10,000 parts.
 const PART_BYTES: usize = 8 << 20;
@@ -84,7 +84,7 @@ impl Bucket {
             "--etcd-s3-folder: must not contain . or .."
         );
         ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
-        let (scheme, mut host) = endpoint(flags)?;
+        let (scheme, mut host) = parse_endpoint(flags)?;
         if host == AWS_ENDPOINT {
             host = format!("s3.{region}.amazonaws.com");
         }
@@ -223,8 +223,8 @@ impl Bucket {
         let mut backoff = RETRY_BACKOFF;
         let mut attempts = 1;
         loop {
-            let request = self.request(&method, &target, range, &body)?;
-            let (error, is_transient) = match wait(self.client.send(request, PART_BYTES, self.timeout)) {
+            let request = self.signed_request(&method, &target, range, &body)?;
+            let (error, is_transient) = match block_on(self.client.send(request, PART_BYTES, self.timeout)) {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
@@ -240,14 +240,22 @@ impl Bucket {
                 return Err(error.context(format!("{method} {} at {}", self.location(name), self.host)));
             }
             attempts += 1;
-            wait(async { tokio::time::sleep(backoff.next_delay()).await });
+            block_on(async { tokio::time::sleep(backoff.next_delay()).await });
         }
     }
 
-    fn request(&self, method: &Method, target: &str, range: &str, body: &Bytes) -> Result<Request<Bytes>> {
+    fn signed_request(
+        &self,
+        method: &Method,
+        target: &str,
+        range: &str,
+        body: &Bytes,
+    ) -> Result<Request<Bytes>> {
         let credentials = match &self.credentials {
             CredentialSource::Flags(credentials) => credentials.clone(),
-            CredentialSource::Chain(chain) => wait(chain.get()).context("cannot get credentials for S3")?,
+            CredentialSource::Chain(chain) => {
+                block_on(chain.get()).context("cannot get credentials for S3")?
+            }
         };
         let date = sign::amz_date(Clock::system().now());
         let hash = sign::hexadecimal(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
@@ -320,7 +328,7 @@ fn error_of(response: &Response<Bytes>) -> Option<String> {
 }
 
 /// The scheme, and the host with its port.
-fn endpoint(flags: &S3Flags) -> Result<(&'static str, String)> {
+fn parse_endpoint(flags: &S3Flags) -> Result<(&'static str, String)> {
     let uri = flags
         .etcd_s3_endpoint
         .parse::<Uri>()
@@ -384,7 +392,7 @@ mod tests {
                          --etcd-s3-access-key test --etcd-s3-secret-key test";
         let flags = Command::parse_from(arguments.split_whitespace()).s3;
         let bucket = Bucket::new(&flags).expect("valid flags").expect("a bucket");
-        let request = bucket.request(&Method::PUT, "/locked/a", "", &"abc".into()).expect("a request");
+        let request = bucket.signed_request(&Method::PUT, "/locked/a", "", &"abc".into()).expect("a request");
         assert_eq!(request.headers()["content-md5"], "kAFQmDzST7DWlj99KOF/cg==");
         let authorization = request.headers()["authorization"].to_str().expect("text");
         assert!(authorization.contains("SignedHeaders=content-md5;host;"), "{authorization}");

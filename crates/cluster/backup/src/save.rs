@@ -13,13 +13,13 @@ use crate::flags::{ScheduleFlags, StorageFlags};
 use crate::key_files;
 use crate::s3::Bucket;
 use crate::source::Source;
-use crate::support::{print_line, unblock};
+use crate::support::{print_line, run_on_blocking_thread};
 
 /// The first part of the names of the snapshots that `skiff upgrade` takes.
 const UPGRADE_NAME: &str = "pre-upgrade";
 
 /// Opens a source. The text names it in an error.
-pub(crate) type Opener<'a> = (&'static str, &'a dyn Fn() -> Result<Source>);
+pub(crate) type SourceOpener<'a> = (&'static str, &'a dyn Fn() -> Result<Source>);
 
 /// A server's data directory and settings.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct Installation {
 }
 
 /// A snapshot that was written.
-pub(crate) struct Saved {
+pub(crate) struct SavedSnapshot {
     pub(crate) path: PathBuf,
     pub(crate) name: String,
     /// Its revision, entries and size, for messages.
@@ -61,7 +61,7 @@ impl Installation {
 
     /// Takes a snapshot before an upgrade. The server may be of any version.
     pub async fn save_before_upgrade(self) -> Result<()> {
-        unblock(Box::new(move || {
+        run_on_blocking_thread(Box::new(move || {
             let saved = self.save_from_outside(&self.next_path(UPGRADE_NAME))?;
             print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
             if let Err(error) = self.upload_and_prune(UPGRADE_NAME, &saved) {
@@ -83,20 +83,20 @@ impl Installation {
 
     /// Takes a snapshot from another process than the server's. The server's memory may be intact when its files are not,
     /// and it knows its etcd when this process does not.
-    pub(crate) fn save_from_outside(&self, path: &Path) -> Result<Saved> {
+    pub(crate) fn save_from_outside(&self, path: &Path) -> Result<SavedSnapshot> {
         let data_dir = &self.data_dir;
         let is_embedded = match checks::recorded_store(data_dir)? {
             Some(kind) => kind == StoreKind::Embedded,
             None => self.datastore.datastore_endpoint.is_empty() && checks::has_embedded_store(data_dir)?,
         };
-        let server: Opener<'_> = ("from the running server", &|| Source::server(data_dir));
-        let files: Opener<'_> = ("from the store's files", &|| Source::files(data_dir));
-        let etcd: Opener<'_> = ("from etcd", &|| Source::etcd(data_dir, &self.datastore));
+        let server: SourceOpener<'_> = ("from the running server", &|| Source::from_server(data_dir));
+        let files: SourceOpener<'_> = ("from the store's files", &|| Source::from_files(data_dir));
+        let etcd: SourceOpener<'_> = ("from etcd", &|| Source::from_etcd(data_dir, &self.datastore));
         self.save(path, &if is_embedded { [files, server] } else { [server, etcd] })
     }
 
     /// Writes a snapshot from the first source that works.
-    pub(crate) fn save(&self, path: &Path, sources: &[Opener<'_>]) -> Result<Saved> {
+    pub(crate) fn save(&self, path: &Path, sources: &[SourceOpener<'_>]) -> Result<SavedSnapshot> {
         checks::refuse_interrupted_restore(&self.data_dir)?;
         ensure!(path.symlink_metadata().is_err(), "{} exists already", path.display());
         let files = key_files::collect(&self.data_dir.join("server"))?;
@@ -128,7 +128,7 @@ impl Installation {
                     }
                     contents.warn();
                     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                    return Ok(Saved { path: path.to_owned(), name, summary });
+                    return Ok(SavedSnapshot { path: path.to_owned(), name, summary });
                 }
             }
         }
@@ -136,7 +136,7 @@ impl Installation {
     }
 
     /// Uploads a snapshot, if there is a bucket. Returns its location there.
-    pub(crate) fn upload(&self, saved: &Saved) -> Result<Option<String>> {
+    pub(crate) fn upload(&self, saved: &SavedSnapshot) -> Result<Option<String>> {
         let Some(bucket) = Bucket::new(&self.storage.s3)? else { return Ok(None) };
         let failed = || format!("{} was saved, but not uploaded", saved.path.display());
         bucket.upload(&saved.name, &saved.path).with_context(failed)?;
@@ -144,7 +144,7 @@ impl Installation {
     }
 
     /// Uploads a snapshot and removes the old ones of its name. A failed upload removes nothing from S3.
-    pub(crate) fn upload_and_prune(&self, name: &str, saved: &Saved) -> Result<()> {
+    pub(crate) fn upload_and_prune(&self, name: &str, saved: &SavedSnapshot) -> Result<()> {
         let mut removed = |location: String| tracing::info!(location, "removed an old snapshot");
         self.prune_directory(name, &saved.name, &mut removed)?;
         if let Some(location) = self.upload(saved)? {

@@ -22,9 +22,9 @@ use crate::archive::{Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::ScheduleFlags;
 use crate::key_files::KeyFiles;
-use crate::save::{Installation, Opener, Saved};
+use crate::save::{Installation, SavedSnapshot, SourceOpener};
 use crate::source::{OpenStore, Source};
-use crate::support::{unblock, wait};
+use crate::support::{block_on, run_on_blocking_thread};
 
 /// The longest sleep, since clocks are set and machines are suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
@@ -106,10 +106,11 @@ impl Scheduler {
             |step, kind| StepReporter::new(step, ProblemReporter::new(context, events.clone(), node, kind));
         let saving = reporter("save", problem::SNAPSHOT_FAILED);
         let uploading = reporter("upload", problem::SNAPSHOT_UPLOAD_FAILED);
-        LAST_SUCCESS.with([]).set(self.newest().map_or(0, Timestamp::as_second) as f64);
+        LAST_SUCCESS.with([]).set(self.newest_snapshot_time().map_or(0, Timestamp::as_second) as f64);
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
-        let mut last_attempt = self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now());
+        let mut last_attempt =
+            self.newest_snapshot_time().or_else(|| self.store_created()).unwrap_or_else(|| clock.now());
         let mut retry_at = None;
         loop {
             last_attempt = last_attempt.min(clock.now());
@@ -140,13 +141,13 @@ impl Scheduler {
         }
     }
 
-    async fn save(&self, store: &OpenStore) -> Result<Saved> {
+    async fn save(&self, store: &OpenStore) -> Result<SavedSnapshot> {
         let installation = self.installation.clone();
         let path = installation.next_path(&self.name);
         let store = store.clone();
         let saving = move || {
             // The second attempt covers a compaction during the first.
-            let source: Opener<'_> = ("from the store", &|| Source::store(&store));
+            let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
             installation.save(&path, &[source, source])
         };
         let saved = tokio::task::spawn_blocking(saving).await??;
@@ -154,17 +155,17 @@ impl Scheduler {
         Ok(saved)
     }
 
-    async fn upload(&self, saved: Saved) -> Result<()> {
+    async fn upload(&self, saved: SavedSnapshot) -> Result<()> {
         let installation = self.installation.clone();
         let name = self.name.clone();
-        unblock(Box::new(move || installation.upload_and_prune(&name, &saved))).await
+        run_on_blocking_thread(Box::new(move || installation.upload_and_prune(&name, &saved))).await
     }
 
     /// When the data directory got its store.
     fn store_created(&self) -> Option<Timestamp> {
         self.installation
             .data_dir
-            .join(data_dir::layout::MARKER)
+            .join(data_dir::layout::STORE_KIND_MARKER)
             .metadata()
             .ok()?
             .modified()
@@ -174,7 +175,7 @@ impl Scheduler {
     }
 
     /// The time of the newest scheduled snapshot.
-    fn newest(&self) -> Option<Timestamp> {
+    fn newest_snapshot_time(&self) -> Option<Timestamp> {
         let series = Series::new(&self.name, &self.installation.node);
         let names = directory::list(&self.installation.directory()).ok()?;
         Timestamp::from_second(names.iter().filter_map(|name| series.time(name)).max()?).ok()
@@ -217,7 +218,7 @@ impl DumpSource for StoreDump {
 }
 
 fn dump(store: &OpenStore, out: &mut dyn Write) -> Result<()> {
-    let source = Source::store(store)?;
+    let source = Source::from_store(store)?;
     let header = Header::new(source.revision(), "", &Clock::system());
     let mut writer = Writer::begin(out, &header, &KeyFiles::new(), None)?;
     source.copy_to(&mut writer)?;
@@ -228,7 +229,7 @@ struct ChannelWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = wait(self.0.send_timeout(Bytes::copy_from_slice(bytes), DUMP_TIMEOUT));
+        let sent = block_on(self.0.send_timeout(Bytes::copy_from_slice(bytes), DUMP_TIMEOUT));
         sent.map(|()| bytes.len()).map_err(|_| io::Error::other("the client has stopped reading"))
     }
 

@@ -17,7 +17,7 @@ use store::scan::{Scan, is_cluster_key};
 use store::{EmbeddedStore, FileDisk, ListOptions, Packed, Revision, Store};
 
 use crate::archive::{Reader, Writer};
-use crate::support::{as_store_error, wait};
+use crate::support::{as_store_error, block_on};
 
 /// The keys of one page from etcd. An object may have megabytes.
 const ETCD_PAGE_KEYS: usize = 32;
@@ -56,46 +56,47 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    pub(crate) fn store(store: &OpenStore) -> Result<Source> {
+    pub(crate) fn from_store(store: &OpenStore) -> Result<Source> {
         match store {
             OpenStore::Embedded(store) => {
                 let (revision, entries) = store.entries();
                 Ok(Source::Memory { revision, entries })
             }
             OpenStore::Shared(store) => {
-                Ok(Source::Store { store: store.clone(), revision: wait(store.newest_revision())? })
+                Ok(Source::Store { store: store.clone(), revision: block_on(store.newest_revision())? })
             }
         }
     }
 
     /// Reads the embedded store's files, whether or not a server runs.
-    pub(crate) fn files(data_dir: &Path) -> Result<Source> {
+    pub(crate) fn from_files(data_dir: &Path) -> Result<Source> {
         ensure!(checks::has_embedded_store(data_dir)?, "{} has no embedded store", data_dir.display());
         let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;
-        Ok(Source::Files(Box::new(StoreFiles::open(&disk, &datastore::encryption(data_dir)?)?)))
+        Ok(Source::Files(Box::new(StoreFiles::open(&disk, &datastore::load_encryption_keys(data_dir)?)?)))
     }
 
     /// Connects to the etcd of the flags, or to this server's member.
-    pub(crate) fn etcd(data_dir: &Path, flags: &DatastoreFlags) -> Result<Source> {
+    pub(crate) fn from_etcd(data_dir: &Path, flags: &DatastoreFlags) -> Result<Source> {
         let flags = managed_etcd::command::datastore(data_dir)?.unwrap_or_else(|| flags.clone());
-        if wait(managed_etcd::command::lacks_quorum(data_dir))? {
+        if block_on(managed_etcd::command::lacks_quorum(data_dir))? {
             tracing::warn!(
                 "etcd has no quorum; the snapshot has what this server's member holds, which may lack the newest writes"
             );
-            let store = wait(flags.open_member_copy(data_dir))?;
-            let revision = wait(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
+            let store = block_on(flags.open_member_copy(data_dir))?;
+            let revision =
+                block_on(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
             return Ok(Source::Store { store, revision });
         }
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
         let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
-        Source::store(&OpenStore::new(&wait(flags.open(Some(data_dir), &ca))?))
+        Source::from_store(&OpenStore::new(&block_on(flags.open(Some(data_dir), &ca))?))
     }
 
     /// Requests the entries from the server of this data directory.
-    pub(crate) fn server(data_dir: &Path) -> Result<Source> {
+    pub(crate) fn from_server(data_dir: &Path) -> Result<Source> {
         let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
         let request = http::Request::get(DUMP_PATH).body(kube::client::Body::empty())?;
-        let response = wait(async { tokio::time::timeout(SERVER_TIMEOUT, client.send(request)).await });
+        let response = block_on(async { tokio::time::timeout(SERVER_TIMEOUT, client.send(request)).await });
         let response = response.context("no response")??;
         match response.status().as_u16() {
             200 => {}
@@ -120,23 +121,27 @@ impl Source {
         match self {
             Source::Memory { entries, .. } => {
                 for (key, value) in entries.into_iter().filter(|(key, _)| is_cluster_key(key)) {
-                    writer.entry(&key, &value.bytes())?;
+                    writer.write_entry(&key, &value.bytes())?;
                 }
             }
             Source::Store { store, revision } => {
                 let mut scan = Scan::new(&*store, revision, ETCD_PAGE_KEYS);
-                while let Some(items) = wait(scan.next_page())? {
-                    items.into_iter().try_for_each(|item| writer.entry(&item.key, &item.value))?;
+                while let Some(items) = block_on(scan.next_page())? {
+                    items.into_iter().try_for_each(|item| writer.write_entry(&item.key, &item.value))?;
                 }
             }
             Source::Files(files) => files.for_each(&mut |key, value| {
-                if is_cluster_key(key) { writer.entry(key, value).map_err(as_store_error) } else { Ok(()) }
+                if is_cluster_key(key) {
+                    writer.write_entry(key, value).map_err(as_store_error)
+                } else {
+                    Ok(())
+                }
             })?,
             Source::Server(mut reader) => {
                 while let Some((key, value)) =
                     reader.next_entry().context("the server's response broke off; see its log")?
                 {
-                    writer.entry(&key, &value)?;
+                    writer.write_entry(&key, &value)?;
                 }
             }
         }
@@ -155,7 +160,7 @@ impl BodyReader {
     /// Waits for data. Returns false at the end of the body.
     fn fill(&mut self) -> io::Result<bool> {
         while self.rest.is_empty() {
-            let frame = wait(async { tokio::time::timeout(SERVER_TIMEOUT, self.body.frame()).await })?;
+            let frame = block_on(async { tokio::time::timeout(SERVER_TIMEOUT, self.body.frame()).await })?;
             let Some(frame) = frame else { return Ok(false) };
             self.rest = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
         }

@@ -11,21 +11,21 @@ use small_code::StableSort;
 use store::{Revision, StoreError};
 
 /// Runs blocking work on a thread of the runtime.
-pub(crate) async fn unblock(work: Box<dyn FnOnce() -> Result<()> + Send>) -> Result<()> {
+pub(crate) async fn run_on_blocking_thread(work: Box<dyn FnOnce() -> Result<()> + Send>) -> Result<()> {
     small_code::spawn_blocking(work).await.context("the operation panicked")?
 }
 
 /// Runs a command that is safe to abandon at any point, until it finishes or the process gets a termination signal.
-pub(crate) async fn interruptible(
+pub(crate) async fn run_interruptibly(
     shutdown: tokio_util::sync::CancellationToken,
     work: Box<dyn FnOnce() -> Result<()> + Send>,
 ) -> Result<()> {
-    let done = shutdown.run_until_cancelled(unblock(work)).await;
+    let done = shutdown.run_until_cancelled(run_on_blocking_thread(work)).await;
     done.unwrap_or_else(|| Err(anyhow!("interrupted; run the command again")))
 }
 
-/// Waits for a future. Only for work under [`unblock`].
-pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
+/// Waits for a future. Only for work under [`run_on_blocking_thread`].
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let future: std::pin::Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(future);
     tokio::runtime::Handle::current().block_on(future)
 }
@@ -37,7 +37,7 @@ pub(crate) fn as_store_error(error: anyhow::Error) -> StoreError {
 
 /// The first revision after a restore or a repair. It must exceed every revision that a client has seen, including those
 /// after an earlier restore. The time in microseconds does, since no store commits that fast.
-pub(crate) fn next_epoch(known: Revision, clock: &Clock) -> Revision {
+pub(crate) fn revision_after_recovery(known: Revision, clock: &Clock) -> Revision {
     Revision::try_from(clock.now().as_microsecond())
         .unwrap_or(0)
         .max(known + store::offset::MIN_REVISION_JUMP)
@@ -54,7 +54,7 @@ pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>> {
 }
 
 /// The names in a directory, sorted; none if it does not exist.
-pub(crate) fn names(directory: &Path) -> Result<Vec<String>> {
+pub(crate) fn list_file_names(directory: &Path) -> Result<Vec<String>> {
     let entries = match std::fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
@@ -105,8 +105,11 @@ mod tests {
     #[tokio::test]
     async fn restoring_a_snapshot_twice_reuses_no_revision() {
         let at = |time: &str| Clock::simulated(time.parse().expect("a time"));
-        let first = next_epoch(5000, &at("2026-03-01T12:00:00Z"));
-        assert!(next_epoch(5000, &at("2026-03-01T12:01:00Z")) > first + 10_000_000);
-        assert!(next_epoch(first, &at("1970-01-01T00:00:00Z")) > first, "a clock that was never set");
+        let first = revision_after_recovery(5000, &at("2026-03-01T12:00:00Z"));
+        assert!(revision_after_recovery(5000, &at("2026-03-01T12:01:00Z")) > first + 10_000_000);
+        assert!(
+            revision_after_recovery(first, &at("1970-01-01T00:00:00Z")) > first,
+            "a clock that was never set"
+        );
     }
 }

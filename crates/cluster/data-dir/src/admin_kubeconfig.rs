@@ -63,14 +63,14 @@ pub fn refresh(path: &Path, current: &str) -> Result<bool> {
     };
     let Some(new) = with_credentials(&old, current) else { return Ok(false) };
     if new != old {
-        replace(path, &new).with_context(|| format!("cannot write {}", path.display()))?;
+        replace_keeping_owner(path, &new).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(true)
 }
 
 /// Replaces a file atomically with one of the same owner and mode. Never writes through a symlink: the directory may be a
 /// user's.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+fn replace_keeping_owner(path: &Path, text: &str) -> std::io::Result<()> {
     let metadata = fs::metadata(path)?;
     let temporary = path.with_added_extension("renewed");
     match fs::remove_file(&temporary) {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN, RESTORE_MARKER};
+use crate::layout::{CA, EMBEDDED_STORE, NODE_TOKEN, RESTORE_MARKER, STORE_KIND_MARKER};
 
 /// Where a cluster's objects are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
 
 /// Refuses to create an empty store for a data directory that has had one.
 pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
-    let marker = data_dir.join(MARKER);
+    let marker = data_dir.join(STORE_KIND_MARKER);
     let token = data_dir.join(NODE_TOKEN);
     let recorded = match std::fs::read(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -133,7 +133,7 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
 
 /// Refuses the embedded store that a move to etcd left behind: nodes would terminate every pod created since.
 pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
-    let marker = data_dir.join(MARKER);
+    let marker = data_dir.join(STORE_KIND_MARKER);
     if exists(&marker)? && std::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
         bail!(
             "{} was last used with etcd. Pass the etcd endpoints again, or remove {} to return to the older embedded store",
@@ -146,7 +146,7 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
 
 /// The kind of store that the directory was last used with, if that is recorded.
 pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
-    let marker = data_dir.join(MARKER);
+    let marker = data_dir.join(STORE_KIND_MARKER);
     let recorded = match std::fs::read(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", marker.display()))?,
@@ -156,7 +156,7 @@ pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
 
 /// Records that the directory has a store. A full disk must not prevent a start, so a failure is only logged.
 pub fn record_store(data_dir: &Path, kind: StoreKind) {
-    if let Err(error) = pki::write_if_changed(&data_dir.join(MARKER), kind.marker()) {
+    if let Err(error) = pki::write_if_changed(&data_dir.join(STORE_KIND_MARKER), kind.marker()) {
         tracing::warn!(%error, "failed to record that the data directory has a store");
     }
 }

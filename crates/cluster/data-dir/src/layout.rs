@@ -12,7 +12,7 @@ pub const EMBEDDED_STORE: &str = "server/db";
 /// The token that nodes join with.
 pub const NODE_TOKEN: &str = "server/node-token";
 /// Records which kind of store the directory was last used with.
-pub const MARKER: &str = "server/datastore";
+pub const STORE_KIND_MARKER: &str = "server/datastore";
 /// Exists while a restore from a snapshot is incomplete.
 pub const RESTORE_MARKER: &str = "server/restore-incomplete";
 /// The keys that encrypt Secrets at rest.
@@ -20,7 +20,7 @@ pub const ENCRYPTION_KEYS: &str = "server/cred/encryption.keys";
 /// The admin kubeconfig.
 pub const ADMIN_KUBECONFIG: &str = "server/cred/admin.kubeconfig";
 /// The files that all servers of a cluster share. The first server creates them.
-pub const SHARED: [&str; 4] = [CA, SERVICE_ACCOUNT_KEY, ENCRYPTION_KEYS, NODE_TOKEN];
+pub const SHARED_SERVER_FILES: [&str; 4] = [CA, SERVICE_ACCOUNT_KEY, ENCRYPTION_KEYS, NODE_TOKEN];
 
 /// The credentials that a server writes for its own agent.
 pub struct AgentFiles {

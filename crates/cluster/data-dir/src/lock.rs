@@ -32,7 +32,7 @@ impl RoleLock {
         }
         let path = self.data_dir.join(self.role);
         // Pods in user namespaces must be able to search the parents.
-        host::files::make_dir_if_missing(&self.data_dir, 0o700)
+        host::files::create_dir_if_missing(&self.data_dir, 0o700)
             .with_context(|| format!("cannot create {}", self.data_dir.display()))?;
         let opened =
             DirBuilder::new().recursive(true).mode(0o700).create(&path).and_then(|()| File::open(&path));

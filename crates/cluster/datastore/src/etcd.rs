@@ -8,7 +8,7 @@ use crate::{DatastoreFlags, ETCD_STARTUP_TIMEOUT, Origin};
 const DEFAULT_PREFIX: &str = "/registry";
 
 /// A prefix without redundant slashes.
-fn normalized(prefix: &str) -> Result<String> {
+fn normalize_prefix(prefix: &str) -> Result<String> {
     Ok(etcd_key(prefix, "/registry/key")?)
 }
 
@@ -24,7 +24,8 @@ impl DatastoreFlags {
         let flag = "--kube-apiserver-arg etcd-prefix";
         let other = self.datastore_prefix.replace(prefix.to_owned());
         ensure!(
-            normalized(other.as_deref().unwrap_or(prefix))? == normalized(prefix).context(flag)?,
+            normalize_prefix(other.as_deref().unwrap_or(prefix))?
+                == normalize_prefix(prefix).context(flag)?,
             "{flag} and --datastore-prefix differ; use one of them"
         );
         self.validate_prefix(flag)
@@ -46,7 +47,7 @@ impl DatastoreFlags {
     }
 
     fn validate_prefix(&self, flag: &'static str) -> Result<()> {
-        let is_default = normalized(self.prefix()).context(flag)? == normalized(DEFAULT_PREFIX)?;
+        let is_default = normalize_prefix(self.prefix()).context(flag)? == normalize_prefix(DEFAULT_PREFIX)?;
         ensure!(is_default || self.is_external(), "{flag} requires {}", self.endpoints_flag());
         Ok(())
     }
@@ -57,7 +58,7 @@ impl DatastoreFlags {
 
     fn endpoints_flag(&self) -> &'static str {
         let origin = if self.origin == Origin::Managed { Origin::Datastore } else { self.origin };
-        origin.names().endpoints
+        origin.flag_names().endpoints
     }
 
     fn user(&self) -> Option<EtcdUser> {

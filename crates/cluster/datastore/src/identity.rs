@@ -15,7 +15,7 @@ const ALIAS_PREFIX: &str = "/skiff/cluster-ca/";
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The hashes of the certificates in a PEM bundle, and of the former CAs if it is a server's CA file.
-fn hashes(bundle: &[u8]) -> Vec<String> {
+fn ca_hashes(bundle: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(bundle);
     let mut all: Vec<Vec<u8>> = pki::rotation::certificates(&text).iter().map(|der| der.to_vec()).collect();
     all.extend(pki::KeyFile::parse(&text).map(|file| file.retired).unwrap_or_default());
@@ -24,7 +24,7 @@ fn hashes(bundle: &[u8]) -> Vec<String> {
 
 /// Opens an etcd that is unused, or known by one of the CAs in `bundle`. `options` has the identity of a new one.
 pub async fn open(options: EtcdOptions, bundle: &str) -> Result<EtcdStore, StoreError> {
-    let own = hashes(bundle.as_bytes());
+    let own = ca_hashes(bundle.as_bytes());
     let owner = EtcdStore::owner(&options).await?.unwrap_or_else(|| options.identity.clone());
     let opened = EtcdStore::open(EtcdOptions { identity: owner.clone(), ..options.clone() }).await;
     let store = match opened {
@@ -35,7 +35,7 @@ pub async fn open(options: EtcdOptions, bundle: &str) -> Result<EtcdStore, Store
         _ => return EtcdStore::open(options).await,
     };
     let others: Vec<String> = own.into_iter().filter(|hash| *hash != owner).collect();
-    if let Err(error) = record(&store, &others).await {
+    if let Err(error) = record_aliases(&store, &others).await {
         tracing::warn!(%error, "failed to record the cluster's CAs in etcd; keep all of them until a start has done so");
     }
     Ok(store)
@@ -50,7 +50,7 @@ async fn has_alias(store: &dyn Store, hashes: &[String]) -> Result<bool, StoreEr
     Ok(false)
 }
 
-async fn record(store: &dyn Store, hashes: &[String]) -> Result<(), StoreError> {
+async fn record_aliases(store: &dyn Store, hashes: &[String]) -> Result<(), StoreError> {
     for hash in hashes {
         let key = format!("{ALIAS_PREFIX}{hash}");
         if store.get(&key).await?.is_none() {
@@ -61,8 +61,8 @@ async fn record(store: &dyn Store, hashes: &[String]) -> Result<(), StoreError> 
 }
 
 /// Records the CAs that are added to a file while the server runs. Never returns.
-pub async fn follow(store: &dyn Store, path: &Path, bundle: &str) {
-    let mut recorded = hashes(bundle.as_bytes());
+pub async fn follow_ca_file(store: &dyn Store, path: &Path, bundle: &str) {
+    let mut recorded = ca_hashes(bundle.as_bytes());
     let mut is_failing = false;
     if !path.is_file() {
         return std::future::pending().await;
@@ -70,11 +70,12 @@ pub async fn follow(store: &dyn Store, path: &Path, bundle: &str) {
     loop {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         // The listener reports a file that it cannot load.
-        let found = std::fs::read(path).map(|bytes| hashes(&bytes)).unwrap_or_default();
+        let found = std::fs::read(path).map(|bytes| ca_hashes(&bytes)).unwrap_or_default();
         if found.is_empty() || found == recorded {
             continue;
         }
-        let outcome: Result<()> = record(store, &found).await.context("cannot record the new CAs in etcd");
+        let outcome: Result<()> =
+            record_aliases(store, &found).await.context("cannot record the new CAs in etcd");
         match &outcome {
             Ok(()) => recorded = found,
             Err(error) if !is_failing => tracing::warn!("{error:#}; retrying"),
@@ -93,6 +94,8 @@ mod tests {
         let old = pki::certificate_pem(b"old");
         let new = pki::certificate_pem(b"new");
         let file = pki::KeyFile { current: new, retired: vec![b"old".to_vec()], ..Default::default() };
-        assert!(hashes(file.to_text().as_bytes()).contains(&crate::identity(&old).expect("a certificate")));
+        assert!(
+            ca_hashes(file.to_text().as_bytes()).contains(&crate::identity(&old).expect("a certificate"))
+        );
     }
 }

@@ -83,7 +83,7 @@ struct FlagNames {
 }
 
 impl Origin {
-    fn names(self) -> FlagNames {
+    fn flag_names(self) -> FlagNames {
         match self {
             Origin::Datastore => FlagNames {
                 endpoints: "--datastore-endpoint",
@@ -133,7 +133,7 @@ impl Datastore {
     ) -> Result<Arc<dyn Store>> {
         if config.encryption.is_none() {
             if let Datastore::Embedded(store) = self {
-                providers::require_none(store)?;
+                providers::require_no_encrypted_objects(store)?;
                 return Ok(self.store());
             }
             providers::require_no_encrypted_secrets(&*self.store()).await?;
@@ -149,7 +149,7 @@ impl Datastore {
     /// Records in etcd the CAs that are added to the file of `bundle`, so that a later start recognizes it. Never returns.
     pub async fn follow_authorities(&self, path: &Path, bundle: &str) {
         if self.is_shared() {
-            identity::follow(&*self.store(), path, bundle).await;
+            identity::follow_ca_file(&*self.store(), path, bundle).await;
         }
         std::future::pending().await
     }
@@ -205,7 +205,7 @@ impl DatastoreFlags {
         data_dir: Option<&'a Path>,
         keys: &[&str],
     ) -> Result<CheckedDatastore<'a>> {
-        let FlagNames { endpoints, cafile, certfile, .. } = self.origin.names();
+        let FlagNames { endpoints, cafile, certfile, .. } = self.origin.flag_names();
         refuse_url_credentials(&self.datastore_endpoint).context(endpoints)?;
         self.validate()?;
         let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
@@ -238,31 +238,35 @@ impl DatastoreFlags {
             checks::refuse_superseded_store(directory)?;
         }
         if directory.join(ENCRYPTION_KEYS).exists() {
-            encryption(directory)?;
+            load_encryption_keys(directory)?;
         }
         Ok(checked)
     }
 
     /// The options for the etcd of the cluster with this data directory and CA.
     fn cluster_etcd_options(&self, data_dir: &Path, ca: &str) -> Result<EtcdOptions> {
-        Ok(EtcdOptions { encryption: encryption(data_dir)?, identity: identity(ca)?, ..self.etcd_options()? })
+        Ok(EtcdOptions {
+            encryption: load_encryption_keys(data_dir)?,
+            identity: identity(ca)?,
+            ..self.etcd_options()?
+        })
     }
 
     /// Copies the data directory's embedded store, which stays as it is, to this empty etcd. Returns the number of keys.
     pub async fn import_embedded(&self, data_dir: &Path) -> Result<usize> {
         let options = self.cluster_etcd_options(data_dir, &read_ca(data_dir)?)?;
         let etcd = EtcdStore::open(options).await?;
-        let embedded = embedded_store(data_dir)?;
+        let embedded = open_embedded_store(data_dir)?;
         let copied = store::offset::copy(&*embedded, &etcd).await;
         embedded.close().await.context("cannot close the store")?;
         Ok(copied?)
     }
 
     async fn connect(&self, data_dir: Option<&Path>, ca: &str, tls: Option<EtcdTls>) -> Result<Datastore> {
-        let endpoints = self.origin.names().endpoints;
+        let endpoints = self.origin.flag_names().endpoints;
         if self.datastore_endpoint.is_empty() {
             let data_dir = data_dir.context("the embedded store requires --data-dir")?;
-            return match embedded_store(data_dir) {
+            return match open_embedded_store(data_dir) {
                 Err(error) => Err(with_advice(error, data_dir, endpoints)),
                 Ok(store) => Ok(Datastore::Embedded(store)),
             };
@@ -274,7 +278,7 @@ impl DatastoreFlags {
                 }
                 let directory = data_dir.join("server");
                 (
-                    encryption(data_dir)?,
+                    load_encryption_keys(data_dir)?,
                     format!("servers of one cluster share the files below {}", directory.display()),
                 )
             }
@@ -299,7 +303,7 @@ impl DatastoreFlags {
 
     /// The TLS settings for etcd, with a client certificate that is reloaded when its files change.
     pub fn tls(&self) -> Result<Option<EtcdTls>> {
-        let FlagNames { cafile, certfile, keyfile, .. } = self.origin.names();
+        let FlagNames { cafile, certfile, keyfile, .. } = self.origin.flag_names();
         let read = |flag: &str, path: &Path| {
             std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
         };
@@ -331,7 +335,7 @@ fn warn_of_unused_store(data_dir: &Path) {
 }
 
 /// The data directory's encryption keys, which are created if they are missing.
-pub fn encryption(data_dir: &Path) -> Result<Encryption> {
+pub fn load_encryption_keys(data_dir: &Path) -> Result<Encryption> {
     let random = store::system_random();
     Ok(Encryption::from_key_file(&data_dir.join(ENCRYPTION_KEYS), providers::encrypted_prefixes(), &random)?)
 }
@@ -355,9 +359,9 @@ fn with_advice(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow
     ))
 }
 
-fn embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
+fn open_embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
     let directory = data_dir.join(EMBEDDED_STORE);
-    let encryption = encryption(data_dir)?;
+    let encryption = load_encryption_keys(data_dir)?;
     let disk = FileDisk::new(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let options = Options { encryption, ..Options::default() };
     let store = EmbeddedStore::open(Arc::new(disk), options).context("cannot open the store")?;

@@ -48,7 +48,7 @@ pub async fn wrap(
 }
 
 /// Refuses an embedded store with objects that only an EncryptionConfiguration can decrypt.
-pub fn require_none(store: &EmbeddedStore) -> Result<()> {
+pub fn require_no_encrypted_objects(store: &EmbeddedStore) -> Result<()> {
     // A list would expand every value at once.
     let (_, entries) = store.entries();
     let mut encrypted =

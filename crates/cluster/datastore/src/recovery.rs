@@ -8,14 +8,14 @@ use apiserver::Foreign;
 use apiserver::catalog::Catalog;
 use store::{EtcdOptions, EtcdStore, Revision, Store};
 
-use crate::{DatastoreFlags, encryption, identity, read_ca};
+use crate::{DatastoreFlags, identity, load_encryption_keys, read_ca};
 
 impl DatastoreFlags {
     /// Reads what the member holds, without a quorum.
     pub async fn open_member_copy(&self, data_dir: &Path) -> Result<Arc<dyn Store>> {
         let foreign = Foreign::new(Catalog::built_in());
         let options = EtcdOptions {
-            encryption: encryption(data_dir)?,
+            encryption: load_encryption_keys(data_dir)?,
             translate: Some(Arc::new(move |key, value| foreign.read(key, value))),
             ..self.etcd_options()?
         };

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use settings::supervised::is_setting;
 
-use crate::service::{UNITS, unit_name};
+use crate::service::{UNIT_DIRECTORY, unit_name};
 
 /// The file of a role's unit, relative to the root directory.
 pub fn file(role: &str) -> PathBuf {
-    Path::new(UNITS).join(format!("{}.env", unit_name(role)))
+    Path::new(UNIT_DIRECTORY).join(format!("{}.env", unit_name(role)))
 }
 
 /// The variables that the service gets. The token has a file of its own.
-pub fn kept(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<String, String>> {
+pub fn service_variables(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<String, String>> {
     let mut kept = BTreeMap::new();
     for (name, value) in all.iter().filter(|(_, value)| !value.is_empty()) {
         let is_name = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
@@ -42,7 +42,8 @@ pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> R
     if variables.is_empty() {
         return Ok(());
     }
-    let text: String = variables.iter().map(|(name, value)| format!("{name}={}\n", quoted(value))).collect();
+    let text: String =
+        variables.iter().map(|(name, value)| format!("{name}={}\n", quote_value(value))).collect();
     host::files::write_atomic(&path, text.as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("wrote {} with {}", path.display(), variables.keys().cloned().collect::<Vec<_>>().join(", "));
@@ -50,7 +51,7 @@ pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> R
 }
 
 /// Quotes a value so that systemd and a shell read it as it is.
-fn quoted(value: &str) -> String {
+fn quote_value(value: &str) -> String {
     if value.chars().all(|letter| letter.is_ascii_alphanumeric() || "%+,-./:=@_".contains(letter)) {
         return value.to_owned();
     }
@@ -73,7 +74,7 @@ mod tests {
     #[test]
     fn proxy_and_skiff_variables_go_into_a_private_file() {
         let root = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir_all(root.path().join(UNITS)).expect("created");
+        std::fs::create_dir_all(root.path().join(UNIT_DIRECTORY)).expect("created");
         let all = [
             ("HOME", "/root"),
             ("SKIFF_TOKEN", "secret"),
@@ -81,12 +82,12 @@ mod tests {
             ("https_proxy", "u:$\"@p"),
         ];
         let all = all.map(|(name, value)| (name.into(), value.into())).into();
-        write(root.path(), "agent", &kept(&all).expect("valid")).expect("written");
+        write(root.path(), "agent", &service_variables(&all).expect("valid")).expect("written");
         write(root.path(), "agent", &BTreeMap::new()).expect("left alone");
         let path = root.path().join(file("agent"));
         let text = std::fs::read_to_string(&path).expect("a file");
         assert_eq!(text, "SKIFF_URL=https://a:6443\nhttps_proxy=\"u:\\$\\\"@p\"\n");
         assert_eq!(path.metadata().expect("metadata").mode() & 0o777, 0o600);
-        assert!(kept(&[("NO_PROXY".into(), "a\nB=c".into())].into()).is_err());
+        assert!(service_variables(&[("NO_PROXY".into(), "a\nB=c".into())].into()).is_err());
     }
 }

@@ -13,7 +13,8 @@ use data_dir::layout::ADMIN_KUBECONFIG;
 use settings::command_line::Origin;
 
 use crate::service::{
-    BINARY, ParseService, Service, UNITS, install_binary, is_packaged, systemctl, systemd_runs, unit_name,
+    BINARY, ParseService, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
+    systemctl, unit_name,
 };
 use crate::{environment, secrets};
 
@@ -34,7 +35,7 @@ pub struct InstallFlags {
 /// Writes the files, and starts the unit where systemd runs.
 pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
-    let mut origin = Origin { root: flags.root.clone(), ..Origin::own() };
+    let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
     let Service { role, token, line, data_dir, installation, .. } = parse(&flags.command, &origin)?;
     secrets::refuse_s3_secrets(&line, installation.is_some_and(|installation| installation.uses_s3()))?;
     for warning in &line.warnings {
@@ -45,7 +46,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let typed: Vec<String> =
         typed.collect::<Option<_>>().context("the working directory is not valid UTF-8")?;
     origin.environment.extend(line.variables);
-    let variables = environment::kept(&origin.environment)?;
+    let variables = environment::service_variables(&origin.environment)?;
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
     let packaged = flags.root == Path::new("/") && is_packaged(&own);
@@ -53,13 +54,13 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         install_binary(&own, &binary)?;
     }
     let name = unit_name(role);
-    let path = flags.root.join(UNITS).join(&name);
+    let path = flags.root.join(UNIT_DIRECTORY).join(&name);
     secrets::migrate_unit(&flags.root).await?;
     let command = match token {
         Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
         None => typed,
     };
-    let text = unit(role, &if packaged { own } else { Path::new("/").join(BINARY) }, &command);
+    let text = render_unit(role, &if packaged { own } else { Path::new("/").join(BINARY) }, &command);
     let directory = path.parent().context("the unit's path has no parent directory")?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     environment::write(&flags.root, role, &variables)?;
@@ -70,7 +71,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     } else {
         println!("wrote {} and {}", binary.display(), path.display())
     }
-    if flags.root == Path::new("/") && systemd_runs() {
+    if flags.root == Path::new("/") && is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
         systemctl(&["enable", &name]).await?;
         systemctl(&["restart", &name]).await?;
@@ -106,11 +107,11 @@ async fn wait_for_server(data_dir: &Path, unit: &str) {
 }
 
 /// The unit's text. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
-fn unit(role: &str, binary: &Path, command: &[String]) -> String {
+fn render_unit(role: &str, binary: &Path, command: &[String]) -> String {
     let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
-    let mut line = quoted(&OsString::from(binary));
+    let mut line = quote_argument(&OsString::from(binary));
     for word in command {
-        write!(line, " {}", quoted(&OsString::from(word))).expect("writing to a string");
+        write!(line, " {}", quote_argument(&OsString::from(word))).expect("writing to a string");
     }
     let variables = environment::file(role);
     let variables = variables.display();
@@ -139,7 +140,7 @@ fn unit(role: &str, binary: &Path, command: &[String]) -> String {
 }
 
 /// Quotes an argument so that systemd expands no specifier, variable or escape in it.
-fn quoted(word: &OsString) -> String {
+fn quote_argument(word: &OsString) -> String {
     let word = word.to_string_lossy();
     let mut out = String::from("\"");
     for letter in word.chars() {
@@ -174,7 +175,7 @@ mod tests {
     fn the_unit_runs_the_command_as_it_was_given() {
         let mut command = words("server --data-dir /d --node-name");
         command.push("50% \"$x\" \\ y".to_owned());
-        let text = unit("server", Path::new("/usr/local/bin/skiff"), &command);
+        let text = render_unit("server", Path::new("/usr/local/bin/skiff"), &command);
         for line in [
             r#"ExecStart="/usr/local/bin/skiff" "server" "--data-dir" "/d" "--node-name" "50%% \"$$x\" \\ y""#,
             "KillMode=process",
@@ -207,7 +208,7 @@ mod tests {
             let command = words(&format!("server --https-listen-port {port}"));
             let flags = InstallFlags { root: root.path().to_owned(), command };
             run(flags, parse).await.expect("installed");
-            let unit = std::fs::read_to_string(root.path().join(UNITS).join("skiff-server.service"))
+            let unit = std::fs::read_to_string(root.path().join(UNIT_DIRECTORY).join("skiff-server.service"))
                 .expect("a unit");
             assert!(unit.contains(port), "{unit}");
         }

@@ -60,7 +60,7 @@ fn configured_data_dir(process: &Identity, command: &str, arguments: &[String]) 
     if let Some(directory) = origin.variable("SKIFF_DATA_DIR") {
         return Some(directory.into());
     }
-    let file = path_of(arguments, &["--config", "-c"])
+    let file = path_flag_value(arguments, &["--config", "-c"])
         .or_else(|| origin.variable(config_file::VARIABLE).map(Into::into));
     let file = file.map(|file| origin.directory.join(file));
     match config_file::value(file.as_deref(), "data-dir") {
@@ -71,10 +71,10 @@ fn configured_data_dir(process: &Identity, command: &str, arguments: &[String]) 
 }
 
 fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
-    path_of(arguments, &["--data-dir", "-d", "--root-dir"])
+    path_flag_value(arguments, &["--data-dir", "-d", "--root-dir"])
 }
 
-fn path_of(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
+fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
     let separate =
         arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())).map(|pair| pair[1].as_str());
     let joined = || {

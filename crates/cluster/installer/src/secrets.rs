@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use settings::command_line::CommandLine;
 
-use crate::service::{BINARY, UNITS, systemctl, systemd_runs, unit_name};
+use crate::service::{BINARY, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name};
 
 /// The join token of the installed agent, below the root directory.
 pub const TOKEN_FILE: &str = "etc/skiff-agent.token";
@@ -67,7 +67,7 @@ fn write_token(root: &Path, role: &str, token: &str) -> Result<()> {
 
 /// Moves the token out of a unit that an older version wrote. That version understands the result, so a rollback works.
 pub async fn migrate_unit(root: &Path) -> Result<()> {
-    let path = root.join(UNITS).join(unit_name("agent"));
+    let path = root.join(UNIT_DIRECTORY).join(unit_name("agent"));
     let unit = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
@@ -87,7 +87,7 @@ pub async fn migrate_unit(root: &Path) -> Result<()> {
         "moved the join token from {} to /{TOKEN_FILE}; local users could read it, so consider `skiff token delete`",
         path.display()
     );
-    if root == Path::new("/") && systemd_runs() {
+    if root == Path::new("/") && is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
     }
     Ok(())
@@ -119,7 +119,7 @@ mod tests {
         };
         for flag in ["--token\" \"", "--token=", "-t\" \"", "-t=", "-t"] {
             let root = tempfile::tempdir().expect("a directory");
-            let units = root.path().join(UNITS);
+            let units = root.path().join(UNIT_DIRECTORY);
             let token = root.path().join(TOKEN_FILE);
             std::fs::create_dir_all(&units).expect("created");
             let path = units.join(unit_name("agent"));

@@ -12,9 +12,9 @@ pub const PACKAGED_BINARY: &str = "/usr/bin/skiff";
 /// Exists while the Debian package is installed.
 const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/skiff.list";
 /// The backup of the binary that `skiff upgrade` keeps until the new one is ready.
-pub const PREVIOUS: &str = "skiff.previous";
+pub const PREVIOUS_BINARY: &str = "skiff.previous";
 /// The directory of systemd units.
-pub const UNITS: &str = "etc/systemd/system";
+pub const UNIT_DIRECTORY: &str = "etc/systemd/system";
 /// Exists if systemd is running.
 const SYSTEMD_MARKER: &str = "/run/systemd/system";
 /// The roles that can be installed.
@@ -54,7 +54,7 @@ pub fn is_packaged(binary: &Path) -> bool {
 
 /// Whether the unit of `role` runs the package's binary.
 pub fn runs_packaged_binary(role: &str) -> Result<bool> {
-    let path = Path::new("/").join(UNITS).join(unit_name(role));
+    let path = Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role));
     let unit = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(unit.lines().any(|line| line.starts_with(&format!("ExecStart=\"{PACKAGED_BINARY}\""))))
 }
@@ -68,7 +68,7 @@ pub fn install_binary(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Whether systemd is running.
-pub fn systemd_runs() -> bool {
+pub fn is_systemd_running() -> bool {
     Path::new(SYSTEMD_MARKER).exists()
 }
 

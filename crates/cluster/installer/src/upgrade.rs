@@ -17,8 +17,8 @@ use settings::command_line::Origin;
 
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PACKAGED_BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary,
-    runs_packaged_binary, systemctl, systemd_runs, unit_name,
+    BINARY, PACKAGED_BINARY, PREVIOUS_BINARY, ParseService, ROLES, Service, UNIT_DIRECTORY, install_binary,
+    is_systemd_running, runs_packaged_binary, systemctl, unit_name,
 };
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
@@ -45,7 +45,7 @@ pub struct UpgradeFlags {
 /// Checks, replaces, restarts, and waits until the new one is ready.
 pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     let installed = Path::new("/").join(BINARY);
-    let has_unit = |role: &&str| Path::new("/").join(UNITS).join(unit_name(role)).exists();
+    let has_unit = |role: &&str| Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists();
     let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
     if flags.snapshot_only {
         let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
@@ -61,7 +61,7 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
             unit_name(role)
         );
     }
-    if !systemd_runs() {
+    if !is_systemd_running() {
         bail!("systemd is not running; replace {} and restart Skiff manually", installed.display());
     }
     let new = match flags.binary {
@@ -73,14 +73,14 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     }
     let from = version_of(&installed).await?;
     let to = version_of(&new).await?;
-    skew::upgrade(&from, &to)?;
+    skew::check_upgrade(&from, &to)?;
     let outcome = describe_outcome(
         &unit_name(role),
         Build { version: &from, id: &host::build_id::of(&installed)? },
         Build { version: &to, id: &host::build_id::of(&new)? },
     );
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
-    service.check(&to).await?;
+    service.check_version_skew(&to).await?;
     if let Some(installation) = service.installation.clone().filter(|_| !flags.no_snapshot) {
         installation
             .save_before_upgrade()
@@ -88,7 +88,7 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
             .context("nothing was upgraded; --no-snapshot skips the snapshot")?;
     }
     crate::secrets::migrate_unit(Path::new("/")).await?;
-    replace(&service, &installed, &new, &from, &to).await?;
+    replace_binary(&service, &installed, &new, &from, &to).await?;
     println!("{outcome}");
     Ok(())
 }
@@ -135,8 +135,14 @@ trait Restart {
 }
 
 /// Installs the new binary and restarts, rolling back on failure.
-async fn replace(service: &impl Restart, installed: &Path, new: &Path, from: &str, to: &str) -> Result<()> {
-    let previous = installed.with_file_name(PREVIOUS);
+async fn replace_binary(
+    service: &impl Restart,
+    installed: &Path,
+    new: &Path,
+    from: &str,
+    to: &str,
+) -> Result<()> {
+    let previous = installed.with_file_name(PREVIOUS_BINARY);
     install_binary(installed, &previous)?;
     install_binary(new, installed)?;
     if let Err(error) = service.restart(to).await {
@@ -187,12 +193,12 @@ impl InstalledService {
         Ok(InstalledService { role, node, data_dir, server_url: server, installation, ready_timeout })
     }
 
-    async fn check(&self, new: &str) -> Result<()> {
+    async fn check_version_skew(&self, new: &str) -> Result<()> {
         let failure = "cannot check the version skew with the API server";
         if self.role == "agent" {
             let server = self.get_json("/version").await.context(failure)?;
             let server = server["gitVersion"].str_or_empty();
-            return skew::node_upgrade(new, server);
+            return skew::check_node_upgrade(new, server);
         }
         let nodes = self.get_json("/api/v1/nodes").await.context(failure)?;
         for node in nodes["items"].array_or_empty() {
@@ -205,13 +211,13 @@ impl InstalledService {
     }
 
     async fn get_json(&self, path: &str) -> Result<Value> {
-        serde_json::from_str(&self.text(path).await?)
+        serde_json::from_str(&self.get_text(path).await?)
             .with_context(|| format!("the response to {path} is not JSON"))
     }
 
-    async fn text(&self, path: &str) -> Result<String> {
+    async fn get_text(&self, path: &str) -> Result<String> {
         let client = match &self.server_url {
-            Some(server) => join::agent::as_node(server, &self.data_dir)?,
+            Some(server) => join::agent::node_client(server, &self.data_dir)?,
             None => api_client::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
         let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
@@ -226,11 +232,11 @@ impl InstalledService {
         if found["gitVersion"] != version {
             bail!("the server has version {}", found["gitVersion"]);
         }
-        self.text("/readyz").await.map(|_| ())
+        self.get_text("/readyz").await.map(|_| ())
     }
 
     /// The `renewTime` of the node's Lease.
-    async fn renewed(&self, node: &str) -> Result<Value> {
+    async fn lease_renew_time(&self, node: &str) -> Result<Value> {
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
         Ok(self.get_json(&path).await?["spec"]["renewTime"].take())
     }
@@ -246,14 +252,14 @@ impl InstalledService {
         if !conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
             bail!("node {node} is not ready");
         }
-        if self.renewed(node).await? == *since {
+        if self.lease_renew_time(node).await? == *since {
             bail!("node {node} has not renewed its Lease");
         }
         Ok(())
     }
 
     /// Polls until the check passes or the timeout expires.
-    async fn until<F: Future<Output = Result<()>>>(&self, check: impl Fn() -> F) -> Result<()> {
+    async fn poll_until<F: Future<Output = Result<()>>>(&self, check: impl Fn() -> F) -> Result<()> {
         let deadline = tokio::time::Instant::now() + self.ready_timeout;
         loop {
             match check().await {
@@ -271,7 +277,7 @@ impl Restart for InstalledService {
     async fn restart(&self, version: &str) -> Result<()> {
         systemctl(&["restart", &unit_name(self.role)]).await?;
         if self.role == "server" {
-            self.until(|| self.server_ready(version)).await?;
+            self.poll_until(|| self.server_ready(version)).await?;
             println!("the server is ready at version {version}");
         }
         let Some(node) = &self.node else { return Ok(()) };
@@ -279,8 +285,8 @@ impl Restart for InstalledService {
             // The server restarts the agent from the new binary.
             terminate_all(|process| is_skiff(process, &self.data_dir, "agent")).await?;
         }
-        let since = self.renewed(node).await?;
-        self.until(|| self.node_ready(node, version, &since)).await?;
+        let since = self.lease_renew_time(node).await?;
+        self.poll_until(|| self.node_ready(node, version, &since)).await?;
         println!("node {node} is ready at version {version}");
         Ok(())
     }
@@ -314,10 +320,10 @@ mod tests {
         for (content, works) in [("broken", false), ("v2", true)] {
             std::fs::write(&installed, "v1").expect("a file");
             std::fs::write(&new, content).expect("a file");
-            let outcome = replace(&service, &installed, &new, "v1", "v2").await;
+            let outcome = replace_binary(&service, &installed, &new, "v1", "v2").await;
             let now = std::fs::read_to_string(&installed).expect("a file");
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
-            assert!(!directory.path().join(PREVIOUS).exists());
+            assert!(!directory.path().join(PREVIOUS_BINARY).exists());
             if let Err(error) = outcome {
                 let printed = format!("{error:#}");
                 assert_eq!(

@@ -58,7 +58,7 @@ impl JoinFlags {
         let connect = |token: AgentToken| {
             let bearer = match token {
                 AgentToken::Bootstrap(token) => token.bearer(),
-                AgentToken::Server(token) => token.key(authority).agent_token(),
+                AgentToken::Server(token) => token.derive_key(authority).agent_token(),
             };
             api_client::connect::with_token(server, authority.as_bytes(), &bearer)
         };
@@ -104,7 +104,7 @@ impl AgentToken {
         let Some(session) = Session::open(server, &token, base).await? else { return Ok(None) };
         let enabled =
             base.shutdown.run_until_cancelled(session.call(AGENT_TOKEN, &serde_json::Value::Null)).await;
-        let full = JoinToken::full(&session.key.agent_token(), &session.authority);
+        let full = JoinToken::with_ca_hash(&session.key.agent_token(), &session.authority);
         enabled.transpose()?.map(|_| JoinToken::parse(&full, None)).transpose()
     }
 }
@@ -120,7 +120,7 @@ pub struct LocalNode {
 }
 
 /// The clients and certificates of a node that has joined.
-pub struct Joined {
+pub struct JoinedNode {
     /// The server that it joined.
     pub server: String,
     /// The kubelet's client certificate.
@@ -145,13 +145,15 @@ pub async fn join(
     flags: &JoinFlags,
     node: &LocalNode,
     base: &BaseContext,
-) -> Result<Option<Joined>> {
+) -> Result<Option<JoinedNode>> {
     refuse_url_credentials([server]).context("--server")?;
     let name = node.name.clone();
     let directory = node.data_dir.join(PKI_DIR);
     let path = directory.join(CLIENT);
     let authority_path = directory.join(AUTHORITY);
-    let Some((pair, authority)) = credentials(server, flags, node, base).await? else { return Ok(None) };
+    let Some((pair, authority)) = load_or_bootstrap_credentials(server, flags, node, base).await? else {
+        return Ok(None);
+    };
     let identity = pair.identity()?;
     let known_servers = KnownServers::load(&node.data_dir);
     let client = connect(server, authority.as_bytes(), &known_servers, identity.clone(), Component::Kubelet)?;
@@ -201,7 +203,7 @@ pub async fn join(
     }
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
     let server = server.to_owned();
-    Ok(Some(Joined { server, identity, client, network, serving, authority, authority_path, servers }))
+    Ok(Some(JoinedNode { server, identity, client, network, serving, authority, authority_path, servers }))
 }
 
 /// kube-proxy's stored certificate, or a new one that the kubelet's `client` requests. `None` if shutdown comes first.
@@ -228,7 +230,7 @@ fn serving_identity(path: &Path) -> Result<Arc<Identity>> {
 }
 
 /// The node's client certificate and the CA: the stored ones, or else new ones. `None` if shutdown comes first.
-async fn credentials(
+async fn load_or_bootstrap_credentials(
     server: &str,
     flags: &JoinFlags,
     node: &LocalNode,
@@ -239,7 +241,7 @@ async fn credentials(
     let authority_path = directory.join(AUTHORITY);
     let stored = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
     let problem = match &stored {
-        Some((pair, _)) => unusable(pair, &node.name, base),
+        Some((pair, _)) => certificate_problem(pair, &node.name, base),
         None => Some(NOT_JOINED.to_owned()),
     };
     let Some(problem) = problem else { return Ok(stored) };
@@ -274,7 +276,7 @@ fn connect(
 }
 
 /// A client with the node certificate in this data directory.
-pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
+pub fn node_client(server: &str, data_dir: &Path) -> Result<kube::Client> {
     let path = data_dir.join(PKI_DIR).join(CLIENT);
     let authority = data_dir.join(PKI_DIR).join(AUTHORITY);
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
@@ -287,7 +289,7 @@ pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
 const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 
 /// Why a stored certificate cannot be used, if it cannot.
-pub(crate) fn unusable(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
+pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
     let has_node_name = pem::parse(&pair.certificate).is_ok_and(|block| {
         x509_parser::parse_x509_certificate(block.contents()).is_ok_and(|(_, parsed)| {
             let mut names = parsed.subject().iter_common_name();
@@ -344,8 +346,10 @@ async fn bootstrap(
     };
     let Some(result) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
     let pair = result.map_err(|error| match error.downcast_ref::<kube::Error>() {
-        Some(kube::Error::Api(status)) if status.code == 401 => discovery::refused(&token.id, found.token),
-        Some(other) => anyhow::anyhow!("cannot join {server}: {}", discovery::causes(other)),
+        Some(kube::Error::Api(status)) if status.code == 401 => {
+            discovery::token_rejected_error(&token.id, found.token)
+        }
+        Some(other) => anyhow::anyhow!("cannot join {server}: {}", discovery::format_error_chain(other)),
         None => error,
     })?;
     tracing::info!(node = name, server, "joined");
@@ -412,7 +416,7 @@ mod tests {
                 tasks: tokio_util::task::TaskTracker::new(),
                 shutdown: tokio_util::sync::CancellationToken::new(),
             };
-            unusable(&pair("a"), name, &base).unwrap_or_default()
+            certificate_problem(&pair("a"), name, &base).unwrap_or_default()
         };
         assert_eq!(why("a", SignedDuration::from_mins(5)), "");
         let behind = why("a", SignedDuration::from_mins(-55));

@@ -108,7 +108,7 @@ impl CertificatePair {
 }
 
 /// When a certificate is renewed: `jitter`, between 0 and 1, chooses a moment between 70% and 90% of its life.
-pub fn renewal(validity: Validity, jitter: f64) -> Timestamp {
+pub fn renewal_time(validity: Validity, jitter: f64) -> Timestamp {
     let Validity { not_before, not_after } = validity;
     let lifetime = not_after.duration_since(not_before).as_secs_f64();
     let seconds = lifetime * (0.7 + 0.2 * jitter.clamp(0.0, 1.0));
@@ -157,16 +157,19 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
     csr.metadata.generate_name = Some("csr-".to_owned());
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
     let created = api.create(&PostParams::default(), &csr).await?;
-    let certificate = wait(&api, created).await?;
+    let certificate = wait_for_certificate(&api, created).await?;
     Ok(CertificatePair { certificate, key: key.serialize_pem() })
 }
 
 /// Watches a CSR until it is signed or refused.
-async fn wait(api: &Api<CertificateSigningRequest>, mut csr: CertificateSigningRequest) -> Result<String> {
+async fn wait_for_certificate(
+    api: &Api<CertificateSigningRequest>,
+    mut csr: CertificateSigningRequest,
+) -> Result<String> {
     let name = csr.metadata.name.clone().unwrap_or_default();
     tracing::debug!(request = name, "waiting for a certificate");
     loop {
-        if let Some(certificate) = outcome(&csr)? {
+        if let Some(certificate) = issued_certificate(&csr)? {
             return Ok(certificate);
         }
         let parameters =
@@ -176,7 +179,7 @@ async fn wait(api: &Api<CertificateSigningRequest>, mut csr: CertificateSigningR
         while let Some(event) = events.try_next().await? {
             match event {
                 WatchEvent::Added(request) | WatchEvent::Modified(request) => {
-                    if let Some(certificate) = outcome(&request)? {
+                    if let Some(certificate) = issued_certificate(&request)? {
                         return Ok(certificate);
                     }
                 }
@@ -192,7 +195,7 @@ async fn wait(api: &Api<CertificateSigningRequest>, mut csr: CertificateSigningR
     }
 }
 
-fn outcome(request: &CertificateSigningRequest) -> Result<Option<String>> {
+fn issued_certificate(request: &CertificateSigningRequest) -> Result<Option<String>> {
     let status = request.status.as_ref();
     let conditions = status.and_then(|status| status.conditions.as_ref());
     for condition in conditions.into_iter().flatten() {
@@ -229,16 +232,16 @@ impl CertificateRotator {
         let purpose = self.purpose.clone();
         let path = self.path.clone();
         let clock = context.clock.clone();
-        let expiry: Arc<dyn Collector> = Arc::new(Expiry { purpose, path, clock });
+        let expiry: Arc<dyn Collector> = Arc::new(ExpiryCollector { purpose, path, clock });
         KUBELET.add_collector(Arc::downgrade(&expiry));
         let shutdown = context.shutdown.clone();
-        shutdown.run_until_cancelled(self.forever(&context)).await;
+        shutdown.run_until_cancelled(self.renew_when_due(&context)).await;
     }
 
-    async fn forever(&self, context: &Context) {
+    async fn renew_when_due(&self, context: &Context) {
         let mut backoff = RETRY;
         loop {
-            let due = self.due(context);
+            let due = self.renewal_deadline(context);
             let remaining = due.duration_since(context.clock.now());
             if remaining > SignedDuration::ZERO && !self.lacks_addresses() {
                 self.sleep(remaining.unsigned_abs()).await;
@@ -254,7 +257,7 @@ impl CertificateRotator {
                         Purpose::Network => {}
                     }
                     tracing::warn!(
-                        purpose = self.word(),
+                        purpose = self.purpose_name(),
                         error = format!("{error:#}"),
                         "failed to renew a certificate; retrying"
                     );
@@ -271,7 +274,7 @@ impl CertificateRotator {
         }
     }
 
-    fn word(&self) -> &'static str {
+    fn purpose_name(&self) -> &'static str {
         match self.purpose {
             Purpose::Client => "client",
             Purpose::Network => "network",
@@ -280,7 +283,7 @@ impl CertificateRotator {
     }
 
     /// When renewal is due: now, if there is no certificate or a renewal was requested.
-    fn due(&self, context: &Context) -> Timestamp {
+    fn renewal_deadline(&self, context: &Context) -> Timestamp {
         if renewal_marker(&self.path).exists() {
             return Timestamp::UNIX_EPOCH;
         }
@@ -288,7 +291,7 @@ impl CertificateRotator {
             CertificatePair::read(&self.path).and_then(|pair| pair.map(|pair| pair.validity()).transpose());
         match validity {
             // The jitter is derived from the certificate, so it is the same at every check.
-            Ok(Some(validity)) => renewal(validity, jitter_of(validity)),
+            Ok(Some(validity)) => renewal_time(validity, jitter_of(validity)),
             Ok(None) => context.clock.now(),
             Err(error) => {
                 tracing::warn!(error = format!("{error:#}"), "replacing an invalid certificate");
@@ -352,7 +355,9 @@ impl CertificateRotator {
         let name_only = Purpose::Serving { names: names.clone(), addresses: Vec::new() };
         let pair = request(&context.client, &self.node, &name_only).await?;
         self.install(&pair)?;
-        while let Ok(remaining) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
+        while let Ok(remaining) =
+            Duration::try_from(self.renewal_deadline(context).duration_since(context.clock.now()))
+        {
             self.sleep(remaining).await;
         }
         Ok(())
@@ -365,19 +370,19 @@ impl CertificateRotator {
         if marker.exists() {
             std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
         }
-        tracing::info!(purpose = self.word(), "rotated a certificate");
+        tracing::info!(purpose = self.purpose_name(), "rotated a certificate");
         Ok(())
     }
 }
 
 /// Reports the time until one of the kubelet's certificates expires.
-struct Expiry {
+struct ExpiryCollector {
     purpose: Purpose,
     path: PathBuf,
     clock: Clock,
 }
 
-impl Collector for Expiry {
+impl Collector for ExpiryCollector {
     fn collect(&self, page: &mut Page) {
         let name = match self.purpose {
             Purpose::Client => "kubelet_certificate_manager_client_ttl_seconds",
@@ -409,9 +414,10 @@ mod tests {
         let not_before: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a time");
         let not_after = not_before + SignedDuration::from_hours(100);
         for (jitter, hours) in [(0.0, 70), (0.5, 80), (1.0, 90), (7.0, 90)] {
-            let at =
-                renewal(Validity { not_before, not_after }, jitter).duration_since(not_before).as_secs_f64()
-                    / 3600.0;
+            let at = renewal_time(Validity { not_before, not_after }, jitter)
+                .duration_since(not_before)
+                .as_secs_f64()
+                / 3600.0;
             assert!((at - f64::from(hours)).abs() < 0.01, "{jitter}: {at}");
         }
         assert!((0.0..=1.0).contains(&jitter_of(Validity { not_before, not_after })));
@@ -425,13 +431,13 @@ mod tests {
             }))
             .expect("a request")
         };
-        assert!(outcome(&request(json!({}))).is_ok_and(|found| found.is_none()));
+        assert!(issued_certificate(&request(json!({}))).is_ok_and(|found| found.is_none()));
         let issued = request(json!({"certificate": "UEVN"}));
-        assert_eq!(outcome(&issued).expect("issued").as_deref(), Some("PEM"));
+        assert_eq!(issued_certificate(&issued).expect("issued").as_deref(), Some("PEM"));
         for kind in ["Denied", "Failed"] {
             let refused =
                 request(json!({"conditions": [{"type": kind, "status": "True", "message": "because"}]}));
-            let error = outcome(&refused).expect_err("refused").to_string();
+            let error = issued_certificate(&refused).expect_err("refused").to_string();
             assert!(error.contains(kind) && error.contains("because"), "{error}");
         }
     }

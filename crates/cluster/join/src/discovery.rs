@@ -72,7 +72,8 @@ pub async fn cluster_info(
     let mut backoff = RETRY;
     let mut reported = String::new();
     loop {
-        let Some(attempt) = shutdown.run_until_cancelled(fetch(&client, server, &now)).await else {
+        let Some(attempt) = shutdown.run_until_cancelled(try_fetch_cluster_info(&client, server, &now)).await
+        else {
             return Ok(None);
         };
         match attempt? {
@@ -90,7 +91,11 @@ pub async fn cluster_info(
     }
 }
 
-async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) -> Result<Attempt> {
+async fn try_fetch_cluster_info(
+    client: &kube::Client,
+    server: &str,
+    now: &impl Fn() -> Timestamp,
+) -> Result<Attempt> {
     let request = http::Request::get(CLUSTER_INFO).header("accept", "application/json");
     let request = request.body(kube::client::Body::empty()).context("invalid request")?;
     let mut sent = client.send(request).await;
@@ -101,10 +106,13 @@ async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp
     }
     let response = match sent {
         Ok(response) => response,
-        Err(error) => return Ok(Attempt::NotYet(causes(&error))),
+        Err(error) => return Ok(Attempt::NotYet(format_error_chain(&error))),
     };
-    let server_time =
-        response.headers().get(http::header::DATE).and_then(|date| date.to_str().ok()).and_then(date);
+    let server_time = response
+        .headers()
+        .get(http::header::DATE)
+        .and_then(|date| date.to_str().ok())
+        .and_then(parse_http_date);
     if let Some(server_time) = server_time {
         compare_clocks(server, now(), server_time)?;
     }
@@ -129,7 +137,7 @@ async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp
 }
 
 /// `Wed, 25 Nov 2026 15:00:00 GMT`
-fn date(text: &str) -> Option<Timestamp> {
+fn parse_http_date(text: &str) -> Option<Timestamp> {
     jiff::fmt::rfc2822::parse(text).ok().map(|zoned| zoned.timestamp())
 }
 
@@ -150,7 +158,7 @@ fn compare_clocks(server: &str, node_time: Timestamp, server_time: Timestamp) ->
 }
 
 /// The CA in the kubeconfig of `cluster-info`, which must match the pin if there is one.
-pub fn authority(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<String> {
+pub fn extract_ca(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<String> {
     // The server is not verified yet, so its YAML is read with the limits for untrusted input.
     let parsed =
         decode::yaml(kubeconfig.as_bytes(), None).context("cannot parse the kubeconfig in cluster-info")?;
@@ -160,7 +168,7 @@ pub fn authority(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<
     let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
     let authority = authority.context("the CA in cluster-info is not base64-encoded PEM")?;
     let Some(pin) = pin else { return Ok(authority) };
-    match pin.choose(&authority) {
+    match pin.find_pinned_ca(&authority) {
         Ok(authority) => Ok(authority),
         Err(PinMismatch { found }) => bail!(
             "the CA of {server} does not match the token: its hash is {found}, expected {pin}; this is a different \
@@ -170,7 +178,7 @@ pub fn authority(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<
 }
 
 fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
-    let authority = authority(server, Some(&token.pin), kubeconfig)?;
+    let authority = extract_ca(server, Some(&token.pin), kubeconfig)?;
     let key = format!("jws-kubeconfig-{}", token.id);
     let signed = info.data.as_ref().and_then(|data| data.get(&key));
     let state = match signed {
@@ -182,7 +190,7 @@ fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -
 }
 
 /// Explains a 401 for the token, based on its signature in `cluster-info`.
-pub fn refused(id: &str, state: TokenState) -> anyhow::Error {
+pub fn token_rejected_error(id: &str, state: TokenState) -> anyhow::Error {
     match state {
         TokenState::OtherSecret => {
             anyhow::anyhow!("the server rejected token {id}: wrong secret; check for typos")
@@ -193,7 +201,7 @@ pub fn refused(id: &str, state: TokenState) -> anyhow::Error {
     }
 }
 
-pub fn causes(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut inner = error.source();
     while let Some(cause) = inner {
@@ -214,7 +222,7 @@ mod tests {
 
     #[test]
     fn clocks() {
-        let server_time = date("Wed, 25 Nov 2026 15:00:00 GMT").expect("a date");
+        let server_time = parse_http_date("Wed, 25 Nov 2026 15:00:00 GMT").expect("a date");
         assert_eq!(server_time, "2026-11-25T15:00:00Z".parse().expect("a time"));
         for (seconds, good) in [(0, true), (239, true), (-239, true), (3600, false), (-3600, false)] {
             let node_time = server_time + SignedDuration::from_secs(seconds);

@@ -82,7 +82,7 @@ impl KnownServers {
     pub(crate) fn start(mut self, context: Context) -> watch::Receiver<Vec<SocketAddr>> {
         let (running, receiver) = watch::channel(Vec::new());
         let (has_alternatives, probing) = watch::channel(self.has_alternatives());
-        let probes = probe(context.client.clone(), self.failover.clone(), probing);
+        let probes = probe_current_server(context.client.clone(), self.failover.clone(), probing);
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(probes));
         context.tasks.clone().spawn_boxed(async move {
             let slices: Informer<EndpointSlice> = Informer::start(
@@ -91,7 +91,7 @@ impl KnownServers {
                 Api::namespaced(context.client.clone(), "default"),
                 Selection { labels: Some("kubernetes.io/service-name=kubernetes".to_owned()), fields: None },
             );
-            each(&context, &slices, || {
+            on_each_change(&context, &slices, || {
                 let found: Vec<SocketAddr> =
                     slices.list().iter().flat_map(|slice| endpoints(slice)).collect();
                 self.update(&found);
@@ -117,7 +117,11 @@ pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Clien
 }
 
 /// Leaves a server that accepts connections but is not ready, such as one that is cut off from etcd's quorum.
-async fn probe(client: kube::Client, failover: Arc<Failover>, mut has_alternatives: watch::Receiver<bool>) {
+async fn probe_current_server(
+    client: kube::Client,
+    failover: Arc<Failover>,
+    mut has_alternatives: watch::Receiver<bool>,
+) {
     let mut failures = 0;
     while has_alternatives.wait_for(|has_alternatives| *has_alternatives).await.is_ok() {
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -134,7 +138,7 @@ async fn probe(client: kube::Client, failover: Arc<Failover>, mut has_alternativ
 }
 
 /// Calls `on_change` once the informer has synced and after each change, until shutdown.
-pub(crate) async fn each<K: api_client::api::Object>(
+pub(crate) async fn on_each_change<K: api_client::api::Object>(
     context: &Context,
     informer: &Informer<K>,
     mut on_change: impl FnMut(),

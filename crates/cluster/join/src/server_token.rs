@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::{hmac, pbkdf2};
 
-use crate::token::{CaPin, JoinToken, PREFIX, is_hash, public_key_pin, sha256, split};
+use crate::token::{CaPin, JoinToken, PREFIX, is_hash, public_key_pin, sha256, split_bootstrap_token};
 
 const USER: &str = "server:";
 const MAX_SECRET_BYTES: usize = 1024;
@@ -48,7 +48,7 @@ impl ServerToken {
                 );
                 (Some(CaPin::Pem(own.to_lowercase())), secret)
             }
-            None if split(text).is_ok() => return Ok(None),
+            None if split_bootstrap_token(text).is_ok() => return Ok(None),
             None => (None, text),
         };
         ensure!(!secret.is_empty(), "the token is empty");
@@ -65,12 +65,12 @@ impl ServerToken {
     }
 
     /// The `K10` form, for this CA.
-    pub fn full(&self, authority: &str) -> String {
-        JoinToken::full(&format!("{USER}{}", self.secret), authority)
+    pub fn with_ca_hash(&self, authority: &str) -> String {
+        JoinToken::with_ca_hash(&format!("{USER}{}", self.secret), authority)
     }
 
     /// The key for the cluster with this CA. It covers the whole text, so that no second CA can be added to it.
-    pub fn key(&self, authority: &str) -> TokenKey {
+    pub fn derive_key(&self, authority: &str) -> TokenKey {
         let salt = format!("skiff server token {}", sha256(authority.trim().as_bytes()));
         let mut key = [0; 32];
         pbkdf2::derive(
@@ -139,14 +139,16 @@ mod tests {
     #[test]
     fn any_string_but_a_bootstrap_token_is_a_server_token() {
         for secret in ["hunter2", "two words", "a:b::c", "K10", "ünïcode"] {
-            let full = token(&format!(" {secret}\n")).full("CA");
+            let full = token(&format!(" {secret}\n")).with_ca_hash("CA");
             assert_eq!(
                 token(&full),
                 ServerToken { secret: secret.to_owned(), pin: Some(CaPin::Pem(sha256(b"CA"))) }
             );
         }
         assert!(!format!("{:?}", token("hunter2")).contains("hunter2"));
-        for bootstrap in ["abcdef.0123456789abcdef", &JoinToken::full("abcdef.0123456789abcdef", "CA")] {
+        for bootstrap in
+            ["abcdef.0123456789abcdef", &JoinToken::with_ca_hash("abcdef.0123456789abcdef", "CA")]
+        {
             assert_eq!(ServerToken::parse(bootstrap, None).expect(bootstrap), None);
         }
         for invalid in ["", " \n", "a\nb", "K10abc::server:x", &"x".repeat(1025)] {
@@ -156,14 +158,14 @@ mod tests {
 
     #[test]
     fn a_proof_holds_for_one_token_ca_side_and_nonce() {
-        let key = token("right").key("CA");
+        let key = token("right").derive_key("CA");
         let proof = key.prove(Prover::Client, "1");
         assert!(key.verify(Prover::Client, "1", &proof));
         assert!(!key.verify(Prover::Server, "1", &proof));
         assert!(!key.verify(Prover::Client, "2", &proof));
         assert!(!key.verify(Prover::Client, "1", ""));
-        assert!(!token("wrong").key("CA").verify(Prover::Client, "1", &proof));
-        assert!(!token("right").key("CA\nanother CA").verify(Prover::Client, "1", &proof));
-        split(&key.agent_token()).expect("a bootstrap token");
+        assert!(!token("wrong").derive_key("CA").verify(Prover::Client, "1", &proof));
+        assert!(!token("right").derive_key("CA\nanother CA").verify(Prover::Client, "1", &proof));
+        split_bootstrap_token(&key.agent_token()).expect("a bootstrap token");
     }
 }

@@ -51,14 +51,14 @@ impl Session {
     pub async fn open(server: &str, token: &ServerToken, base: &BaseContext) -> Result<Option<Session>> {
         let found = discovery::cluster_info(server, || base.clock.now(), &base.shutdown).await?;
         let Some((kubeconfig, _)) = found else { return Ok(None) };
-        let authority = discovery::authority(server, token.pin.as_ref(), &kubeconfig)?;
+        let authority = discovery::extract_ca(server, token.pin.as_ref(), &kubeconfig)?;
         // Nodes have serving certificates of the same CA, but not for this name.
         let endpoint = Endpoint {
             tls_server_name: Some(API_SERVER_NAME.to_owned()),
             ..Endpoint::new(server, authority.as_bytes())
         };
         let client = api_client::connect::anonymous(&endpoint).context("--server")?;
-        let key = token.key(&authority);
+        let key = token.derive_key(&authority);
         let entropy = base.entropy.clone();
         Ok(Some(Session { server: server.to_owned(), authority, key, client, entropy }))
     }
@@ -79,9 +79,9 @@ impl Session {
                 Ok((status, response))
                     if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS =>
                 {
-                    message(status, &response)
+                    error_message(status, &response)
                 }
-                Ok((status, response)) => return self.accept(&nonce, status, response),
+                Ok((status, response)) => return self.verify_response(&nonce, status, response),
             };
             ensure!(Instant::now() < deadline, "cannot join {server}: {why}");
             if why != logged {
@@ -96,14 +96,14 @@ impl Session {
         let request =
             http::Request::post(format!("{JOIN_PATH}{operation}")).header("content-type", "application/json");
         let response = self.client.send(request.body(body.to_string().into_bytes().into())?).await;
-        let response = response.map_err(|error| anyhow!(discovery::causes(&error)))?;
+        let response = response.map_err(|error| anyhow!(discovery::format_error_chain(&error)))?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?.to_bytes();
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     }
 
-    fn accept(&self, nonce: &str, status: StatusCode, mut response: Value) -> Result<Value> {
+    fn verify_response(&self, nonce: &str, status: StatusCode, mut response: Value) -> Result<Value> {
         let server = &self.server;
         match status {
             StatusCode::OK => {}
@@ -116,7 +116,7 @@ impl Session {
                     "{server} does not support server tokens; upgrade it, or use a token from `skiff token create`"
                 )
             }
-            _ => bail!("cannot join {server}: {}", message(status, &response)),
+            _ => bail!("cannot join {server}: {}", error_message(status, &response)),
         }
         ensure!(
             self.key.verify(Prover::Server, nonce, response["proof"].str_or_empty()),
@@ -126,7 +126,7 @@ impl Session {
     }
 }
 
-fn message(status: StatusCode, response: &Value) -> String {
+fn error_message(status: StatusCode, response: &Value) -> String {
     response["message"].as_str().map_or_else(|| format!("HTTP {status}"), escape)
 }
 
@@ -136,8 +136,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_without_the_servers_proof_is_refused() {
-        let key =
-            |secret| ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA");
+        let key = |secret| {
+            ServerToken::parse(secret, None).expect("valid").expect("a server token").derive_key("CA")
+        };
         let session = Session {
             server: "https://192.0.2.1:6443".to_owned(),
             authority: "CA".to_owned(),
@@ -145,7 +146,8 @@ mod tests {
             client: api_client::connect::unverified("https://192.0.2.1:6443").expect("a client"),
             entropy: Entropy::seeded(1),
         };
-        let accept = |proof: &str| session.accept("n", StatusCode::OK, json!({"proof": proof, "body": 7}));
+        let accept =
+            |proof: &str| session.verify_response("n", StatusCode::OK, json!({"proof": proof, "body": 7}));
         assert_eq!(accept(&session.key.prove(Prover::Server, "n")).expect("proven"), 7);
         for proof in
             [String::new(), session.key.prove(Prover::Client, "n"), key("wrong").prove(Prover::Server, "n")]

@@ -23,7 +23,7 @@ pub enum Skew {
 
 /// Checks the skew between a node's and a server's version, such as `v1.37.1`.
 pub fn check_node(node: &str, server: &str) -> Skew {
-    let (Some(own), Some(theirs)) = (minor(node), minor(server)) else {
+    let (Some(own), Some(theirs)) = (parse_release(node), parse_release(server)) else {
         return Skew::Warned(format!("cannot compare node version {node} with server version {server}"));
     };
     let versions = format!("this node has version {node} and its server has {server}");
@@ -47,11 +47,11 @@ pub fn check_node(node: &str, server: &str) -> Skew {
 
 /// Allows an upgrade to the same or a newer version that skips no minor version. Servers of one cluster may differ by
 /// as much.
-pub fn upgrade(from: &str, to: &str) -> Result<()> {
-    let (Some(old), Some(new)) = (minor(from), minor(to)) else {
+pub fn check_upgrade(from: &str, to: &str) -> Result<()> {
+    let (Some(old), Some(new)) = (parse_release(from), parse_release(to)) else {
         bail!("cannot compare versions {from} and {to}");
     };
-    if numbers(to) < numbers(from) {
+    if version_numbers(to) < version_numbers(from) {
         bail!("{to} is older than {from}, which is installed; downgrades are not supported");
     }
     if old.major != new.major || new.minor - old.minor > 1 {
@@ -65,10 +65,10 @@ pub fn upgrade(from: &str, to: &str) -> Result<()> {
 }
 
 /// Allows a node's upgrade if the skew is supported and the node does not become newer than its server.
-pub fn node_upgrade(to: &str, server: &str) -> Result<()> {
+pub fn check_node_upgrade(to: &str, server: &str) -> Result<()> {
     match check_node(to, server) {
         Skew::Refused(message) => bail!(message),
-        _ if minor(to) > minor(server) => {
+        _ if parse_release(to) > parse_release(server) => {
             bail!("{to} is newer than the server's {server}: upgrade the server first")
         }
         _ => Ok(()),
@@ -76,7 +76,7 @@ pub fn node_upgrade(to: &str, server: &str) -> Result<()> {
 }
 
 /// All numbers of a version, for ordering.
-fn numbers(version: &str) -> Vec<u64> {
+fn version_numbers(version: &str) -> Vec<u64> {
     version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
 
@@ -87,7 +87,7 @@ struct Release {
     minor: u32,
 }
 
-fn minor(version: &str) -> Option<Release> {
+fn parse_release(version: &str) -> Option<Release> {
     let (major, rest) = version.strip_prefix('v').unwrap_or(version).split_once('.')?;
     let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
     Some(Release { major: major.parse().ok()?, minor: rest[..end].parse().ok()? })
@@ -112,11 +112,14 @@ mod tests {
             ("nonsense", "cannot compare"),
         ];
         for (to, wanted) in cases {
-            let message =
-                upgrade("v1.37.1+skiff-0.1.0", to).err().map(|error| error.to_string()).unwrap_or_default();
+            let message = check_upgrade("v1.37.1+skiff-0.1.0", to)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(message.contains(wanted) && message.is_empty() == wanted.is_empty(), "{to}: {message}");
         }
-        let node = |to| node_upgrade(to, "v1.37.1").err().map(|error| error.to_string()).unwrap_or_default();
+        let node =
+            |to| check_node_upgrade(to, "v1.37.1").err().map(|error| error.to_string()).unwrap_or_default();
         assert_eq!((node("v1.37.9"), node("v1.34.0")), (String::new(), String::new()));
         assert!(node("v1.38.0").contains("upgrade the server first"));
         assert!(node("v1.33.0").contains("at most 3 minor versions behind"));

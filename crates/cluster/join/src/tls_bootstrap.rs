@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use small_code::SpawnBoxed;
 
-use crate::agent::unusable;
+use crate::agent::certificate_problem;
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
 
 /// The current client and serving certificates, each with its key.
@@ -30,7 +30,7 @@ pub struct Bootstrapped {
 }
 
 /// A kubeconfig of the node, as upstream's kubelet writes it.
-fn kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
+fn render_kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
     let data = STANDARD.encode(&endpoint.authority);
     let pair = pair.display();
     let optional = [("tls-server-name", &endpoint.tls_server_name), ("proxy-url", &endpoint.proxy_url)];
@@ -49,12 +49,17 @@ fn kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
 
 /// The kubeconfig's endpoint if the node has a valid certificate: the rotated one, or else the kubeconfig's own, as
 /// kubeadm provides it.
-fn before(kubeconfig_path: &Path, path: &Path, node: &str, base: &BaseContext) -> Result<Option<Endpoint>> {
+fn resume_endpoint(
+    kubeconfig_path: &Path,
+    path: &Path,
+    node: &str,
+    base: &BaseContext,
+) -> Result<Option<Endpoint>> {
     if !kubeconfig_path.exists() {
         return Ok(None);
     }
     let config = Kubeconfig::read(kubeconfig_path).context("--kubeconfig")?;
-    let is_usable = |pair: &CertificatePair| unusable(pair, node, base).is_none();
+    let is_usable = |pair: &CertificatePair| certificate_problem(pair, node, base).is_none();
     if CertificatePair::read(path)?.as_ref().is_some_and(is_usable) {
         return Ok(Some(config.endpoint));
     }
@@ -77,7 +82,7 @@ pub async fn bootstrap(
     base: &BaseContext,
 ) -> Result<Option<Bootstrapped>> {
     let path = directory.join(CLIENT);
-    let endpoint = match before(kubeconfig_path, &path, node, base)? {
+    let endpoint = match resume_endpoint(kubeconfig_path, &path, node, base)? {
         Some(before) => before,
         None => {
             let endpoint = Kubeconfig::read(bootstrap_kubeconfig).context("--bootstrap-kubeconfig")?.endpoint;
@@ -87,7 +92,7 @@ pub async fn bootstrap(
             let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain the kubelet's client certificate")?;
             pair.write(&path)?;
-            pki::write_if_changed(kubeconfig_path, &kubeconfig(&endpoint, &path))?;
+            pki::write_if_changed(kubeconfig_path, &render_kubeconfig(&endpoint, &path))?;
             tracing::info!(node, server = endpoint.server, "obtained the kubelet's client certificate");
             endpoint
         }
@@ -104,12 +109,16 @@ pub async fn bootstrap(
 
 impl Bootstrapped {
     /// Rotates the client certificate until shutdown.
-    pub fn renew(&self, base: &BaseContext) {
+    pub fn start_client_rotation(&self, base: &BaseContext) {
         self.rotate(Purpose::Client, CLIENT, self.client_identity.clone(), base);
     }
 
     /// Requests and rotates a serving certificate, which is issued once the node is registered.
-    pub fn serving(&self, addresses: Vec<std::net::IpAddr>, base: &BaseContext) -> Result<Arc<Identity>> {
+    pub fn start_serving_rotation(
+        &self,
+        addresses: Vec<std::net::IpAddr>,
+        base: &BaseContext,
+    ) -> Result<Arc<Identity>> {
         let identity = Arc::new(Identity::default());
         if let Some(pair) = CertificatePair::read(&self.directory.join(SERVING))? {
             let replaced = identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes());
@@ -159,7 +168,7 @@ users: [{name: u, user: {token: abcdef.0123456789abcdef}}]
             ("https://192.0.2.1:6443", &b"PEM"[..])
         );
         assert_eq!(config.token(), Some("abcdef.0123456789abcdef"));
-        let kubeconfig_path = kubeconfig(&config.endpoint, Path::new("/p/current.pem"));
+        let kubeconfig_path = render_kubeconfig(&config.endpoint, Path::new("/p/current.pem"));
         let again = Kubeconfig::parse(&kubeconfig_path, Path::new("/k")).expect("a kubeconfig");
         assert!(again.endpoint == config.endpoint && again.endpoint.proxy_url.is_some(), "{kubeconfig_path}");
         assert_eq!(again.token(), None, "the token is for the beginning only");

@@ -37,7 +37,7 @@ impl fmt::Debug for JoinToken {
 }
 
 /// The two parts of `ID.SECRET`.
-pub fn split(token: &str) -> Result<(&str, &str)> {
+pub fn split_bootstrap_token(token: &str) -> Result<(&str, &str)> {
     let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
     let parts = token.split_once('.');
     let good = parts.filter(|(id, secret)| id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret));
@@ -76,7 +76,7 @@ impl JoinToken {
             }
             None => (None, token),
         };
-        let (id, secret) = split(bootstrap_token)?;
+        let (id, secret) = split_bootstrap_token(bootstrap_token)?;
         let pin = hash.or(pin);
         let pin = pin.context(
             "a token of the form ID.SECRET requires --ca-cert-hash sha256:HEX to identify the cluster",
@@ -90,7 +90,7 @@ impl JoinToken {
     }
 
     /// The `K10` form of a token, for this CA.
-    pub fn full(token: &str, authority: &str) -> String {
+    pub fn with_ca_hash(token: &str, authority: &str) -> String {
         format!("{PREFIX}{}::{token}", sha256(authority.as_bytes()))
     }
 }
@@ -104,7 +104,7 @@ pub struct PinMismatch {
 
 impl CaPin {
     /// The pinned CA in a PEM bundle.
-    pub fn choose(&self, authority: &str) -> Result<String, PinMismatch> {
+    pub fn find_pinned_ca(&self, authority: &str) -> Result<String, PinMismatch> {
         match self {
             CaPin::Pem(hash) => {
                 let found = sha256(authority.as_bytes());
@@ -184,9 +184,9 @@ mod tests {
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let certificate = params.self_signed(&key).expect("a certificate");
         let text = certificate.pem().replace("\r\n", "\n");
-        assert_eq!(CaPin::Pem(sha256(text.as_bytes())).choose(&text), Ok(text.clone()));
+        assert_eq!(CaPin::Pem(sha256(text.as_bytes())).find_pinned_ca(&text), Ok(text.clone()));
         assert_eq!(
-            CaPin::Pem(HASH.to_owned()).choose(&text),
+            CaPin::Pem(HASH.to_owned()).find_pinned_ca(&text),
             Err(PinMismatch { found: sha256(text.as_bytes()) })
         );
         let ca_hash = public_key_hash(certificate.der()).expect("a certificate");
@@ -194,12 +194,12 @@ mod tests {
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let both = format!("{}{text}", params.self_signed(&other).expect("a certificate").pem());
         assert_eq!(
-            CaPin::PublicKey(ca_hash.clone()).choose(&both),
+            CaPin::PublicKey(ca_hash.clone()).find_pinned_ca(&both),
             Ok(text.clone()),
             "only the one that is meant"
         );
         assert_eq!(
-            CaPin::PublicKey(HASH.to_lowercase()).choose(&text),
+            CaPin::PublicKey(HASH.to_lowercase()).find_pinned_ca(&text),
             Err(PinMismatch { found: format!("sha256:{ca_hash}") })
         );
     }

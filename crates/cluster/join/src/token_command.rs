@@ -20,7 +20,7 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use small_code::CollectBTree;
 
 use crate::server_token::TokenKey;
-use crate::token::{JoinToken, split};
+use crate::token::{JoinToken, split_bootstrap_token};
 
 const ALPHABET: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 /// The group of joining nodes, in kubeadm and in the RBAC policy.
@@ -70,26 +70,26 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match flags.command {
         TokenCommand::Create { ttl, token, description } => {
-            let token = token.unwrap_or_else(|| generate(&Entropy::from_os()));
+            let token = token.unwrap_or_else(|| generate_token(&Entropy::from_os()));
             let expiration = (!ttl.is_zero()).then(|| Clock::system().now() + ttl);
-            let secret = secret(&token, expiration, &description)?;
+            let secret = token_secret(&token, expiration, &description)?;
             secrets
                 .create(&PostParams::default(), &secret)
                 .await
                 .context("cannot create the token's Secret")?;
-            let (server, authority) = cluster(&client).await?;
+            let (server, authority) = read_cluster_info(&client).await?;
             let server = api_machinery::terminal::escape(&server);
             let authority =
                 signing_ca(&flags.data_dir).filter(|own| authority.contains(own)).unwrap_or(authority);
-            println!("skiff agent --server {server} --token {}", JoinToken::full(&token, &authority));
+            println!("skiff agent --server {server} --token {}", JoinToken::with_ca_hash(&token, &authority));
         }
         TokenCommand::List => {
             let found = secrets.list(&ListParams::default().fields(&format!("type={TYPE}"))).await?;
-            print!("{}", table(&found.items));
+            print!("{}", format_token_table(&found.items));
         }
         TokenCommand::Delete { tokens } => {
             for token in tokens {
-                let id = id(&token)?;
+                let id = parse_token_id(&token)?;
                 let name = format!("bootstrap-token-{id}");
                 match secrets.delete(&name, &DeleteParams::default()).await {
                     Ok(_) => println!("token {id} deleted"),
@@ -102,7 +102,7 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
     Ok(())
 }
 
-fn generate(entropy: &Entropy) -> String {
+fn generate_token(entropy: &Entropy) -> String {
     let letters = |count: usize| -> String {
         (0..count)
             .map(|_| {
@@ -115,14 +115,14 @@ fn generate(entropy: &Entropy) -> String {
 }
 
 /// The ID of a token given as its ID, as `ID.SECRET` or in the `K10` form.
-fn id(token: &str) -> Result<String> {
+fn parse_token_id(token: &str) -> Result<String> {
     let short = token.rsplit_once("::").map_or(token, |(_, short)| short);
     let id = short.split_once('.').map_or(short, |(id, _)| id);
-    split(&format!("{id}.0000000000000000")).map(|(id, _)| id.to_owned())
+    split_bootstrap_token(&format!("{id}.0000000000000000")).map(|(id, _)| id.to_owned())
 }
 
-fn secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Result<Secret> {
-    let (id, secret) = split(token)?;
+fn token_secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Result<Secret> {
+    let (id, secret) = split_bootstrap_token(token)?;
     let mut data: BTreeMap<String, String> = [
         ("token-id", id),
         ("token-secret", secret),
@@ -144,7 +144,7 @@ fn secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Resu
     Ok(object)
 }
 
-fn table(tokens: &[Secret]) -> String {
+fn format_token_table(tokens: &[Secret]) -> String {
     let mut lines = vec![["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
     for token in tokens {
         let entry = |key: &str| {
@@ -180,7 +180,7 @@ fn table(tokens: &[Secret]) -> String {
 }
 
 /// The server's URL and the CA, from `cluster-info`.
-async fn cluster(client: &kube::Client) -> Result<(String, String)> {
+async fn read_cluster_info(client: &kube::Client) -> Result<(String, String)> {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
     let info = maps.get("cluster-info").await.context("created the token, but cannot read cluster-info")?;
     let text = info.data.as_ref().and_then(|data| data.get("kubeconfig")).context("cluster-info is empty")?;
@@ -208,11 +208,11 @@ pub async fn create_node_token(
         }
         return Ok(());
     }
-    let token = generate(entropy);
-    let secret = secret(&token, None, "created at the server's first start")?;
+    let token = generate_token(entropy);
+    let secret = token_secret(&token, None, "created at the server's first start")?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     secrets.create(&PostParams::default(), &secret).await.context("cannot create the node token")?;
-    let text = format!("{}\n", JoinToken::full(&token, authority));
+    let text = format!("{}\n", JoinToken::with_ca_hash(&token, authority));
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
 }
 
@@ -227,9 +227,9 @@ pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Resu
     let path = data_dir.join(NODE_TOKEN);
     let token = std::fs::read_to_string(&path).ok().and_then(|text| JoinToken::parse(&text, None).ok());
     if let Some(token) =
-        token.filter(|token| token.pin.choose(lineage).is_ok_and(|pinned| pinned != authority))
+        token.filter(|token| token.pin.find_pinned_ca(lineage).is_ok_and(|pinned| pinned != authority))
     {
-        pki::write_if_changed(&path, &format!("{}\n", JoinToken::full(&token.bearer(), authority)))?;
+        pki::write_if_changed(&path, &format!("{}\n", JoinToken::with_ca_hash(&token.bearer(), authority)))?;
     }
     Ok(())
 }
@@ -237,7 +237,7 @@ pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Resu
 /// Creates or updates the bootstrap token of agents that join with the server token. It does not sign `cluster-info`, which
 /// is public and would allow guessing the server token offline.
 pub async fn enable_agent_token(client: &kube::Client, key: &TokenKey) -> Result<()> {
-    let mut wanted = secret(&key.agent_token(), None, "for agents that join with the server token")?;
+    let mut wanted = token_secret(&key.agent_token(), None, "for agents that join with the server token")?;
     wanted.string_data.get_or_insert_default().remove("usage-bootstrap-signing");
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &wanted).await {
@@ -256,24 +256,24 @@ mod tests {
 
     #[test]
     fn tokens_are_secrets() {
-        let token = generate(&Entropy::seeded(1));
-        assert!(split(&token).is_ok(), "{token}");
-        assert_ne!(token, generate(&Entropy::seeded(2)));
+        let token = generate_token(&Entropy::seeded(1));
+        assert!(split_bootstrap_token(&token).is_ok(), "{token}");
+        assert_ne!(token, generate_token(&Entropy::seeded(2)));
         let end: Timestamp = "2026-01-02T00:00:00Z".parse().expect("a time");
-        let object = secret("abcdef.0123456789abcdef", Some(end), "for me").expect("a token");
+        let object = token_secret("abcdef.0123456789abcdef", Some(end), "for me").expect("a token");
         assert_eq!(object.metadata.name.as_deref(), Some("bootstrap-token-abcdef"));
         let data = object.string_data.expect("data");
         assert_eq!(data["expiration"], "2026-01-02T00:00:00Z");
         assert_eq!(data["auth-extra-groups"], GROUP);
-        assert!(secret("abcdef", None, "").is_err());
+        assert!(token_secret("abcdef", None, "").is_err());
     }
 
     #[test]
     fn ids_and_durations_are_parsed() {
         for token in ["abcdef", "abcdef.0123456789abcdef", "K10aa::abcdef.0123456789abcdef"] {
-            assert_eq!(id(token).expect(token), "abcdef");
+            assert_eq!(parse_token_id(token).expect(token), "abcdef");
         }
-        assert!(id("abc").is_err());
+        assert!(parse_token_id("abc").is_err());
         assert_eq!(parse_setting("24h"), Ok(Duration::from_hours(24)));
         assert_eq!(parse_setting("1h30m"), Ok(Duration::from_mins(90)));
         assert_eq!(parse_setting("0"), Ok(Duration::ZERO));
@@ -282,11 +282,11 @@ mod tests {
 
     #[test]
     fn lists_show_no_secrets() {
-        let mut object = secret("abcdef.0123456789abcdef", None, "for me").expect("a token");
+        let mut object = token_secret("abcdef.0123456789abcdef", None, "for me").expect("a token");
         let data = object.string_data.take().expect("data").into_iter();
         object.data =
             Some(data.map(|(key, value)| (key, k8s_openapi::ByteString(value.into_bytes()))).collect());
-        let text = table(&[object]);
+        let text = format_token_table(&[object]);
         assert_eq!(
             text,
             "TOKEN    EXPIRES   USAGES                   DESCRIPTION\n\

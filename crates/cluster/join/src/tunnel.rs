@@ -15,13 +15,13 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 
-use crate::agent::{EgressSelectorMode, Joined};
-use crate::failover::each;
+use crate::agent::{EgressSelectorMode, JoinedNode};
+use crate::failover::on_each_change;
 
 /// Keeps tunnels open to all servers, in tasks of the context. Fails if the Service CIDR is invalid.
 pub fn start(
     context: &Context,
-    joined: &Joined,
+    joined: &JoinedNode,
     mode: EgressSelectorMode,
     node: &str,
     kubelet: SocketAddr,
@@ -42,7 +42,7 @@ pub fn start(
         identity: joined.identity.clone(),
         targets: targets.clone(),
     };
-    context.tasks.spawn_boxed(tunnel::keep(context.clone(), config, servers.subscribe()));
+    context.tasks.spawn_boxed(tunnel::maintain_tunnels(context.clone(), config, servers.subscribe()));
     let following = follow_servers(joined.server.clone(), joined.servers.clone(), servers);
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(following));
     if mode >= EgressSelectorMode::Pod {
@@ -85,7 +85,7 @@ async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
         Api::all(context.client.clone()),
         Selection { labels: None, fields: Some(format!("metadata.name={node}")) },
     );
-    each(&context, &nodes, || {
+    on_each_change(&context, &nodes, || {
         targets.set_pods(nodes.list().iter().flat_map(|node| pod_ranges(node)).collect());
     })
     .await;
@@ -99,7 +99,7 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
         Api::all(context.client.clone()),
         Selection { labels: None, fields: Some(format!("spec.nodeName={node}")) },
     );
-    each(&context, &pods, || {
+    on_each_change(&context, &pods, || {
         targets.set_host_network(pods.list().iter().any(|pod| uses_host_network(pod)).then_some(address));
     })
     .await;

@@ -13,9 +13,9 @@ use datastore::DatastoreFlags;
 use small_code::StableSort;
 use store::EtcdMember;
 
-use crate::files::{Files, Record};
+use crate::files::{MemberFiles, MemberRecord};
 use crate::membership::{ChangeError, Membership};
-use crate::plan::{Obstacle, Phase};
+use crate::plan::{Phase, RemovalBlocker};
 use crate::process;
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
@@ -47,23 +47,23 @@ enum EtcdCommand {
     Reset,
 }
 
-fn connect(files: &Files, record: &Record) -> Result<Membership> {
+fn connect(files: &MemberFiles, record: &MemberRecord) -> Result<Membership> {
     Ok(Membership::new(&client_url(record.address), files.client_tls(record.address)?)?)
 }
 
 /// The settings that reach this data directory's member, if it has one.
 pub fn datastore(data_dir: &Path) -> Result<Option<DatastoreFlags>> {
-    let files = Files::new(data_dir);
+    let files = MemberFiles::new(data_dir);
     Ok(files
-        .record()?
+        .read_record()?
         .filter(|record| record.phase == Phase::Member)
         .map(|record| files.datastore(record.address)))
 }
 
 /// Whether this data directory has a member, and that cannot reach a quorum.
 pub async fn lacks_quorum(data_dir: &Path) -> Result<bool> {
-    let files = Files::new(data_dir);
-    let Some(record) = files.record()?.filter(|record| record.phase == Phase::Member) else {
+    let files = MemberFiles::new(data_dir);
+    let Some(record) = files.read_record()?.filter(|record| record.phase == Phase::Member) else {
         return Ok(false);
     };
     let admin = connect(&files, &record)?.admin;
@@ -72,8 +72,8 @@ pub async fn lacks_quorum(data_dir: &Path) -> Result<bool> {
 
 /// Runs the subcommand.
 pub async fn run(flags: EtcdFlags) -> Result<()> {
-    let files = Files::new(&std::path::absolute(&flags.data_dir).context("--data-dir")?);
-    let record = files.record()?.filter(|record| record.phase == Phase::Member).with_context(|| {
+    let files = MemberFiles::new(&std::path::absolute(&flags.data_dir).context("--data-dir")?);
+    let record = files.read_record()?.filter(|record| record.phase == Phase::Member).with_context(|| {
         format!(
             "{} has no etcd member; run this on a server of a cluster with --cluster-init",
             flags.data_dir.display()
@@ -84,12 +84,12 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
         async { cluster.admin.members().await.context("this server's member is down or has no quorum") };
     match flags.command {
         EtcdCommand::List => match members.await {
-            Ok(members) => print!("{}", table(&cluster, members).await),
+            Ok(members) => print!("{}", format_member_table(&cluster, members).await),
             Err(error) => {
                 let Ok(members) = cluster.admin.without_quorum().known_members().await else {
                     return Err(error);
                 };
-                print!("{}", table(&cluster, members).await);
+                print!("{}", format_member_table(&cluster, members).await);
                 bail!(
                     "etcd has no quorum. Start the servers that are down; if they are lost for good, run `skiff snapshot save` \
                      and then `skiff etcd reset`"
@@ -111,10 +111,10 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
     Ok(())
 }
 
-async fn reset(files: Files, record: Record, membership: Membership) -> Result<()> {
+async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership) -> Result<()> {
     let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
     ensure!(files.has_data(), "this server's member has no data");
-    let program = process::program().await?;
+    let program = process::find_etcd_program().await?;
     let name = process::configured_name(&files)?;
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
     let mut supervisor = Supervisor { files, program, name, record, membership };
@@ -132,11 +132,12 @@ async fn reset(files: Files, record: Record, membership: Membership) -> Result<(
     Ok(())
 }
 
-async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
+async fn format_member_table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
     members.stable_sort_by(|a, b| a.name.cmp(&b.name));
     let statuses =
         members.iter().map(|member| async move { cluster.connect(member)?.without_quorum().status().await });
-    let (healthy, statuses) = tokio::join!(cluster.healthy(&members), futures::future::join_all(statuses));
+    let (healthy, statuses) =
+        tokio::join!(cluster.healthy_member_ids(&members), futures::future::join_all(statuses));
     let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);
     let line = |[name, id, status, version, url]: [&str; 5]| {
         escape(&format!("{name:width$}   {id:16}   {status:9}   {version:7}   {url}")) + "\n"
@@ -159,7 +160,7 @@ async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
 
 /// Stops the member of a stopped server. With `leave`, it first leaves its cluster, so that the others keep their quorum.
 pub async fn uninstall(data_dir: &Path, leave: bool) -> Result<()> {
-    let files = Files::new(data_dir);
+    let files = MemberFiles::new(data_dir);
     if leave && let Err(error) = leave_cluster(&files).await {
         eprintln!(
             "warning: this server's etcd member stays in its cluster: {}. If there are other servers, run `skiff etcd \
@@ -170,16 +171,18 @@ pub async fn uninstall(data_dir: &Path, leave: bool) -> Result<()> {
     process::stop(&files).await
 }
 
-async fn leave_cluster(files: &Files) -> Result<()> {
-    let Some(record) = files.record()?.filter(|record| record.phase == Phase::Member) else { return Ok(()) };
+async fn leave_cluster(files: &MemberFiles) -> Result<()> {
+    let Some(record) = files.read_record()?.filter(|record| record.phase == Phase::Member) else {
+        return Ok(());
+    };
     if process::was_removed(files) {
         return Ok(());
     }
-    ensure!(process::find(files)?.is_some(), "it is not running");
+    ensure!(process::find_running(files)?.is_some(), "it is not running");
     let cluster = connect(files, &record)?;
     match cluster.remove_with_retries(cluster.admin.status().await?.id).await {
         Ok(()) => println!("removed this server's etcd member from its cluster"),
-        Err(ChangeError::Unsafe(Obstacle::LastMember)) => {}
+        Err(ChangeError::Unsafe(RemovalBlocker::LastMember)) => {}
         Err(error) => bail!(error),
     }
     Ok(())

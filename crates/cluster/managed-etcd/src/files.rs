@@ -20,7 +20,7 @@ const FORMAT: u32 = 1;
 
 /// A server's record of its etcd member, in `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct MemberRecord {
     pub format: u32,
     pub phase: Phase,
     /// The member's ID; 0 while it has none.
@@ -40,9 +40,9 @@ pub struct Record {
     pub force_new_cluster: bool,
 }
 
-impl Record {
-    pub fn new(phase: Phase, address: IpAddr) -> Record {
-        Record {
+impl MemberRecord {
+    pub fn new(phase: Phase, address: IpAddr) -> MemberRecord {
+        MemberRecord {
             format: FORMAT,
             phase,
             id: 0,
@@ -58,44 +58,44 @@ impl Record {
 
 /// The paths below one data directory.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct MemberFiles {
     pub data_dir: PathBuf,
 }
 
-impl Files {
-    pub fn new(data_dir: &Path) -> Files {
-        Files { data_dir: data_dir.to_owned() }
+impl MemberFiles {
+    pub fn new(data_dir: &Path) -> MemberFiles {
+        MemberFiles { data_dir: data_dir.to_owned() }
     }
 
     /// A file of the member.
-    pub fn member(&self, name: &str) -> PathBuf {
+    pub fn member_path(&self, name: &str) -> PathBuf {
         self.data_dir.join("server/etcd").join(name)
     }
 
     /// A file among etcd's certificates.
-    pub fn tls(&self, name: &str) -> PathBuf {
+    pub fn tls_path(&self, name: &str) -> PathBuf {
         self.data_dir.join(ETCD_CA).with_file_name(name)
     }
 
     /// Exists from `skiff etcd reset` until the server has made its clients list again.
     pub fn reset_marker(&self) -> PathBuf {
-        self.member("was-reset")
+        self.member_path("was-reset")
     }
 
     /// The server token.
-    pub fn token(&self) -> PathBuf {
+    pub fn token_path(&self) -> PathBuf {
         self.data_dir.join("server/token")
     }
 
     /// Whether etcd has a WAL. Without one it would start a new, empty cluster.
     pub fn has_data(&self) -> bool {
-        let entries = std::fs::read_dir(self.member("data/member/wal")).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(self.member_path("data/member/wal")).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|kind| kind == "wal"))
     }
 
-    pub fn record(&self) -> Result<Option<Record>> {
-        let path = self.member("member.json");
-        let Some(text) = read(&path)? else {
+    pub fn read_record(&self) -> Result<Option<MemberRecord>> {
+        let path = self.member_path("member.json");
+        let Some(text) = read_if_exists(&path)? else {
             ensure!(
                 !self.has_data(),
                 "{} is missing beside etcd's data; restore it from a backup",
@@ -111,23 +111,23 @@ impl Files {
         serde_json::from_value(value).map(Some).with_context(damaged)
     }
 
-    pub fn save(&self, record: &Record) -> Result<()> {
+    pub fn save_record(&self, record: &MemberRecord) -> Result<()> {
         Ok(pki::write_if_changed(
-            &self.member("member.json"),
+            &self.member_path("member.json"),
             &format!("{:#}\n", serde_json::to_value(record)?),
         )?)
     }
 
     /// Removes the data of a stopped member that never served or voted.
     pub fn discard_data(&self) -> Result<()> {
-        let path = self.member("data");
+        let path = self.member_path("data");
         host::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
     }
 
     /// Removes the data and the record of such a member.
     pub fn discard(&self) -> Result<()> {
         self.discard_data()?;
-        let path = self.member("member.json");
+        let path = self.member_path("member.json");
         std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
     }
 
@@ -136,8 +136,8 @@ impl Files {
         if !may_create_ca {
             data_dir::checks::require_keys(&self.data_dir, &[ETCD_CA], "this server has an etcd member")?;
         }
-        let pki = EtcdPki::load_or_create(&self.tls(""), &base.clock, &base.entropy)?;
-        pki::write_if_changed(&self.tls("ca.crt"), pki.ca_certificate())?;
+        let pki = EtcdPki::load_or_create(&self.tls_path(""), &base.clock, &base.entropy)?;
+        pki::write_if_changed(&self.tls_path("ca.crt"), pki.ca_certificate())?;
         pki.member("member", address)?;
         pki.client()?;
         Ok(())
@@ -145,10 +145,10 @@ impl Files {
 
     /// The settings with which the API server reaches the member at this address.
     pub fn datastore(&self, address: IpAddr) -> DatastoreFlags {
-        let client = self.tls("kube-apiserver-etcd-client.pem");
+        let client = self.tls_path("kube-apiserver-etcd-client.pem");
         DatastoreFlags {
             datastore_endpoint: vec![client_url(address)],
-            datastore_cafile: Some(self.tls("ca.crt")),
+            datastore_cafile: Some(self.tls_path("ca.crt")),
             datastore_certfile: Some(client.clone()),
             datastore_keyfile: Some(client),
             origin: Origin::Managed,
@@ -163,7 +163,7 @@ impl Files {
 }
 
 /// The contents of a file, if it exists.
-pub fn read(path: &Path) -> Result<Option<String>> {
+pub fn read_if_exists(path: &Path) -> Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
@@ -177,20 +177,20 @@ mod tests {
     #[test]
     fn a_record_of_format_1_is_read_and_damage_is_refused() {
         let directory = tempfile::tempdir().expect("a directory");
-        let files = Files::new(directory.path());
-        assert_eq!(files.record().expect("none"), None);
-        pki::write_private(&files.member("data/member/wal/0.wal"), b"").expect("written");
-        assert!(files.record().expect_err("data without a record").to_string().contains("is missing"));
+        let files = MemberFiles::new(directory.path());
+        assert_eq!(files.read_record().expect("none"), None);
+        pki::write_private(&files.member_path("data/member/wal/0.wal"), b"").expect("written");
+        assert!(files.read_record().expect_err("data without a record").to_string().contains("is missing"));
         let fixture = include_str!("../tests/fixtures/member-1.json");
         let record = |text: &str| {
-            pki::write_private(&files.member("member.json"), text.as_bytes()).expect("written");
-            files.record().map_err(|error| error.to_string())
+            pki::write_private(&files.member_path("member.json"), text.as_bytes()).expect("written");
+            files.read_record().map_err(|error| error.to_string())
         };
         let found = record(fixture).expect("valid").expect("a record");
         assert_eq!((found.phase, found.id), (Phase::Member, u64::MAX - 1));
         assert_eq!(found.learned["service-cidr"], "10.43.0.0/16");
-        files.save(&found).expect("saved");
-        assert_eq!(files.record().expect("valid"), Some(found));
+        files.save_record(&found).expect("saved");
+        assert_eq!(files.read_record().expect("valid"), Some(found));
         assert!(record(&fixture[..40]).is_err_and(|error| error.contains("is damaged")));
         assert!(record(r#"{"format": 2}"#).is_err_and(|error| error.contains("newer version")));
     }

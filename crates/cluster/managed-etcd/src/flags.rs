@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result};
 use api_client::options::refuse_url_credentials;
 use clap::Args;
 use data_dir::checks::has_embedded_store;
-use data_dir::layout::MARKER;
+use data_dir::layout::STORE_KIND_MARKER;
 use join::server_token::ServerToken;
 
-use crate::files::Files;
+use crate::files::MemberFiles;
 
 /// More than any token, so that an oversized one is refused and not cut.
 const MAX_TOKEN_FILE_BYTES: u64 = 4 << 10;
@@ -36,8 +36,9 @@ pub struct HaFlags {
 impl HaFlags {
     /// Whether a server with these flags and this data directory runs an etcd member.
     pub fn runs_etcd(&self, data_dir: &Path) -> bool {
-        let has_store = has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(MARKER).exists();
-        self.cluster_init || (self.server.is_some() && !has_store) || Files::new(data_dir).has_data()
+        let has_store =
+            has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(STORE_KIND_MARKER).exists();
+        self.cluster_init || (self.server.is_some() && !has_store) || MemberFiles::new(data_dir).has_data()
     }
 
     /// Drops what the environment holds for agents, which earlier versions ignored: a URL if this server has a store

@@ -12,7 +12,7 @@ use store::{EtcdAdmin, EtcdMember, EtcdTls};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::files::{self, Files, Record};
+use crate::files::{self, MemberFiles, MemberRecord};
 use crate::membership::Membership;
 use crate::plan::Phase;
 use crate::process;
@@ -26,14 +26,14 @@ pub const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(4);
 const RETRY: Backoff = Backoff::from_millis(100, 1_000);
 
 /// Verifies the server, and returns the cluster's settings. Changes nothing.
-pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
+pub async fn fetch_cluster_settings(session: &Session, files: &MemberFiles) -> Result<Settings> {
     let server = &session.server;
     let response = session.call(DESCRIBE, &Value::Null).await?;
     let ClusterDescription { version, settings } =
         serde_json::from_value(response).with_context(|| format!("invalid response from {server}"))?;
     let own = api_machinery::VERSION;
     ensure!(
-        join::skew::upgrade(own, &version).is_ok() || join::skew::upgrade(&version, own).is_ok(),
+        join::skew::check_upgrade(own, &version).is_ok() || join::skew::check_upgrade(&version, own).is_ok(),
         "this server has version {own} and {server} has {version}; servers may differ by one minor version"
     );
     let without_whitespace = |text: &str| text.split_whitespace().collect::<String>();
@@ -45,7 +45,7 @@ pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
             .iter()
             .any(|der| without_whitespace(found).contains(&without_whitespace(&pki::certificate_pem(der))))
     };
-    if files::read(&path)?.is_some_and(|found| !is_known(&found)) {
+    if files::read_if_exists(&path)?.is_some_and(|found| !is_known(&found)) {
         bail!(
             "{} is the CA of another cluster than that of {server}; use an empty --data-dir",
             path.display()
@@ -55,12 +55,12 @@ pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
 }
 
 /// Has this server added as a learner, and stores the cluster's keys.
-pub async fn add(
+pub async fn join_as_learner(
     session: &Session,
-    files: &Files,
+    files: &MemberFiles,
     local: &LocalServer,
     learned: &Settings,
-) -> Result<Record> {
+) -> Result<MemberRecord> {
     process::stop(files).await?;
     let listeners = process::bind_ports(local.address).await?;
     let candidate = json!(Candidate { name: local.name.clone(), address: local.address });
@@ -72,8 +72,8 @@ pub async fn add(
     // The error could quote a key.
     let admission: Admission =
         serde_json::from_value(response).ok().context("invalid response to the join")?;
-    let mut record = Record::new(Phase::Joining, local.address);
-    files.save(&record)?;
+    let mut record = MemberRecord::new(Phase::Joining, local.address);
+    files.save_record(&record)?;
     files.discard_data()?;
     process::start_new_log(files)?;
     for name in SHARED_FILES {
@@ -87,7 +87,7 @@ pub async fn add(
     record.learned = learned.clone();
     record.initial_cluster = admission.initial_cluster;
     record.voters = admission.voters;
-    files.save(&record)?;
+    files.save_record(&record)?;
     Ok(record)
 }
 
@@ -108,10 +108,10 @@ async fn accept_until_error(listeners: &[tokio::net::TcpListener]) -> std::io::E
 
 /// A learner of this server, which may have been promoted or removed since it was recorded.
 pub struct Learner<'a> {
-    pub files: &'a Files,
+    pub files: &'a MemberFiles,
     pub program: &'a Path,
     pub name: &'a str,
-    pub record: &'a Record,
+    pub record: &'a MemberRecord,
     pub tls: EtcdTls,
 }
 
@@ -124,8 +124,8 @@ impl Learner<'_> {
         let mut backoff = RETRY;
         let mut logged = String::new();
         loop {
-            let is_running = running.alive();
-            let why = match self.find().await {
+            let is_running = running.is_alive();
+            let why = match self.find_through_voter().await {
                 Ok((_, None)) => return Ok(false),
                 _ if !is_running => return Err(process::exit_error(self.files)),
                 Ok((_, Some(own))) if !own.is_learner => return Ok(true),
@@ -149,7 +149,7 @@ impl Learner<'_> {
     }
 
     /// The cluster through a voter that responds, and this member as that voter lists it.
-    async fn find(&self) -> Result<(Membership, Option<EtcdMember>)> {
+    async fn find_through_voter(&self) -> Result<(Membership, Option<EtcdMember>)> {
         let mut failure = anyhow!("no other member is known");
         for url in &self.record.voters {
             let cluster = Membership::new(url, self.tls.clone())?;
@@ -174,10 +174,10 @@ impl Learner<'_> {
     }
 
     async fn leave(&self) -> Result<()> {
-        let (cluster, _) = self.find().await?;
+        let (cluster, _) = self.find_through_voter().await?;
         cluster.remove_with_retries(self.record.id).await?;
         process::stop(self.files).await?;
-        self.files.save(&Record::new(Phase::Joining, self.record.address))?;
+        self.files.save_record(&MemberRecord::new(Phase::Joining, self.record.address))?;
         self.files.discard_data()
     }
 }

@@ -11,7 +11,7 @@ use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::plan::{self, Obstacle};
+use crate::plan::{self, RemovalBlocker};
 use crate::protocol::{Candidate, peer_url};
 
 const LOCK_KEY: &str = "/skiff/membership-lock";
@@ -34,7 +34,7 @@ pub enum ChangeError {
     )]
     Taken(String),
     #[error("{0}")]
-    Unsafe(Obstacle),
+    Unsafe(RemovalBlocker),
 }
 
 impl From<StoreError> for ChangeError {
@@ -65,7 +65,7 @@ impl Membership {
     }
 
     /// The IDs of the members that serve consistent reads.
-    pub async fn healthy(&self, members: &[EtcdMember]) -> BTreeSet<u64> {
+    pub async fn healthy_member_ids(&self, members: &[EtcdMember]) -> BTreeSet<u64> {
         let checks = members
             .iter()
             .filter(|member| !member.is_learner)
@@ -153,7 +153,7 @@ impl Membership {
         let Some(target) = members.iter().find(|member| matches(member)) else { return Ok(None) };
         let others: Vec<EtcdMember> =
             members.iter().filter(|member| member.id != target.id).cloned().collect();
-        let remaining = plan::removal(&members, &self.healthy(&others).await, target.id);
+        let remaining = plan::check_removal(&members, &self.healthy_member_ids(&others).await, target.id);
         let remaining = remaining.map_err(ChangeError::Unsafe)?;
         let admin = self.connect(remaining)?;
         // Removing the leader would stall writes until the others have elected a new one.

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use transport::retry::Backoff;
 
 use crate::membership::{ChangeError, Membership};
-use crate::plan::Obstacle;
+use crate::plan::RemovalBlocker;
 use crate::protocol::LocalServer;
 
 const FINALIZER: &str = "skiff.dev/etcd-member";
@@ -58,7 +58,7 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
     loop {
         let mut outcomes = Vec::new();
         for node in own_node.iter().flat_map(Informer::list).collect::<Vec<_>>() {
-            outcomes.push(controller.mark(&node).await);
+            outcomes.push(controller.mark_own_node(&node).await);
         }
         for node in servers.list() {
             outcomes.push(controller.finalize(&node).await);
@@ -74,7 +74,7 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
 
 impl Controller<'_> {
     /// Marks this server's Node.
-    async fn mark(&self, node: &Node) -> Result<()> {
+    async fn mark_own_node(&self, node: &Node) -> Result<()> {
         let has_finalizer = node.finalizers().iter().any(|finalizer| finalizer == FINALIZER);
         let has_id = node.annotations().get(ID_ANNOTATION) == Some(&self.id);
         if node.metadata.deletion_timestamp.is_some()
@@ -106,7 +106,7 @@ impl Controller<'_> {
             let is_other =
                 |member: &store::EtcdMember| !member.is_learner && format!("{:x}", member.id) != id;
             anyhow::ensure!(!members.iter().any(is_other), "waiting for another server to remove this one");
-            Err(ChangeError::Unsafe(Obstacle::LastMember))
+            Err(ChangeError::Unsafe(RemovalBlocker::LastMember))
         } else {
             self.membership.remove(|member| member.name == name && format!("{:x}", member.id) == id).await
         };
@@ -121,7 +121,7 @@ impl Controller<'_> {
                     "EtcdMemberNotRemoved",
                     message.clone(),
                 );
-                anyhow::ensure!(matches!(refused, ChangeError::Unsafe(Obstacle::LastMember)), message);
+                anyhow::ensure!(matches!(refused, ChangeError::Unsafe(RemovalBlocker::LastMember)), message);
             }
         }
         self.patch(node, json!({"finalizers": finalizers})).await

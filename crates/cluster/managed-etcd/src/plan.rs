@@ -23,7 +23,7 @@ pub enum Phase {
 
 /// The flags and the data directory at a start.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Situation {
+pub struct StartInputs {
     pub cluster_init: bool,
     pub has_server_url: bool,
     pub has_external_etcd: bool,
@@ -35,7 +35,7 @@ pub struct Situation {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartMode {
     /// The embedded store or an external etcd.
     Unmanaged,
     /// A new etcd cluster, with the contents of the embedded store if there is one.
@@ -46,8 +46,8 @@ pub enum Start {
 }
 
 /// How to start, or why not. Messages name paths below the data directory.
-pub fn start(situation: Situation) -> Result<Start, &'static str> {
-    let Situation { cluster_init, has_server_url, has_external_etcd, marker, .. } = situation;
+pub fn decide_start(situation: StartInputs) -> Result<StartMode, &'static str> {
+    let StartInputs { cluster_init, has_server_url, has_external_etcd, marker, .. } = situation;
     let used_etcd = marker == Some(StoreKind::Etcd);
     let phase = match situation.phase {
         Some(Phase::Creating) => used_etcd.then_some(Phase::Member),
@@ -65,13 +65,13 @@ pub fn start(situation: Situation) -> Result<Start, &'static str> {
             "the embedded store was used after the etcd member in server/etcd; move server/etcd away to keep the \
              embedded store, or remove server/datastore to keep etcd",
         ),
-        Some(Phase::Member) => Ok(Start::Resume),
-        Some(Phase::Learner) => Ok(Start::FinishJoin),
+        Some(Phase::Member) => Ok(StartMode::Resume),
+        Some(Phase::Learner) => Ok(StartMode::FinishJoin),
         _ if has_server_url && situation.has_embedded_store && !used_etcd => Err(
             "--server: this data directory has a cluster of its own, which cannot be merged into another; use an empty \
              --data-dir, or --cluster-init to let other servers join this one",
         ),
-        _ if has_server_url => Ok(Start::Join),
+        _ if has_server_url => Ok(StartMode::Join),
         Some(_) => Err(
             "this server has not finished joining a cluster; pass --server and --token again, or use an empty --data-dir \
              for a new cluster",
@@ -83,8 +83,8 @@ pub fn start(situation: Situation) -> Result<Start, &'static str> {
         None if used_etcd && cluster_init => Err(
             "--cluster-init: this cluster is in an external etcd, which cannot be converted; pass --datastore-endpoint",
         ),
-        None if cluster_init => Ok(Start::Create),
-        None => Ok(Start::Unmanaged),
+        None if cluster_init => Ok(StartMode::Create),
+        None => Ok(StartMode::Unmanaged),
     }
 }
 
@@ -94,7 +94,7 @@ pub const REMOVED: &str = "this server was removed from its cluster. Run `skiff 
 
 /// Why a member must stay.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum RemovalBlocker {
     #[error("it is the only voting member")]
     LastMember,
     /// The names of the remaining members that do not work.
@@ -103,18 +103,18 @@ pub enum Obstacle {
 }
 
 /// The working voter that carries out the removal of `target`, if the remaining voters have a quorum.
-pub fn removal<'a>(
+pub fn check_removal<'a>(
     members: &'a [EtcdMember],
     healthy: &BTreeSet<u64>,
     target: u64,
-) -> Result<&'a EtcdMember, Obstacle> {
+) -> Result<&'a EtcdMember, RemovalBlocker> {
     let remaining = members.iter().filter(|member| !member.is_learner && member.id != target);
     let (working, down): (Vec<&EtcdMember>, Vec<&EtcdMember>) =
         remaining.partition(|member| healthy.contains(&member.id));
     match working.first() {
         Some(first) if working.len() > down.len() => Ok(first),
-        None if down.is_empty() => Err(Obstacle::LastMember),
-        _ => Err(Obstacle::Quorum(down.iter().map(|member| member.name.clone()).collect())),
+        None if down.is_empty() => Err(RemovalBlocker::LastMember),
+        _ => Err(RemovalBlocker::Quorum(down.iter().map(|member| member.name.clone()).collect())),
     }
 }
 
@@ -125,39 +125,47 @@ mod tests {
     #[test]
     fn a_conversion_takes_effect_with_the_marker() {
         let embedded = Some(StoreKind::Embedded);
-        let single = Situation { marker: embedded, has_embedded_store: true, ..Situation::default() };
-        let interrupted = Situation { phase: Some(Phase::Creating), has_etcd_ca: true, ..single };
-        let committed = Situation { marker: Some(StoreKind::Etcd), ..interrupted };
+        let single = StartInputs { marker: embedded, has_embedded_store: true, ..StartInputs::default() };
+        let interrupted = StartInputs { phase: Some(Phase::Creating), has_etcd_ca: true, ..single };
+        let committed = StartInputs { marker: Some(StoreKind::Etcd), ..interrupted };
         for (situation, without_flag, with_flag) in [
-            (single, Start::Unmanaged, Start::Create),
-            (interrupted, Start::Unmanaged, Start::Create),
-            (committed, Start::Resume, Start::Resume),
-            (Situation { phase: Some(Phase::Member), ..committed }, Start::Resume, Start::Resume),
+            (single, StartMode::Unmanaged, StartMode::Create),
+            (interrupted, StartMode::Unmanaged, StartMode::Create),
+            (committed, StartMode::Resume, StartMode::Resume),
+            (StartInputs { phase: Some(Phase::Member), ..committed }, StartMode::Resume, StartMode::Resume),
         ] {
-            assert_eq!(start(situation), Ok(without_flag), "{situation:?}");
-            assert_eq!(start(Situation { cluster_init: true, ..situation }), Ok(with_flag), "{situation:?}");
+            assert_eq!(decide_start(situation), Ok(without_flag), "{situation:?}");
+            assert_eq!(
+                decide_start(StartInputs { cluster_init: true, ..situation }),
+                Ok(with_flag),
+                "{situation:?}"
+            );
         }
     }
 
     #[test]
     fn stale_or_foreign_data_is_never_used() {
         let etcd = Some(StoreKind::Etcd);
-        let old =
-            Situation { has_embedded_store: true, marker: etcd, has_etcd_ca: true, ..Situation::default() };
-        let member = Situation { phase: Some(Phase::Member), ..old };
+        let old = StartInputs {
+            has_embedded_store: true,
+            marker: etcd,
+            has_etcd_ca: true,
+            ..StartInputs::default()
+        };
+        let member = StartInputs { phase: Some(Phase::Member), ..old };
         for (situation, expected) in [
             (old, "is missing"),
-            (Situation { cluster_init: true, ..old }, "is missing"),
-            (Situation { cluster_init: true, has_etcd_ca: false, ..old }, "external etcd"),
-            (Situation { has_server_url: true, marker: None, ..old }, "a cluster of its own"),
-            (Situation { marker: Some(StoreKind::Embedded), ..member }, "was used after"),
-            (Situation { has_external_etcd: true, ..member }, "its own etcd member"),
-            (Situation { phase: Some(Phase::Removed), has_server_url: true, ..old }, "was removed"),
-            (Situation { phase: Some(Phase::Joining), cluster_init: true, ..old }, "not finished joining"),
+            (StartInputs { cluster_init: true, ..old }, "is missing"),
+            (StartInputs { cluster_init: true, has_etcd_ca: false, ..old }, "external etcd"),
+            (StartInputs { has_server_url: true, marker: None, ..old }, "a cluster of its own"),
+            (StartInputs { marker: Some(StoreKind::Embedded), ..member }, "was used after"),
+            (StartInputs { has_external_etcd: true, ..member }, "its own etcd member"),
+            (StartInputs { phase: Some(Phase::Removed), has_server_url: true, ..old }, "was removed"),
+            (StartInputs { phase: Some(Phase::Joining), cluster_init: true, ..old }, "not finished joining"),
         ] {
-            assert!(start(situation).is_err_and(|error| error.contains(expected)), "{situation:?}");
+            assert!(decide_start(situation).is_err_and(|error| error.contains(expected)), "{situation:?}");
         }
-        assert_eq!(start(Situation { has_server_url: true, ..old }), Ok(Start::Join));
+        assert_eq!(decide_start(StartInputs { has_server_url: true, ..old }), Ok(StartMode::Join));
     }
 
     #[test]
@@ -171,14 +179,14 @@ mod tests {
                 ..Default::default()
             };
             let members: Vec<EtcdMember> = ids.iter().map(member).collect();
-            removal(&members, &healthy.iter().copied().collect(), target).map(|member| member.id)
+            check_removal(&members, &healthy.iter().copied().collect(), target).map(|member| member.id)
         };
         assert_eq!(remove(&[1, 2, 3], &[1, 2, 3], 1), Ok(2));
         assert_eq!(remove(&[1, 2, 3], &[1, 2], 3), Ok(1));
-        assert_eq!(remove(&[1, 2, 3], &[1, 2], 2), Err(Obstacle::Quorum(vec!["3".to_owned()])));
+        assert_eq!(remove(&[1, 2, 3], &[1, 2], 2), Err(RemovalBlocker::Quorum(vec!["3".to_owned()])));
         assert_eq!(remove(&[1, 2, 3, 4], &[1, 2, 3], 3), Ok(1));
         assert_eq!(remove(&[1, 2], &[1, 2], 2), Ok(1));
         assert_eq!(remove(&[1, 9], &[1], 9), Ok(1));
-        assert_eq!(remove(&[1, 9], &[1, 9], 1), Err(Obstacle::LastMember));
+        assert_eq!(remove(&[1, 9], &[1, 9], 1), Err(RemovalBlocker::LastMember));
     }
 }

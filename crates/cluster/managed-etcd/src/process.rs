@@ -14,7 +14,7 @@ use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::files::{self, Files, Record};
+use crate::files::{self, MemberFiles, MemberRecord};
 use crate::memory;
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
 
@@ -34,7 +34,7 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 const MAX_REQUEST_BYTES: usize = 10 << 20;
 
 /// Finds etcd and checks its version.
-pub async fn program() -> Result<PathBuf> {
+pub async fn find_etcd_program() -> Result<PathBuf> {
     let program = host::access::find_program("etcd").context(
         "several servers need etcd 3.4 or newer in PATH; on Debian and Ubuntu: apt install etcd-server",
     )?;
@@ -63,18 +63,18 @@ pub async fn bind_ports(address: IpAddr) -> Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
-fn config(files: &Files, name: &str, record: &Record) -> String {
-    let certificate = files.tls("member.pem").display().to_string();
+fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord) -> String {
+    let certificate = files.tls_path("member.pem").display().to_string();
     let tls = json!({
         "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
-        "trusted-ca-file": files.tls("ca.crt").display().to_string(),
+        "trusted-ca-file": files.tls_path("ca.crt").display().to_string(),
     });
     let clients = client_url(record.address);
     let peers = peer_url(record.address);
     let (snapshot_count, catch_up_entries) = memory::raft_entries(host::memory::limit());
     let config = json!({
         "name": name,
-        "data-dir": files.member("data").display().to_string(),
+        "data-dir": files.member_path("data").display().to_string(),
         "listen-client-urls": clients, "advertise-client-urls": clients,
         "listen-peer-urls": peers, "initial-advertise-peer-urls": peers,
         "client-transport-security": tls, "peer-transport-security": tls,
@@ -97,10 +97,10 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
 }
 
 /// The member's name at its last start.
-pub fn configured_name(files: &Files) -> Result<String> {
-    let path = files.member(CONFIG);
+pub fn configured_name(files: &MemberFiles) -> Result<String> {
+    let path = files.member_path(CONFIG);
     let config: serde_json::Value =
-        serde_json::from_str(&files::read(&path)?.unwrap_or_default()).unwrap_or_default();
+        serde_json::from_str(&files::read_if_exists(&path)?.unwrap_or_default()).unwrap_or_default();
     config["name"]
         .as_str()
         .map(str::to_owned)
@@ -108,9 +108,9 @@ pub fn configured_name(files: &Files) -> Result<String> {
 }
 
 /// The running etcd of this data directory.
-pub fn find(files: &Files) -> Result<Option<Identity>> {
+pub fn find_running(files: &MemberFiles) -> Result<Option<Identity>> {
     let inode = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
-    let Some(own) = inode(&files.member(STDIN)) else { return Ok(None) };
+    let Some(own) = inode(&files.member_path(STDIN)) else { return Ok(None) };
     Ok(host::process::all().context("cannot list processes")?.into_iter().find(|process| {
         process.arguments().iter().any(|argument| argument == CONFIG_FLAG)
             && inode(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(own)
@@ -118,12 +118,17 @@ pub fn find(files: &Files) -> Result<Option<Identity>> {
 }
 
 /// Adopts the running etcd, or starts one. It is restarted if its configuration changed or its program was upgraded.
-pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &Record) -> Result<Identity> {
-    let path = files.member(CONFIG);
-    let wanted = config(files, name, record);
-    if let Some(running) = find(files)? {
+pub async fn ensure_running(
+    files: &MemberFiles,
+    program: &Path,
+    name: &str,
+    record: &MemberRecord,
+) -> Result<Identity> {
+    let path = files.member_path(CONFIG);
+    let wanted = render_config(files, name, record);
+    if let Some(running) = find_running(files)? {
         let is_upgraded = running.program().is_some_and(|program| !program.exists());
-        if !is_upgraded && files::read(&path)?.as_ref() == Some(&wanted) {
+        if !is_upgraded && files::read_if_exists(&path)?.as_ref() == Some(&wanted) {
             return Ok(running);
         }
         stop(files).await?;
@@ -131,9 +136,10 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
     // Only a test, so that a port conflict is reported with its remedy.
     drop(bind_ports(record.address).await?);
     pki::write_if_changed(&path, &wanted)?;
-    pki::write_if_changed(&files.member(STDIN), "")?;
-    let stdin = File::open(files.member(STDIN)).context("cannot open etcd's standard input")?;
-    let mut daemon = Daemon::new(program, files.member(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
+    pki::write_if_changed(&files.member_path(STDIN), "")?;
+    let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;
+    let mut daemon =
+        Daemon::new(program, files.member_path(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
     // A proxy for image pulls must not get the traffic between members.
     daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
     daemon = daemon.env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string());
@@ -150,8 +156,8 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
 }
 
 /// Stops the etcd of this data directory, if it runs.
-pub async fn stop(files: &Files) -> Result<()> {
-    let Some(running) = find(files)? else { return Ok(()) };
+pub async fn stop(files: &MemberFiles) -> Result<()> {
+    let Some(running) = find_running(files)? else { return Ok(()) };
     running.terminate().context("cannot stop etcd")?;
     if tokio::time::timeout(STOP_TIMEOUT, running.exited()).await.is_err() {
         running.kill().context("cannot kill etcd")?;
@@ -160,8 +166,8 @@ pub async fn stop(files: &Files) -> Result<()> {
     Ok(())
 }
 
-fn log_tail(files: &Files) -> std::io::Result<String> {
-    let mut log = File::open(files.member(LOG))?;
+fn log_tail(files: &MemberFiles) -> std::io::Result<String> {
+    let mut log = File::open(files.member_path(LOG))?;
     let mut tail = Vec::new();
     log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
     log.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
@@ -169,28 +175,28 @@ fn log_tail(files: &Files) -> std::io::Result<String> {
 }
 
 /// Whether etcd exited because its member was removed. Only its log says so.
-pub fn was_removed(files: &Files) -> bool {
+pub fn was_removed(files: &MemberFiles) -> bool {
     log_tail(files).is_ok_and(|log| log.contains("the member has been permanently removed from the cluster"))
 }
 
 /// The error for an etcd that exited, with its last message.
-pub fn exit_error(files: &Files) -> anyhow::Error {
+pub fn exit_error(files: &MemberFiles) -> anyhow::Error {
     let log = log_tail(files).unwrap_or_else(|error| error.to_string());
     let last =
         log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next_back()).unwrap_or_default();
     let entry: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
     let parts: Vec<&str> = ["msg", "error"].iter().filter_map(|field| entry[*field].as_str()).collect();
     let message = if parts.is_empty() { last.to_owned() } else { parts.join(": ") };
-    anyhow!("etcd exited; see {}, which ends with: {message}", files.member(LOG).display())
+    anyhow!("etcd exited; see {}, which ends with: {message}", files.member_path(LOG).display())
 }
 
 /// Empties the log for a new member, so that [`was_removed`] does not find the removal of an earlier one.
-pub fn start_new_log(files: &Files) -> Result<()> {
+pub fn start_new_log(files: &MemberFiles) -> Result<()> {
     rotate_log(files, 0)
 }
 
 /// Moves the log's contents to `etcd.log.1` if it has more than `limit` bytes.
-pub fn rotate_log(files: &Files, limit: u64) -> Result<()> {
-    let path = files.member(LOG);
+pub fn rotate_log(files: &MemberFiles, limit: u64) -> Result<()> {
+    let path = files.member_path(LOG);
     host::daemon_log::rotate(&path, limit).with_context(|| format!("cannot rotate {}", path.display()))
 }

@@ -7,17 +7,17 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use api_client::options::{BaseContext, refuse_url_credentials};
 use apiserver::join::JoinHandler;
 use data_dir::checks::{self, StoreKind};
-use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
+use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use join::server_token::ServerToken;
 use join::session::Session;
 
-use crate::files::{Files, Record};
+use crate::files::{MemberFiles, MemberRecord};
 use crate::flags::HaFlags;
 use crate::joining::{self, Learner};
 use crate::membership::Membership;
-use crate::plan::{self, Phase, Situation, Start};
+use crate::plan::{self, Phase, StartInputs, StartMode};
 use crate::protocol::{ETCD_CA, LocalServer, client_url, peer_url};
 use crate::service::JoinService;
 use crate::settings::{self, Settings};
@@ -27,9 +27,9 @@ use crate::{nodes, process};
 
 /// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
 pub struct HighAvailability {
-    files: Files,
+    files: MemberFiles,
     base: BaseContext,
-    start: Start,
+    start: StartMode,
     url: Option<String>,
     token: Option<ServerToken>,
     /// etcd; empty for a server without a member.
@@ -42,12 +42,12 @@ pub struct HighAvailability {
 }
 
 /// Reads what decides how a server starts.
-fn situation(flags: &HaFlags, has_external_etcd: bool, files: &Files) -> Result<Situation> {
-    Ok(Situation {
+fn read_start_inputs(flags: &HaFlags, has_external_etcd: bool, files: &MemberFiles) -> Result<StartInputs> {
+    Ok(StartInputs {
         cluster_init: flags.cluster_init,
         has_server_url: flags.server.is_some(),
         has_external_etcd,
-        phase: files.record()?.map(|record| record.phase),
+        phase: files.read_record()?.map(|record| record.phase),
         marker: checks::recorded_store(&files.data_dir)?,
         has_embedded_store: checks::has_embedded_store(&files.data_dir)?,
         has_etcd_ca: files.data_dir.join(ETCD_CA).exists(),
@@ -61,24 +61,24 @@ impl HighAvailability {
     }
 
     /// Also returns the flags that apply.
-    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<(Start, HaFlags)> {
-        let files = Files::new(data_dir);
-        let found = situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?;
+    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<(StartMode, HaFlags)> {
+        let files = MemberFiles::new(data_dir);
+        let found = read_start_inputs(flags, !datastore.datastore_endpoint.is_empty(), &files)?;
         let is_single = found.has_embedded_store && found.marker != Some(StoreKind::Etcd);
         let flags = flags
             .without_agent_variables(is_single || found.has_external_etcd, |name| std::env::var_os(name));
         refuse_url_credentials(&flags.server).context("--server")?;
         let token = flags.server_token()?;
-        let start = plan::start(Situation { has_server_url: flags.server.is_some(), ..found });
+        let start = plan::decide_start(StartInputs { has_server_url: flags.server.is_some(), ..found });
         let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
-        let is_managed = start != Start::Unmanaged;
+        let is_managed = start != StartMode::Unmanaged;
         ensure!(
             !is_managed || (datastore.datastore_cafile.is_none() && datastore.datastore_certfile.is_none()),
             "--datastore-cafile and --datastore-certfile require --datastore-endpoint"
         );
         datastore.validate()?;
         ensure!(
-            start == Start::Join
+            start == StartMode::Join
                 || data_dir.join(CA).exists()
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
@@ -94,12 +94,12 @@ impl HighAvailability {
         base: BaseContext,
     ) -> Result<Option<HighAvailability>> {
         let (start, flags) = Self::decide(flags, datastore, data_dir)?;
-        let files = Files::new(data_dir);
+        let files = MemberFiles::new(data_dir);
         let token = flags.server_token()?;
-        let is_managed = start != Start::Unmanaged;
+        let is_managed = start != StartMode::Unmanaged;
         let mut this = HighAvailability {
-            program: if is_managed { process::program().await? } else { PathBuf::new() },
-            learned: files.record()?.map(|record| record.learned).unwrap_or_default(),
+            program: if is_managed { process::find_etcd_program().await? } else { PathBuf::new() },
+            learned: files.read_record()?.map(|record| record.learned).unwrap_or_default(),
             url: flags.server.clone(),
             session: None,
             service: None,
@@ -109,9 +109,11 @@ impl HighAvailability {
             start,
             token,
         };
-        if start == Start::Join {
+        if start == StartMode::Join {
             let shutdown = this.base.shutdown.clone();
-            let Some(contacted) = shutdown.run_until_cancelled(this.contact()).await else { return Ok(None) };
+            let Some(contacted) = shutdown.run_until_cancelled(this.contact_server()).await else {
+                return Ok(None);
+            };
             let Some((session, learned)) = contacted? else { return Ok(None) };
             this.session = Some(session);
             this.learned = learned;
@@ -119,25 +121,25 @@ impl HighAvailability {
         Ok(Some(this))
     }
 
-    async fn contact(&self) -> Result<Option<(Session, Settings)>> {
+    async fn contact_server(&self) -> Result<Option<(Session, Settings)>> {
         let url = self.url.as_deref().context("the join was interrupted; pass --server and --token again")?;
         let token = self
             .token
             .as_ref()
             .context("--server requires --token, from DATA_DIR/server/token of a server")?;
         let Some(session) = Session::open(url, token, &self.base).await? else { return Ok(None) };
-        let settings = joining::describe(&session, &self.files).await?;
+        let settings = joining::fetch_cluster_settings(&session, &self.files).await?;
         Ok(Some((session, settings)))
     }
 
     /// The settings of the cluster that this server joined. They are the defaults of its flags.
-    pub fn learned(&self) -> &Settings {
+    pub fn cluster_settings(&self) -> &Settings {
         &self.learned
     }
 
     /// Points `datastore` at the member if there is one, and returns the API server's handler for joins.
     pub fn configure(&mut self, local: LocalServer, datastore: &mut DatastoreFlags) -> Arc<dyn JoinHandler> {
-        if self.start != Start::Unmanaged {
+        if self.start != StartMode::Unmanaged {
             let stale_reads_without_quorum = datastore.stale_reads_without_quorum;
             *datastore = DatastoreFlags { stale_reads_without_quorum, ..self.files.datastore(local.address) };
         }
@@ -156,8 +158,8 @@ impl HighAvailability {
     /// continues.
     pub async fn start(&mut self, lock: &mut RoleLock) -> Result<bool> {
         let service = self.service.clone().context("the server is not configured")?;
-        if self.start == Start::Unmanaged {
-            if self.files.record()?.is_some_and(|record| record.phase == Phase::Creating) {
+        if self.start == StartMode::Unmanaged {
+            if self.files.read_record()?.is_some_and(|record| record.phase == Phase::Creating) {
                 tracing::warn!("discarding the etcd of an interrupted --cluster-init");
                 process::stop(&self.files).await?;
                 self.files.discard()?;
@@ -174,27 +176,27 @@ impl HighAvailability {
 
     async fn start_member(&self, local: &LocalServer) -> Result<Option<Supervisor>> {
         match self.start {
-            Start::Create => self.create(local).await?,
-            Start::Join | Start::FinishJoin if !self.join(local).await? => return Ok(None),
+            StartMode::Create => self.create(local).await?,
+            StartMode::Join | StartMode::FinishJoin if !self.join(local).await? => return Ok(None),
             _ => {}
         }
-        let record = self.files.record()?.context("the member's record is gone")?;
+        let record = self.files.read_record()?.context("the member's record is gone")?;
         ensure!(
             self.files.has_data(),
             "etcd's data in {} is missing. Restore it; or remove this server from the cluster (skiff etcd remove {}, on \
              another server), remove {} and join again",
-            self.files.member("data").display(),
+            self.files.member_path("data").display(),
             local.name,
-            self.files.member("").display()
+            self.files.member_path("").display()
         );
         let mut supervisor =
-            self.supervisor(local, Record { phase: Phase::Member, address: local.address, ..record })?;
-        self.files.save(&supervisor.record)?;
+            self.supervisor(local, MemberRecord { phase: Phase::Member, address: local.address, ..record })?;
+        self.files.save_record(&supervisor.record)?;
         let members = supervisor.wait_until_ready().await?;
         supervisor.record.id = supervisor.membership.admin.status().await?.id;
-        self.files.save(&supervisor.record)?;
+        self.files.save_record(&supervisor.record)?;
         self.finish_reset(local).await?;
-        if self.start == Start::Resume && self.url.is_some() && members.len() == 1 {
+        if self.start == StartMode::Resume && self.url.is_some() && members.len() == 1 {
             tracing::warn!(
                 "--server has no effect: this server is the only member of a cluster of its own; to join another, use an \
                  empty --data-dir"
@@ -221,7 +223,7 @@ impl HighAvailability {
         std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
     }
 
-    fn supervisor(&self, local: &LocalServer, record: Record) -> Result<Supervisor> {
+    fn supervisor(&self, local: &LocalServer, record: MemberRecord) -> Result<Supervisor> {
         self.files.issue_certificates(local.address, record.phase == Phase::Creating, &self.base)?;
         let membership = Membership::new(&client_url(local.address), self.files.client_tls(local.address)?)?;
         let files = self.files.clone();
@@ -236,10 +238,10 @@ impl HighAvailability {
         let data_dir = &self.files.data_dir;
         DatastoreFlags::default().check(Some(data_dir), &[CA, SERVICE_ACCOUNT_KEY]).await?;
         process::stop(&self.files).await?;
-        let mut record = Record::new(Phase::Creating, local.address);
+        let mut record = MemberRecord::new(Phase::Creating, local.address);
         record.initial_cluster = format!("{}={}", local.name, peer_url(local.address));
         record.cluster_token = self.base.entropy.uuid();
-        self.files.save(&record)?;
+        self.files.save_record(&record)?;
         self.files.discard_data()?;
         process::start_new_log(&self.files)?;
         self.supervisor(local, record)?.wait_until_ready().await?;
@@ -257,7 +259,10 @@ impl HighAvailability {
             }
         };
         checks::record_store(data_dir, StoreKind::Etcd);
-        ensure!(checks::recorded_store(data_dir)? == Some(StoreKind::Etcd), "cannot write {MARKER}");
+        ensure!(
+            checks::recorded_store(data_dir)? == Some(StoreKind::Etcd),
+            "cannot write {STORE_KIND_MARKER}"
+        );
         tracing::info!(
             keys,
             "converted the cluster to etcd; the embedded store in server/db is kept, but no longer used"
@@ -267,20 +272,20 @@ impl HighAvailability {
 
     /// Makes this server a voting member. Returns false if shutdown comes first.
     async fn join(&self, local: &LocalServer) -> Result<bool> {
-        if let Some(record) = self.files.record()?.filter(|record| record.phase == Phase::Learner)
+        if let Some(record) = self.files.read_record()?.filter(|record| record.phase == Phase::Learner)
             && self.promote(local, &record).await?
         {
             return Ok(true);
         }
         // A resumed join has no session yet, and needs one only now that its learner was dropped.
-        let contacted = if self.session.is_none() { self.contact().await? } else { None };
+        let contacted = if self.session.is_none() { self.contact_server().await? } else { None };
         let (session, cluster) = match (&self.session, &contacted) {
             (Some(session), _) => (session, &self.learned),
             (None, Some((session, cluster))) => (session, cluster),
             (None, None) => return Ok(false),
         };
         settings::check(&local.settings, cluster)?;
-        let record = joining::add(session, &self.files, local, cluster).await?;
+        let record = joining::join_as_learner(session, &self.files, local, cluster).await?;
         ensure!(
             self.promote(local, &record).await?,
             "the cluster dropped this server before it had joined; try again"
@@ -290,9 +295,9 @@ impl HighAvailability {
     }
 
     /// Promotes the learner, or withdraws it. Returns false if the cluster has dropped it.
-    async fn promote(&self, local: &LocalServer, record: &Record) -> Result<bool> {
+    async fn promote(&self, local: &LocalServer, record: &MemberRecord) -> Result<bool> {
         self.files.issue_certificates(local.address, false, &self.base)?;
-        let record = Record { address: local.address, ..record.clone() };
+        let record = MemberRecord { address: local.address, ..record.clone() };
         let learner = self.learner(&local.name, &record)?;
         let outcome = learner.promote().await;
         if !matches!(outcome, Ok(true)) {
@@ -301,16 +306,16 @@ impl HighAvailability {
         outcome
     }
 
-    fn learner<'a>(&'a self, name: &'a str, record: &'a Record) -> Result<Learner<'a>> {
+    fn learner<'a>(&'a self, name: &'a str, record: &'a MemberRecord) -> Result<Learner<'a>> {
         let tls = self.files.client_tls(record.address)?;
         Ok(Learner { files: &self.files, program: &self.program, name, record, tls })
     }
 
     /// Passes on the outcome of starting the API server. If it failed right after a join, the member leaves again, so that the
     /// quorum does not depend on a machine whose server never ran.
-    pub async fn confirm<T>(&self, outcome: Result<T>) -> Result<T> {
+    pub async fn withdraw_on_failure<T>(&self, outcome: Result<T>) -> Result<T> {
         if outcome.is_err()
-            && matches!(self.start, Start::Join | Start::FinishJoin)
+            && matches!(self.start, StartMode::Join | StartMode::FinishJoin)
             && let Some(member) = &self.supervisor
         {
             self.learner(&member.name, &member.record)?.withdraw().await;
@@ -323,7 +328,7 @@ impl HighAvailability {
         Ok(TokenAcceptor {
             service: self.service.clone().context("the server is not configured")?,
             token: self.token.clone(),
-            entropy: (self.start != Start::Unmanaged).then(|| self.base.entropy.clone()),
+            entropy: (self.start != StartMode::Unmanaged).then(|| self.base.entropy.clone()),
         })
     }
 

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use store::EtcdMember;
 use tokio::net::TcpStream;
 
-use crate::files::{self, Files};
+use crate::files::{self, MemberFiles};
 use crate::membership::{ChangeError, Membership};
 use crate::protocol::{
     ADD_SERVER, Admission, CLIENT_PORT, Candidate, ClusterDescription, DESCRIBE, LocalServer, PEER_PORT,
@@ -49,7 +49,7 @@ pub struct Trust {
 /// The join endpoint of one server.
 #[derive(Debug)]
 pub struct JoinService {
-    pub files: Files,
+    pub files: MemberFiles,
     pub local: LocalServer,
     pub trust: RwLock<Arc<Trust>>,
     /// Set if the server has an etcd member.
@@ -137,7 +137,7 @@ impl JoinService {
         }
         let mut files = BTreeMap::new();
         for name in SHARED_FILES {
-            let text = files::read(&self.files.data_dir.join(name))
+            let text = files::read_if_exists(&self.files.data_dir.join(name))
                 .map_err(|error| conflict(format!("{error:#}")))?;
             files.extend(text.map(|text| (name.to_owned(), text)));
         }
@@ -146,7 +146,7 @@ impl JoinService {
             refused => conflict(format!("this server cannot be added: {refused}")),
         })?;
         tracing::info!(name = candidate.name, address = %candidate.address, "added a server as an etcd learner");
-        admission(&candidate, &members, files)
+        build_admission(&candidate, &members, files)
             .ok_or_else(|| ApiError::internal("etcd does not list the new member"))
     }
 }
@@ -188,7 +188,7 @@ async fn check_node_name(client: kube::Client, candidate: &Candidate) -> Result<
     Ok(())
 }
 
-fn admission(
+fn build_admission(
     candidate: &Candidate,
     members: &[EtcdMember],
     files: BTreeMap<String, String>,
@@ -224,9 +224,9 @@ mod tests {
     #[test]
     fn only_a_proof_of_the_server_token_is_accepted() {
         let key = |secret: &str| {
-            ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA")
+            ServerToken::parse(secret, None).expect("valid").expect("a server token").derive_key("CA")
         };
-        let files = Files::new("/nowhere".as_ref());
+        let files = MemberFiles::new("/nowhere".as_ref());
         let service =
             JoinService { files, local: local(), trust: RwLock::default(), membership: OnceLock::new() };
         let accepts = |proof: &str| {

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::files::{Files, Record};
+use crate::files::{MemberFiles, MemberRecord};
 use crate::joining::CATCH_UP_TIMEOUT;
 use crate::membership::Membership;
 use crate::plan::{Phase, REMOVED};
@@ -37,10 +37,10 @@ const RECLAIM_BELOW_BYTES: u64 = (2 << 30) / 5 * 4;
 
 /// A server's member.
 pub struct Supervisor {
-    pub files: Files,
+    pub files: MemberFiles,
     pub program: PathBuf,
     pub name: String,
-    pub record: Record,
+    pub record: MemberRecord,
     pub membership: Membership,
 }
 
@@ -84,7 +84,7 @@ impl Supervisor {
 
     fn refuse_if_removed(&self) -> Result<()> {
         if process::was_removed(&self.files) {
-            self.files.save(&Record { phase: Phase::Removed, ..self.record.clone() })?;
+            self.files.save_record(&MemberRecord { phase: Phase::Removed, ..self.record.clone() })?;
             bail!(REMOVED);
         }
         Ok(())
@@ -103,7 +103,7 @@ impl Supervisor {
             };
             self.refuse_if_removed()?;
             if !self.files.has_data() {
-                bail!("etcd's data in {} is gone", self.files.member("data").display());
+                bail!("etcd's data in {} is gone", self.files.member_path("data").display());
             }
             tracing::error!(error = format!("{error:#}"), "restarting etcd");
             backoff.wait().await;

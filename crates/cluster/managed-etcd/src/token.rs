@@ -28,17 +28,17 @@ impl TokenAcceptor {
         let mut keys = Vec::new();
         if let Some((token, source)) = self.token()? {
             // The token in a unit file keeps the hash of the CA that it was created with.
-            if token.pin.as_ref().is_some_and(|pin| pin.choose(&pki.ca_lineage()).is_err()) {
+            if token.pin.as_ref().is_some_and(|pin| pin.find_pinned_ca(&pki.ca_lineage()).is_err()) {
                 bail!("{source} belongs to another cluster than {}", self.service.files.data_dir.display());
             }
             pki::write_if_changed(
-                &self.service.files.token(),
-                &format!("{}\n", token.full(pki.signing_ca())),
+                &self.service.files.token_path(),
+                &format!("{}\n", token.with_ca_hash(pki.signing_ca())),
             )?;
             // A client uses the CA that its token pins, or else the whole bundle.
             let single = certificates(&bundle).into_iter().map(|der| certificate_pem(&der));
-            keys.extend(single.filter(|single| *single != bundle).map(|single| token.key(&single)));
-            keys.push(token.key(&bundle));
+            keys.extend(single.filter(|single| *single != bundle).map(|single| token.derive_key(&single)));
+            keys.push(token.derive_key(&bundle));
         }
         *self.service.trust.write().unwrap_or_else(PoisonError::into_inner) =
             Arc::new(Trust { bundle, keys });
@@ -47,8 +47,8 @@ impl TokenAcceptor {
 
     /// The token, and where it is from.
     fn token(&self) -> Result<Option<(ServerToken, String)>> {
-        let path = self.service.files.token();
-        Ok(match (&self.token, files::read(&path)?) {
+        let path = self.service.files.token_path();
+        Ok(match (&self.token, files::read_if_exists(&path)?) {
             (Some(token), _) => Some((token.clone(), "--token".to_owned())),
             (None, Some(text)) => {
                 let source = path.display().to_string();

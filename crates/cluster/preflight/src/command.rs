@@ -89,7 +89,7 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
 /// An agent may not change the network, which is the first thing that it does.
 pub async fn at_start(setup: &Setup) -> Result<()> {
     if setup.api_server.is_none() && !host::access::administers_network() {
-        bail!("{}", privileges::capabilities(setup));
+        bail!("{}", privileges::check_capabilities(setup));
     }
     for (check, findings) in run(setup).await {
         for finding in findings {
@@ -108,6 +108,6 @@ pub fn check_local_cluster(etcd: bool) -> Vec<Finding> {
     let node = Node { cni_plugins: Some(CNI_PLUGINS_DIR.into()), kube_proxy: true, ..Node::default() };
     let mut findings = programs::check(&Setup { etcd, node: Some(node), ..Setup::default() });
     let tools = ["unshare", "nsenter", "setsid"];
-    findings.extend(tools.map(|name| programs::program(name, "util-linux", true, "no node can start")));
+    findings.extend(tools.map(|name| programs::check_program(name, "util-linux", true, "no node can start")));
     findings
 }

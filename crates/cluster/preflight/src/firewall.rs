@@ -39,7 +39,7 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
     if !host::access::administers_network() {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
-    let (iptables, nftables) = tokio::join!(list("iptables-save", &["-t", "filter"]), read_nftables());
+    let (iptables, nftables) = tokio::join!(run_listing("iptables-save", &["-t", "filter"]), read_nftables());
     let mut firewalls = Vec::new();
     let mut findings = Vec::new();
     for read in [iptables.map(|saved| vec![parse_iptables(&saved)]), nftables] {
@@ -48,12 +48,12 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
             Err(error) => findings.push(Finding::unknown(format!("cannot list rules: {error}"))),
         }
     }
-    findings.extend(firewalls.iter().flat_map(|firewall| blocked(firewall, setup)));
+    findings.extend(firewalls.iter().flat_map(|firewall| find_blocked_traffic(firewall, setup)));
     or_passed(findings, "no firewall is known to drop Skiff's traffic")
 }
 
-async fn list(program: &str, arguments: &[&str]) -> Result<String, ProcessError> {
-    let command = Command::new(program).args(arguments.iter().copied()).limit(LIST_TIMEOUT);
+async fn run_listing(program: &str, arguments: &[&str]) -> Result<String, ProcessError> {
+    let command = Command::new(program).args(arguments.iter().copied()).timeout(LIST_TIMEOUT);
     let output = LinuxRunner.run(&Command { output_limit: MAX_LISTING_BYTES, ..command }).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -74,13 +74,13 @@ fn parse_iptables(saved: &str) -> Firewall {
 }
 
 async fn read_nftables() -> Result<Vec<Firewall>, ProcessError> {
-    let chains = list("nft", &["--json", "list", "chains"]).await?;
+    let chains = run_listing("nft", &["--json", "list", "chains"]).await?;
     let mut firewalls = Vec::new();
     for (table, DefaultDrops { drops_input, drops_forwarded }) in
         dropping_tables(&serde_json::from_str(&chains).unwrap_or_default())
     {
         let (family, name) = table.split_once(' ').unwrap_or_default();
-        let rules = list("nft", &["list", "table", family, name]).await?;
+        let rules = run_listing("nft", &["list", "table", family, name]).await?;
         let manager = if name == "firewalld" { Manager::Firewalld } else { Manager::Nftables(table) };
         firewalls.push(Firewall { manager, drops_input, drops_forwarded, rules });
     }
@@ -118,7 +118,7 @@ fn dropping_tables(listing: &Value) -> Vec<(String, DefaultDrops)> {
     tables.into_iter().collect()
 }
 
-fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
+fn find_blocked_traffic(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     let words: Vec<&str> = firewall.rules.split([' ', '\n', '\t', ',', '"']).collect();
     let name = match &firewall.manager {
         Manager::Ufw => "ufw".to_owned(),
@@ -133,7 +133,8 @@ fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     if firewall.drops_input && !closed.is_empty() {
         let ports: Vec<String> =
             closed.iter().map(|port| format!("{}/{}", port.address.port(), port.protocol)).collect();
-        let commands: Vec<String> = closed.iter().map(|port| open_port(&firewall.manager, port)).collect();
+        let commands: Vec<String> =
+            closed.iter().map(|port| open_port_remedy(&firewall.manager, port)).collect();
         findings.push(Finding::warning(
             format!("{name} drops incoming traffic, and has no rule for {}", ports.join(", ")),
             format!("If other machines join or use the cluster, admit them: {}", commands.join("; ")),
@@ -143,7 +144,7 @@ fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     let mut pods = pods.filter(|cidr| !words.contains(&cidr.as_str()) && !words.contains(&BRIDGE));
     let drops = firewall.drops_input || firewall.drops_forwarded;
     if let Some(cidr) = pods.next().filter(|_| drops)
-        && let Some(remedy) = admit_pods(&firewall.manager, &cidr)
+        && let Some(remedy) = admit_pods_remedy(&firewall.manager, &cidr)
     {
         let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
         findings.push(Finding::warning(
@@ -161,7 +162,7 @@ fn names_port(word: &str, port: &Port) -> bool {
     range.is_some_and(|(first, last)| (first..=last).contains(&port.address.port()))
 }
 
-fn open_port(manager: &Manager, port: &Port) -> String {
+fn open_port_remedy(manager: &Manager, port: &Port) -> String {
     let number = port.address.port();
     let protocol = port.protocol;
     match manager {
@@ -173,7 +174,7 @@ fn open_port(manager: &Manager, port: &Port) -> String {
 }
 
 /// `None` for iptables, to which Skiff adds its own rules.
-fn admit_pods(manager: &Manager, cidr: &str) -> Option<String> {
+fn admit_pods_remedy(manager: &Manager, cidr: &str) -> Option<String> {
     let family = if cidr.contains(':') { "ip6" } else { "ip" };
     match manager {
         Manager::Ufw | Manager::Iptables => None,
@@ -203,7 +204,7 @@ mod tests {
         };
         let setup =
             Setup { api_server: Some(([0, 0, 0, 0], 6443).into()), node: Some(node), ..Setup::default() };
-        blocked(firewall, &setup).iter().map(ToString::to_string).collect()
+        find_blocked_traffic(firewall, &setup).iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, Setup};
 
 /// The oldest kernel on which upstream supports kube-proxy's nftables mode.
-const OLDEST: (u32, u32) = (5, 13);
+const MIN_KERNEL_VERSION: (u32, u32) = (5, 13);
 /// Limit on the decompressed kernel configuration.
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
@@ -40,7 +40,7 @@ const VXLAN: Feature = ("VXLAN", "vxlan");
 pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let release = release.trim();
-    let mut findings = vec![version(release)];
+    let mut findings = vec![check_version(release)];
     let mut needed = CONTAINERS.to_vec();
     needed.extend(SERVICES.into_iter().filter(|_| node.kube_proxy));
     needed.extend(node.vxlan.then_some(VXLAN));
@@ -51,7 +51,7 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
             let has_module = |module: &str| {
                 Path::new("/sys/module").join(module).exists() || index.contains(&format!("/{module}.ko"))
             };
-            findings.extend(features(&needed, &config, has_module));
+            findings.extend(check_features(&needed, &config, has_module));
         }
         None => findings
             .push(Finding::unknown("features: neither /proc/config.gz nor /boot/config-* is readable")),
@@ -59,24 +59,24 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     if node.addresses.iter().any(|address| address.is_ipv6())
         || node.pod_cidrs.iter().any(|cidr| !cidr.is_v4())
     {
-        findings.extend(ipv6());
+        findings.extend(check_ipv6());
     }
     if node.runtime_endpoint.is_none() {
         let existing = setup.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-        findings.extend(host::mount::filesystem_of(existing).ok().and_then(|kind| file_system(&kind)));
+        findings.extend(host::mount::filesystem_of(existing).ok().and_then(|kind| check_file_system(&kind)));
     }
     findings
 }
 
-fn version(release: &str) -> Finding {
+fn check_version(release: &str) -> Finding {
     let mut numbers =
         release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().ok());
     match numbers.next().flatten().zip(numbers.next().flatten()) {
-        Some(found) if found >= OLDEST => Finding::passed(format!("Linux {release}")),
+        Some(found) if found >= MIN_KERNEL_VERSION => Finding::passed(format!("Linux {release}")),
         Some(_) => Finding::warning(
             format!(
                 "Linux {release} is older than {}.{}, and may reject the rules for Services",
-                OLDEST.0, OLDEST.1
+                MIN_KERNEL_VERSION.0, MIN_KERNEL_VERSION.1
             ),
             "Upgrade the kernel.",
         ),
@@ -93,7 +93,7 @@ fn read_config(release: &str) -> Option<String> {
     compressed().ok().or_else(|| files.iter().find_map(|file| std::fs::read_to_string(file).ok()))
 }
 
-fn features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
+fn check_features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut absent = Vec::new();
     let mut uninstalled = Vec::new();
     for (option, module) in needed {
@@ -122,7 +122,7 @@ fn features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool)
     or_passed(findings, "namespaces, overlayfs, bridges and packet filtering")
 }
 
-fn ipv6() -> Option<Finding> {
+fn check_ipv6() -> Option<Finding> {
     let disabled = std::fs::read_to_string("/proc/sys/net/ipv6/conf/default/disable_ipv6");
     (!disabled.is_ok_and(|value| value.trim() == "0")).then(|| {
         Finding::failure(
@@ -132,7 +132,7 @@ fn ipv6() -> Option<Finding> {
     })
 }
 
-fn file_system(kind: &str) -> Option<Finding> {
+fn check_file_system(kind: &str) -> Option<Finding> {
     let unsuitable = ["nfs", "cifs", "smb", "fuse", "vfat", "exfat", "ntfs", "9p", "virtiofs", "ecryptfs"];
     unsuitable.iter().any(|name| kind.starts_with(name)).then(|| {
         Finding::warning(
@@ -156,7 +156,7 @@ mod tests {
             ("", Status::Unknown),
         ];
         for (release, status) in table {
-            assert_eq!(version(release).status, status, "{release}");
+            assert_eq!(check_version(release).status, status, "{release}");
         }
     }
 
@@ -164,12 +164,12 @@ mod tests {
     fn an_option_is_built_in_or_has_its_module() {
         let needed = [("NET_NS", ""), ("VETH", "veth"), VXLAN, ("BRIDGE", "bridge")];
         let config = "#\nCONFIG_NET_NS=y\nCONFIG_VETH=m\nCONFIG_VXLAN=m\n# CONFIG_BRIDGE is not set\nCONFIG_BRIDGE_X=y\n";
-        let found = features(&needed, config, |module| module == "veth");
+        let found = check_features(&needed, config, |module| module == "veth");
         assert_eq!(found[0].message, "the kernel was built without CONFIG_BRIDGE");
         assert!(
             found[1].status == Status::Warning && found[1].message.contains("modules vxlan are"),
             "{found:?}"
         );
-        assert_eq!(features(&needed, config, |_| true)[0].status, Status::Passed);
+        assert_eq!(check_features(&needed, config, |_| true)[0].status, Status::Passed);
     }
 }

@@ -14,19 +14,19 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn check(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(node) = &setup.node {
-        findings.push(node_name(&node.name));
-        findings.extend(cluster_domain(&node.cluster_domain));
+        findings.push(check_node_name(&node.name));
+        findings.extend(check_cluster_domain(&node.cluster_domain));
         for address in &node.addresses {
-            findings.push(node_address(*address).await);
+            findings.push(check_node_address(*address).await);
         }
     }
     if let Some(url) = &setup.join {
-        findings.extend(server_name(url).await);
+        findings.extend(check_server_name(url).await);
     }
     findings
 }
 
-fn node_name(name: &str) -> Finding {
+fn check_node_name(name: &str) -> Finding {
     const REMEDY: &str = "Pass --node-name, or change the hostname.";
     // The name is also the value of the label kubernetes.io/hostname.
     match is_dns1123_subdomain(name).into_iter().chain(is_valid_label_value(name)).next() {
@@ -38,7 +38,7 @@ fn node_name(name: &str) -> Finding {
     }
 }
 
-fn cluster_domain(domain: &str) -> Option<Finding> {
+fn check_cluster_domain(domain: &str) -> Option<Finding> {
     let problem = is_dns1123_subdomain(&domain.trim_end_matches('.').to_lowercase()).into_iter().next()?;
     Some(Finding::failure(
         format!("--cluster-domain {domain:?} is invalid: {problem}"),
@@ -46,7 +46,7 @@ fn cluster_domain(domain: &str) -> Option<Finding> {
     ))
 }
 
-async fn node_address(address: IpAddr) -> Finding {
+async fn check_node_address(address: IpAddr) -> Finding {
     match host::links::underlay(address).await {
         Ok(_) if address.is_loopback() => Finding::warning(
             format!("the node's address {address} cannot be reached from pods or other nodes"),
@@ -62,7 +62,7 @@ async fn node_address(address: IpAddr) -> Finding {
 }
 
 /// An invalid URL is reported where the flag is read.
-async fn server_name(url: &str) -> Option<Finding> {
+async fn check_server_name(url: &str) -> Option<Finding> {
     let url: http::Uri = url.parse().ok()?;
     let name = url.host().filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err())?;
     let problem = match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await {
@@ -91,7 +91,7 @@ mod tests {
             ("localhost.localdomain", Status::Warning),
         ];
         for (name, status) in table {
-            assert_eq!(node_name(name).status, status, "{name}");
+            assert_eq!(check_node_name(name).status, status, "{name}");
         }
     }
 }

@@ -28,20 +28,20 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
 
 fn check_port(port: &Port, data_dir: &Path) -> Finding {
     let name = format!("port {}/{} for {}", port.address.port(), port.protocol, port.user);
-    let sockets = match sockets(port.protocol) {
+    let sockets = match read_bound_sockets(port.protocol) {
         Ok(sockets) => sockets,
         Err(error) => return Finding::unknown(format!("{name}: cannot read /proc/net: {error}")),
     };
     let Some(socket) = sockets.iter().find(|socket| conflicts(socket.address, port.address)) else {
         return Finding::passed(format!("{name} is free"));
     };
-    let holder = holder(socket.inode);
+    let holder = find_socket_owner(socket.inode);
     let is_ours = match holder {
         Some(process) => uses_data_dir(process, data_dir),
         // The socket of a VXLAN device belongs to the kernel.
         None => {
             port.protocol == "udp"
-                && host::network::traffic(None)
+                && host::network::link_stats(None)
                     .is_ok_and(|links| links.iter().any(|link| link.link == VXLAN_DEVICE))
         }
     };
@@ -69,7 +69,7 @@ fn conflicts(bound: SocketAddr, wanted: SocketAddr) -> bool {
         && (bound_ip == wanted_ip || covers(bound_ip, wanted_ip) || covers(wanted_ip, bound_ip))
 }
 
-fn sockets(protocol: &str) -> io::Result<Vec<Socket>> {
+fn read_bound_sockets(protocol: &str) -> io::Result<Vec<Socket>> {
     let mut found = Vec::new();
     for family in ["", "6"] {
         let table = match File::open(format!("/proc/net/{protocol}{family}")) {
@@ -113,7 +113,7 @@ fn open_files(process: Identity) -> impl Iterator<Item = PathBuf> {
     entries.filter_map(|entry| std::fs::read_link(entry.path()).ok())
 }
 
-fn holder(inode: u64) -> Option<Identity> {
+fn find_socket_owner(inode: u64) -> Option<Identity> {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     host::process::all().ok()?.into_iter().find(|process| open_files(*process).any(|file| file == socket))
 }

@@ -10,15 +10,15 @@ use crate::setup::Setup;
 pub fn check(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     if setup.node.is_some() {
-        findings.push(capabilities(setup));
-        findings.extend(sysctls());
+        findings.push(check_capabilities(setup));
+        findings.extend(check_sysctls());
     }
-    findings.extend(setup.api_server.and_then(|address| low_port(address.port())));
-    findings.push(data_dir(&setup.data_dir));
+    findings.extend(setup.api_server.and_then(|address| check_privileged_port(address.port())));
+    findings.push(check_data_dir(&setup.data_dir));
     findings
 }
 
-pub fn capabilities(setup: &Setup) -> Finding {
+pub fn check_capabilities(setup: &Setup) -> Finding {
     if access::administers_network() && access::administers_system() {
         return Finding::passed("CAP_NET_ADMIN and CAP_SYS_ADMIN");
     }
@@ -31,7 +31,7 @@ pub fn capabilities(setup: &Setup) -> Finding {
 }
 
 /// Container runtimes mount /proc/sys read-only, whatever the capabilities.
-fn sysctls() -> Option<Finding> {
+fn check_sysctls() -> Option<Finding> {
     let error = access::check_writable(Path::new("/proc/sys")).err()?;
     (error.kind() == std::io::ErrorKind::ReadOnlyFilesystem).then(|| {
         Finding::failure(
@@ -41,7 +41,7 @@ fn sysctls() -> Option<Finding> {
     })
 }
 
-fn low_port(port: u16) -> Option<Finding> {
+fn check_privileged_port(port: u16) -> Option<Finding> {
     const CAP_NET_BIND_SERVICE: u32 = 10;
     let first = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
     let privileged = port != 0 && port < first.trim().parse().ok()?;
@@ -53,7 +53,7 @@ fn low_port(port: u16) -> Option<Finding> {
     })
 }
 
-fn data_dir(directory: &Path) -> Finding {
+fn check_data_dir(directory: &Path) -> Finding {
     let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let outcome = if existing.is_dir() {
         access::check_writable(existing)
@@ -82,9 +82,9 @@ mod tests {
     #[test]
     fn a_data_directory_need_not_exist_but_must_be_possible() {
         let root = tempfile::tempdir().expect("a directory");
-        assert_eq!(data_dir(&root.path().join("new/data")).status, Status::Passed);
+        assert_eq!(check_data_dir(&root.path().join("new/data")).status, Status::Passed);
         std::fs::write(root.path().join("file"), "").expect("written");
-        assert_eq!(data_dir(&root.path().join("file/data")).status, Status::Failure);
+        assert_eq!(check_data_dir(&root.path().join("file/data")).status, Status::Failure);
         assert!(!root.path().join("new").exists());
     }
 }

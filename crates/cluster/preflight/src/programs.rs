@@ -15,17 +15,17 @@ const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 pub fn check(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     if setup.etcd {
-        findings.push(program("etcd", "etcd-server", true, "the server cannot run its etcd member"));
+        findings.push(check_program("etcd", "etcd-server", true, "the server cannot run its etcd member"));
     }
     let Some(node) = &setup.node else { return findings };
     match &node.runtime_endpoint {
-        Some(socket) => findings.push(external_runtime(socket)),
-        None => findings.extend(own_runtime(node)),
+        Some(socket) => findings.push(check_external_runtime(socket)),
+        None => findings.extend(check_own_runtime(node)),
     }
     findings.extend([
-        program("nft", "nftables", node.kube_proxy, "Services and NetworkPolicies do not work"),
-        program("iptables", "iptables", false, "pods with a hostPort do not start"),
-        program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
+        check_program("nft", "nftables", node.kube_proxy, "Services and NetworkPolicies do not work"),
+        check_program("iptables", "iptables", false, "pods with a hostPort do not start"),
+        check_program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
     ]);
     // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
     findings.push(Finding::passed(match find_program("mount.nfs") {
@@ -33,13 +33,13 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         None => "mount.nfs is not in PATH; only nfs volumes need it (apt-get install nfs-common)".to_owned(),
     }));
     if !Path::new("/proc/sys/net/bridge").exists() {
-        findings.push(program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
+        findings.push(check_program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
     }
     findings
 }
 
 /// `package` is Debian's name.
-pub fn program(name: &str, package: &str, required: bool, consequence: &str) -> Finding {
+pub fn check_program(name: &str, package: &str, required: bool, consequence: &str) -> Finding {
     match find_program(name) {
         Some(path) => Finding::passed(path.display().to_string()),
         None => Finding::problem(
@@ -50,23 +50,23 @@ pub fn program(name: &str, package: &str, required: bool, consequence: &str) -> 
     }
 }
 
-fn own_runtime(node: &Node) -> Vec<Finding> {
+fn check_own_runtime(node: &Node) -> Vec<Finding> {
     const SHIM: &str = "containerd-shim-runc-v2";
     const NO_PODS: &str = "no pod can start";
     // containerd also looks beside its own file.
     let containerd = find_program("containerd").and_then(|path| path.canonicalize().ok());
     let shim = containerd.map(|path| path.with_file_name(SHIM)).filter(|path| is_executable(path));
     let mut findings = vec![
-        program("containerd", "containerd", true, NO_PODS),
-        program(shim.as_deref().and_then(Path::to_str).unwrap_or(SHIM), "containerd", true, NO_PODS),
-        program("ctr", "containerd", true, "the sandbox image and archives cannot be imported"),
-        program("runc", "runc", true, "no pod can start with the default runtime"),
+        check_program("containerd", "containerd", true, NO_PODS),
+        check_program(shim.as_deref().and_then(Path::to_str).unwrap_or(SHIM), "containerd", true, NO_PODS),
+        check_program("ctr", "containerd", true, "the sandbox image and archives cannot be imported"),
+        check_program("runc", "runc", true, "no pod can start with the default runtime"),
     ];
-    findings.extend(node.cni_plugins.as_deref().map(cni_plugins));
+    findings.extend(node.cni_plugins.as_deref().map(check_cni_plugins));
     findings
 }
 
-fn cni_plugins(directory: &Path) -> Finding {
+fn check_cni_plugins(directory: &Path) -> Finding {
     let missing: Vec<&str> =
         CNI_PLUGINS.into_iter().filter(|plugin| !is_executable(&directory.join(plugin))).collect();
     if missing.is_empty() {
@@ -82,7 +82,7 @@ fn cni_plugins(directory: &Path) -> Finding {
     )
 }
 
-fn external_runtime(socket: &Path) -> Finding {
+fn check_external_runtime(socket: &Path) -> Finding {
     let is_refused = |error: std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
     let problem = match socket.metadata() {
         Ok(found) if !found.file_type().is_socket() => "not a socket".to_owned(),
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn missing_programs_and_plugins_are_named_with_their_package() {
-        let missing = program("no-such-program", "tools", true, "nothing works");
+        let missing = check_program("no-such-program", "tools", true, "nothing works");
         assert_eq!(missing.status, Status::Failure);
         assert_eq!(
             missing.to_string(),
@@ -111,7 +111,7 @@ mod tests {
         );
         let directory = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/bin/sh", directory.path().join("bridge")).expect("linked");
-        let plugins = cni_plugins(directory.path());
+        let plugins = check_cni_plugins(directory.path());
         assert!(plugins.message.contains("plugins host-local, loopback, portmap,"), "{plugins}");
     }
 
@@ -120,8 +120,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let socket = directory.path().join("r.sock");
         let listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
-        assert_eq!(external_runtime(&socket).status, Status::Passed);
+        assert_eq!(check_external_runtime(&socket).status, Status::Passed);
         drop(listener);
-        assert!(external_runtime(&socket).message.ends_with("r.sock: nothing is listening"));
+        assert!(check_external_runtime(&socket).message.ends_with("r.sock: nothing is listening"));
     }
 }

@@ -32,7 +32,7 @@ pub async fn check(node: &Node) -> Vec<Finding> {
     let v4 = read("/proc/net/route");
     let v6 = read("/proc/net/ipv6_route");
     let mut routes: Vec<Route> =
-        v4.lines().filter_map(route_v4).chain(v6.lines().filter_map(route_v6)).collect();
+        v4.lines().filter_map(parse_ipv4_route).chain(v6.lines().filter_map(parse_ipv6_route)).collect();
     match host::links::overlay_state(VXLAN_DEVICE, node.route_protocol).await {
         Ok(own) => {
             let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
@@ -42,10 +42,10 @@ pub async fn check(node: &Node) -> Vec<Finding> {
     }
     let resolver = read("/etc/resolv.conf") + "\n" + &read("/run/systemd/resolve/resolv.conf");
     let servers = ResolvConf::parse(&resolver).name_servers.into_iter().map(|server| server.address);
-    overlaps(node, &routes, &servers.collect::<Vec<_>>())
+    find_overlaps(node, &routes, &servers.collect::<Vec<_>>())
 }
 
-fn overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Finding> {
+fn find_overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Finding> {
     // A VPN replaces the default route with two of length 1.
     let foreign = |route: &&Route| {
         route.destination.prefix() > 1 && route.flags & REJECT == 0 && !route.link.starts_with("skiff-")
@@ -79,7 +79,7 @@ fn overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Findi
 }
 
 /// `LINK DESTINATION GATEWAY FLAGS REFERENCES USE METRIC MASK ...`, with addresses in the machine's byte order.
-fn route_v4(line: &str) -> Option<Route> {
+fn parse_ipv4_route(line: &str) -> Option<Route> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
     let destination = format!("{}/{}", Ipv4Addr::from(number(1)?.to_ne_bytes()), number(7)?.count_ones());
@@ -87,7 +87,7 @@ fn route_v4(line: &str) -> Option<Route> {
 }
 
 /// `DESTINATION LENGTH SOURCE LENGTH GATEWAY METRIC REFERENCES USE FLAGS LINK`.
-fn route_v6(line: &str) -> Option<Route> {
+fn parse_ipv6_route(line: &str) -> Option<Route> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u128::from_str_radix(fields.get(index)?, 16).ok();
     let destination = format!("{}/{}", Ipv6Addr::from(number(0)?), number(1)?).parse().ok()?;
@@ -119,18 +119,21 @@ mod tests {
         ];
         for (destination, link, flags, status) in table {
             let routes = [Route { destination: range(destination), link: link.to_owned(), flags }];
-            assert_eq!(overlaps(&node, &routes, &[])[0].status, status, "{destination} on {link}");
+            assert_eq!(find_overlaps(&node, &routes, &[])[0].status, status, "{destination} on {link}");
         }
-        assert_eq!(overlaps(&node, &[], &[IpAddr::from([10, 43, 0, 2])])[0].status, Status::Warning);
+        assert_eq!(find_overlaps(&node, &[], &[IpAddr::from([10, 43, 0, 2])])[0].status, Status::Warning);
     }
 
     #[test]
     fn routes_of_both_families_are_read() {
         let [destination, mask] = [[10, 42, 1, 0], [255, 255, 255, 0]].map(u32::from_ne_bytes);
-        let v4 = route_v4(&format!("eth0\t{destination:08X}\t00000000\t0003\t0\t0\t0\t{mask:08X}\t0\t0\t0"));
+        let v4 = parse_ipv4_route(&format!(
+            "eth0\t{destination:08X}\t00000000\t0003\t0\t0\t0\t{mask:08X}\t0\t0\t0"
+        ));
         assert_eq!(v4.expect("a route").destination.to_string(), "10.42.1.0/24");
-        let v6 =
-            route_v6("fd000042000000000000000000000000 40 0 00 0 00000100 00000001 00000000 00000001 eth0");
+        let v6 = parse_ipv6_route(
+            "fd000042000000000000000000000000 40 0 00 0 00000100 00000001 00000000 00000001 eth0",
+        );
         assert_eq!(v6.expect("a route").destination.to_string(), "fd00:42::/64");
     }
 }

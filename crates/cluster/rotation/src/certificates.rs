@@ -172,7 +172,7 @@ impl ServerCertificates {
         let Settings { data_dir, url, user_kubeconfig, kubeconfig_mode, .. } = &self.settings;
         if let Some(path) = user_kubeconfig {
             if let Some(directory) = path.parent().filter(|_| kubeconfig_mode.is_some()) {
-                host::files::make_dir_if_missing(directory, 0o755).context("--write-kubeconfig")?;
+                host::files::create_dir_if_missing(directory, 0o755).context("--write-kubeconfig")?;
             }
             write_if_changed(path, &self.pki.kubeconfig(Client::Admin, url))?;
         } else if kubeconfig_mode.is_some() {

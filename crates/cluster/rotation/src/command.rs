@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::check;
 use crate::request::{self, Action, Blocker, Session};
-use crate::steps::{self, Kind, Step};
+use crate::steps::{self, KeyKind, Step};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -143,9 +143,9 @@ pub async fn certificate(flags: CertificateFlags) -> Result<()> {
     match flags.command {
         CertificateCommand::Check(flags) => check(data_dir, flags.output).await,
         CertificateCommand::Rotate { service, timeout } => reissue(data_dir, &service, timeout).await,
-        CertificateCommand::RotateCa(flags) => rotate(data_dir, Kind::Authority, flags).await,
+        CertificateCommand::RotateCa(flags) => rotate(data_dir, KeyKind::Authority, flags).await,
         CertificateCommand::RotateServiceAccountKey(flags) => {
-            rotate(data_dir, Kind::ServiceAccount, flags).await
+            rotate(data_dir, KeyKind::ServiceAccount, flags).await
         }
     }
 }
@@ -161,16 +161,16 @@ pub async fn secrets_encrypt(flags: SecretsEncryptFlags) -> Result<()> {
         SecretsEncryptCommand::Rotate(wait) => (Some(Step::Switch), wait),
         SecretsEncryptCommand::Reencrypt(wait) => (Some(Step::Finish), wait),
     };
-    rotate(&flags.data_dir, Kind::Encryption, StageFlags { stage, wait }).await
+    rotate(&flags.data_dir, KeyKind::Encryption, StageFlags { stage, wait }).await
 }
 
-fn bullets(blockers: &[Blocker]) -> String {
+fn format_blockers(blockers: &[Blocker]) -> String {
     blockers.iter().map(|blocker| format!("\n  - {}", escape(&blocker.message))).collect()
 }
 
 /// The state of a rotation.
 struct Status {
-    kind: Kind,
+    kind: KeyKind,
     stage: Stage,
     /// The server's report, if it runs and no other command uses it.
     response: Option<request::Response>,
@@ -178,8 +178,8 @@ struct Status {
 
 impl Status {
     /// The server is queried only during a rotation, or with `always`.
-    async fn read(data_dir: &Path, kind: Kind, always: bool) -> Result<Status> {
-        let stage = kind.main_file(&steps::read(data_dir)?).stage;
+    async fn read(data_dir: &Path, kind: KeyKind, always: bool) -> Result<Status> {
+        let stage = kind.main_file(&steps::read_key_files(data_dir)?).stage;
         let mut response = None;
         if always || stage != Stage::Stable {
             let requested = match Session::open(data_dir) {
@@ -211,7 +211,8 @@ impl Status {
         if self.stage == Stage::Stable {
             return format!("No rotation of the {} is in progress.", kind.noun());
         }
-        let blockers = self.response.as_ref().map(|response| bullets(&response.blockers)).unwrap_or_default();
+        let blockers =
+            self.response.as_ref().map(|response| format_blockers(&response.blockers)).unwrap_or_default();
         let waits = if blockers.is_empty() { "" } else { ", which waits for:" };
         let noun = kind.noun();
         let stage = self.stage_name();
@@ -227,7 +228,9 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
         print!("{}", check::table(&rows));
     }
     let mut rotations = Vec::new();
-    for kind in [Kind::Authority, Kind::ServiceAccount].into_iter().filter(|_| data_dir.join(CA).exists()) {
+    for kind in
+        [KeyKind::Authority, KeyKind::ServiceAccount].into_iter().filter(|_| data_dir.join(CA).exists())
+    {
         rotations.push(Status::read(data_dir, kind, false).await?);
     }
     if output == Output::Json {
@@ -244,8 +247,8 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
 }
 
 async fn encryption_status(data_dir: &Path, output: Output) -> Result<()> {
-    let status = Status::read(data_dir, Kind::Encryption, true).await?;
-    let keys = steps::encryption_keys(&steps::read(data_dir)?[ENCRYPTION_KEYS])?;
+    let status = Status::read(data_dir, KeyKind::Encryption, true).await?;
+    let keys = steps::encryption_keys(&steps::read_key_files(data_dir)?[ENCRYPTION_KEYS])?;
     let has_providers = status.response.as_ref().map(|response| response.has_providers);
     if output == Output::Json {
         let mut value = status.json();
@@ -336,15 +339,15 @@ async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) 
 }
 
 /// Takes the given step, or by default all that are left. Only an encryption key is dropped by default.
-async fn rotate(data_dir: &Path, kind: Kind, flags: StageFlags) -> Result<()> {
+async fn rotate(data_dir: &Path, kind: KeyKind, flags: StageFlags) -> Result<()> {
     // Fails unless this is a server's directory, before the session creates anything in it.
-    steps::read(data_dir)?;
+    steps::read_key_files(data_dir)?;
     let session = Session::open(data_dir)?;
-    let next = Step::after(kind.main_file(&steps::read(data_dir)?).stage);
+    let next = Step::after(kind.main_file(&steps::read_key_files(data_dir)?).stage);
     let remaining = [Step::Prepare, Step::Switch, Step::Finish].into_iter().skip_while(|step| *step != next);
-    let remaining = remaining.filter(|step| *step != Step::Finish || kind == Kind::Encryption).collect();
+    let remaining = remaining.filter(|step| *step != Step::Finish || kind == KeyKind::Encryption).collect();
     for step in flags.stage.map_or(remaining, |step| vec![step]) {
-        let was_pending = step.is_pending(kind, &steps::read(data_dir)?)?;
+        let was_pending = step.is_pending(kind, &steps::read_key_files(data_dir)?)?;
         if session.is_running() {
             take_online(&session, kind, step, flags.wait).await?;
         } else if was_pending {
@@ -359,11 +362,11 @@ async fn rotate(data_dir: &Path, kind: Kind, flags: StageFlags) -> Result<()> {
             Step::Finish => println!("finish: the old {noun} is dropped"),
         }
     }
-    let stage = kind.main_file(&steps::read(data_dir)?).stage;
+    let stage = kind.main_file(&steps::read_key_files(data_dir)?).stage;
     if stage != Stage::Stable {
         println!("{}", Status { kind, stage, response: None }.text());
     }
-    if (kind, stage) == (Kind::Authority, Stage::Switched) {
+    if (kind, stage) == (KeyKind::Authority, Stage::Switched) {
         println!(
             "Before that, replace your copies of kubeconfigs and join tokens, and reissue users' certificates."
         );
@@ -371,13 +374,13 @@ async fn rotate(data_dir: &Path, kind: Kind, flags: StageFlags) -> Result<()> {
     Ok(())
 }
 
-async fn take_online(session: &Session, kind: Kind, step: Step, flags: WaitFlags) -> Result<()> {
+async fn take_online(session: &Session, kind: KeyKind, step: Step, flags: WaitFlags) -> Result<()> {
     let began = Instant::now();
     let mut shown = String::new();
     loop {
         let blockers = session.call(Action::Advance { kind, step, force: flags.force }).await?.blockers;
         let name = step.name();
-        let list = bullets(&blockers);
+        let list = format_blockers(&blockers);
         if blockers.is_empty() {
             return Ok(());
         }
@@ -400,16 +403,21 @@ async fn take_online(session: &Session, kind: Kind, step: Step, flags: WaitFlags
 }
 
 /// Changes the files of a stopped server, which cannot check whether that is safe.
-fn take_offline(data_dir: &Path, kind: Kind, step: Step, force: bool) -> Result<()> {
+fn take_offline(data_dir: &Path, kind: KeyKind, step: Step, force: bool) -> Result<()> {
     let is_shared = recorded_store(data_dir)? == Some(StoreKind::Etcd);
-    ensure!(kind != Kind::Encryption, "the server is not running; start it to rotate the encryption key");
+    ensure!(kind != KeyKind::Encryption, "the server is not running; start it to rotate the encryption key");
     ensure!(
         force || !(is_shared || step == Step::Finish),
         "the server is not running, so it cannot check that other servers, nodes and clients are ready for the step {:?}; \
          start it, or use --force",
         step.name()
     );
-    let changed =
-        steps::advance(kind, step, &steps::read(data_dir)?, Clock::system().now(), &Entropy::from_os())?;
-    steps::write(data_dir, &changed).context("cannot save the step; run the command again")
+    let changed = steps::advance(
+        kind,
+        step,
+        &steps::read_key_files(data_dir)?,
+        Clock::system().now(),
+        &Entropy::from_os(),
+    )?;
+    steps::write_key_files(data_dir, &changed).context("cannot save the step; run the command again")
 }

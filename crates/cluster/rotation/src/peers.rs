@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 use store::{Compare, KEYS_PREFIX, ListOptions, Outcome, Revision, Store, Txn};
 
-use crate::steps::{self, KeyFiles, Kind};
+use crate::steps::{self, KeyFiles, KeyKind};
 
 const SERVERS_PREFIX: &str = "/skiff/rotation/servers/";
 
@@ -45,7 +45,7 @@ impl ServerState {
     }
 
     /// Whether the server has these files of a kind in effect.
-    pub fn has(&self, kind: Kind, files: &KeyFiles) -> bool {
+    pub fn has_applied(&self, kind: KeyKind, files: &KeyFiles) -> bool {
         kind.files().iter().all(|name| self.files.get(*name) == Some(&digest(&files[name])))
     }
 
@@ -85,7 +85,7 @@ impl Peers {
         for (name, file) in own {
             let mut published = KeyFile::default();
             if let Some(item) = listed.iter().find(|item| *item.key == file_key(name)) {
-                published = parse(&item.value).with_context(|| {
+                published = parse_key_file(&item.value).with_context(|| {
                     format!("cannot read the cluster's {name} from etcd; copy {ENCRYPTION_KEYS} from another server and restart")
                 })?;
                 self.revisions.insert(name, item.mod_revision);
@@ -139,7 +139,7 @@ impl Peers {
     }
 
     /// All servers that have ever reported, running or not.
-    pub async fn all(&self) -> Result<Vec<ServerState>> {
+    pub async fn list_servers(&self) -> Result<Vec<ServerState>> {
         let listed = self.store.list(SERVERS_PREFIX, ListOptions::default()).await?.items;
         let parse = |item: &store::Item| {
             serde_json::from_slice(&item.value)
@@ -149,15 +149,15 @@ impl Peers {
     }
 
     /// Stops waiting for the servers that lack these files, until they report again.
-    pub async fn forget_lagging(&self, kind: Kind, files: &KeyFiles) -> Result<()> {
-        for state in self.all().await?.iter().filter(|state| !state.has(kind, files)) {
+    pub async fn forget_lagging(&self, kind: KeyKind, files: &KeyFiles) -> Result<()> {
+        for state in self.list_servers().await?.iter().filter(|state| !state.has_applied(kind, files)) {
             self.store.commit(Txn::new().delete(state.key())).await?;
         }
         Ok(())
     }
 }
 
-fn parse(value: &[u8]) -> Result<KeyFile> {
+fn parse_key_file(value: &[u8]) -> Result<KeyFile> {
     if let Some(reason) = store::unreadable::reason(value) {
         return Err(anyhow!("{reason}"));
     }

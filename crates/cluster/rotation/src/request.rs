@@ -11,7 +11,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use serde::{Deserialize, Serialize};
 
-use crate::steps::{Kind, Step};
+use crate::steps::{KeyKind, Step};
 
 const DIRECTORY: &str = "server/rotation";
 const REQUEST: &str = "request.json";
@@ -25,11 +25,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Action {
     /// Report what blocks the next step.
-    Status(Kind),
+    Status(KeyKind),
     /// Put the certificates on disk into effect.
     Reload,
     Advance {
-        kind: Kind,
+        kind: KeyKind,
         step: Step,
         force: bool,
     },
@@ -100,7 +100,7 @@ pub struct Session {
 impl Session {
     pub fn open(data_dir: &Path) -> Result<Session> {
         let directory = data_dir.join(DIRECTORY);
-        host::files::make_dir_if_missing(&directory, 0o700)
+        host::files::create_dir_if_missing(&directory, 0o700)
             .with_context(|| format!("cannot create {}", directory.display()))?;
         let commands = try_lock(&directory)?.context("another command is rotating this server's keys")?;
         Ok(Session {

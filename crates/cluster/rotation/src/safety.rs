@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::certificates::ServerCertificates;
 use crate::peers::{ServerIdentity, ServerState};
 use crate::request::Blocker;
-use crate::steps::{KeyFiles, Kind, Step};
+use crate::steps::{KeyFiles, KeyKind, Step};
 
 /// Kubelets replace a pod's token at the latest after this time.
 const TOKEN_REFRESH_SECONDS: i64 = 24 * 3600;
@@ -33,7 +33,7 @@ pub struct Cluster<'a> {
 }
 
 /// A blocker about some objects, if there are any.
-fn about(names: Vec<String>, problem: &str, is_transient: bool) -> Option<Blocker> {
+fn blocker_naming(names: Vec<String>, problem: &str, is_transient: bool) -> Option<Blocker> {
     let (shown, rest) = names.split_at(names.len().min(MAX_NAMES));
     let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
     let message = format!("{problem}: {}{more}", shown.join(", "));
@@ -42,14 +42,14 @@ fn about(names: Vec<String>, problem: &str, is_transient: bool) -> Option<Blocke
 
 impl Cluster<'_> {
     /// The reasons not to take a step now.
-    pub async fn blockers(&self, kind: Kind, step: Step) -> Result<Vec<Blocker>> {
+    pub async fn blockers(&self, kind: KeyKind, step: Step) -> Result<Vec<Blocker>> {
         if step == Step::Prepare {
             return Ok(Vec::new());
         }
         let further = match (kind, step) {
-            (Kind::Authority, Step::Switch) => [self.constrained_ca(), None],
-            (Kind::Authority, _) => [self.nodes().await?, self.connections()?],
-            (Kind::ServiceAccount, Step::Finish) => [self.pod_tokens(), self.token_secrets().await?],
+            (KeyKind::Authority, Step::Switch) => [self.constrained_ca(), None],
+            (KeyKind::Authority, _) => [self.unconfirmed_nodes().await?, self.old_ca_connections()?],
+            (KeyKind::ServiceAccount, Step::Finish) => [self.pod_tokens(), self.token_secrets().await?],
             _ => [None, None],
         };
         Ok([self.lagging_servers(kind).await?].into_iter().chain(further).flatten().collect())
@@ -60,11 +60,11 @@ impl Cluster<'_> {
         self.client.request(request).await.with_context(|| format!("cannot read {path}"))
     }
 
-    async fn lagging_servers(&self, kind: Kind) -> Result<Option<Blocker>> {
+    async fn lagging_servers(&self, kind: KeyKind) -> Result<Option<Blocker>> {
         if self.servers.is_empty() {
             return Ok(None);
         }
-        let lagging = self.servers.iter().filter(|state| !state.has(kind, self.files));
+        let lagging = self.servers.iter().filter(|state| !state.has_applied(kind, self.files));
         let mut names: Vec<String> =
             lagging.map(|state| format!("{} ({})", state.server.name, state.server.address)).collect();
         // A server of an older version, or a standalone one, does not report.
@@ -80,20 +80,20 @@ impl Cluster<'_> {
                 names.push(address.to_owned());
             }
         }
-        Ok(about(names, "servers that have not applied the last step (start or upgrade them)", true))
+        Ok(blocker_naming(names, "servers that have not applied the last step (start or upgrade them)", true))
     }
 
     fn constrained_ca(&self) -> Option<Blocker> {
         let current = certificates(self.certificates.pki.signing_ca());
         let info = CertificateInfo::of(current.first()?).filter(|info| !info.signs_authorities)?;
-        about(
+        blocker_naming(
             vec![info.subject],
             "the old CA may not sign another CA, so clients must load the new one first",
             false,
         )
     }
 
-    async fn nodes(&self) -> Result<Option<Blocker>> {
+    async fn unconfirmed_nodes(&self) -> Result<Option<Blocker>> {
         let accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
         let nodes = self.get("/api/v1/nodes", accept).await?;
         let wanted = fingerprint(self.certificates.pki.signing_ca());
@@ -106,10 +106,10 @@ impl Cluster<'_> {
                 && !is_server(node["name"].str_or_empty())
         });
         let names = waiting.map(|node| node["name"].str_or_empty().to_owned()).collect();
-        Ok(about(names, "nodes that have not confirmed certificates of the new CA", true))
+        Ok(blocker_naming(names, "nodes that have not confirmed certificates of the new CA", true))
     }
 
-    fn connections(&self) -> Result<Option<Blocker>> {
+    fn old_ca_connections(&self) -> Result<Option<Blocker>> {
         // Agents send new requests with their new certificates, while their watches finish on the old connections.
         let is_relevant = |user: &str| {
             !user.starts_with("system:node:")
@@ -118,7 +118,7 @@ impl Cluster<'_> {
         };
         let tls = self.certificates.serving.borrow().clone();
         let users = tls.users_of_other_cas(&is_relevant)?.into_iter().collect();
-        Ok(about(
+        Ok(blocker_naming(
             users,
             "users connected with a certificate of the old CA (give them a new kubeconfig)",
             true,
@@ -126,7 +126,7 @@ impl Cluster<'_> {
     }
 
     fn pod_tokens(&self) -> Option<Blocker> {
-        let switched = Kind::ServiceAccount.main_file(self.files).since;
+        let switched = KeyKind::ServiceAccount.main_file(self.files).since;
         let safe = Timestamp::from_second(switched.saturating_add(TOKEN_REFRESH_SECONDS)).ok()?;
         let message = format!("pods may hold tokens of the old key until {}", rfc3339(safe));
         (self.now < safe).then_some(Blocker { message, is_transient: false })
@@ -146,7 +146,7 @@ impl Cluster<'_> {
                 secret["metadata"]["name"].str_or_empty()
             )
         });
-        Ok(about(
+        Ok(blocker_naming(
             names.collect(),
             "Secrets with a token of the old key (remove data.token to get a new one)",
             false,

@@ -16,7 +16,7 @@ use crate::certificates::ServerCertificates;
 use crate::peers::{Peers, ServerIdentity};
 use crate::request::{self, Action, Blocker, Response};
 use crate::safety::Cluster;
-use crate::steps::{self, KeyFiles, Kind, Step};
+use crate::steps::{self, KeyFiles, KeyKind, Step};
 
 /// How often the server looks for a request, and for a step that another server has taken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ pub async fn run(
     let data_dir = settings.data_dir.clone();
     let shutdown = dependencies.context.shutdown.clone();
     let rotator = Rotator {
-        applied: steps::read(&data_dir)?,
+        applied: steps::read_key_files(&data_dir)?,
         peers: config.shared_store.then(|| Peers::new(dependencies.store.clone(), own.clone())),
         active_until: Instant::now(),
         certificates,
@@ -123,7 +123,7 @@ impl Rotator {
 
     /// A key is durable before it is used.
     async fn install(&mut self, files: &KeyFiles) -> Result<()> {
-        steps::write(&self.data_dir, files)?;
+        steps::write_key_files(&self.data_dir, files)?;
         self.reload().await?;
         if files.get(CA).is_some_and(|file| file.stage == Stage::Switched) {
             tokio::time::sleep(AGENT_RELOAD_TIME).await;
@@ -134,7 +134,7 @@ impl Rotator {
     /// Puts the files on disk into effect.
     async fn reload(&mut self) -> Result<()> {
         // Fails if a key is missing, which loading would create anew.
-        let files = steps::read(&self.data_dir)?;
+        let files = steps::read_key_files(&self.data_dir)?;
         self.dependencies.store.set_keys(&steps::encryption_keys(&files[ENCRYPTION_KEYS])?).await?;
         self.certificates.reload()?;
         (self.dependencies.on_reload)(&self.certificates.pki)?;
@@ -163,9 +163,9 @@ impl Rotator {
         request::respond(&self.data_dir, &response)
     }
 
-    async fn blockers(&self, kind: Kind, step: Step) -> Result<Vec<Blocker>> {
+    async fn blockers(&self, kind: KeyKind, step: Step) -> Result<Vec<Blocker>> {
         let servers = match &self.peers {
-            Some(peers) => peers.all().await?,
+            Some(peers) => peers.list_servers().await?,
             None => Vec::new(),
         };
         let Context { client, clock, .. } = &self.dependencies.context;
@@ -176,9 +176,9 @@ impl Rotator {
     }
 
     /// Takes a step if it is safe or forced, and returns the objections.
-    async fn advance(&mut self, kind: Kind, step: Step, force: bool) -> Result<Vec<Blocker>> {
+    async fn advance(&mut self, kind: KeyKind, step: Step, force: bool) -> Result<Vec<Blocker>> {
         // An earlier attempt may have written its files and then failed.
-        if steps::read(&self.data_dir)? != self.applied {
+        if steps::read_key_files(&self.data_dir)? != self.applied {
             self.reload().await?;
         }
         self.follow_peers().await?;
@@ -195,7 +195,7 @@ impl Rotator {
         if let Some(peers) = self.peers.as_ref().filter(|_| !blockers.is_empty()) {
             peers.forget_lagging(kind, &self.applied).await?;
         }
-        if (kind, step) == (Kind::Encryption, Step::Finish) {
+        if (kind, step) == (KeyKind::Encryption, Step::Finish) {
             let rewritten = self.dependencies.store.reencrypt().await;
             rewritten.context("cannot encrypt the stored data again, so the old key is kept")?;
             // That has given the published files new revisions.

@@ -21,21 +21,21 @@ pub type KeyFiles = BTreeMap<&'static str, KeyFile>;
 
 /// What is rotated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum KeyKind {
     Authority,
     ServiceAccount,
     Encryption,
 }
 
-impl Kind {
-    pub const ALL: [Kind; 3] = [Kind::Authority, Kind::ServiceAccount, Kind::Encryption];
+impl KeyKind {
+    pub const ALL: [KeyKind; 3] = [KeyKind::Authority, KeyKind::ServiceAccount, KeyKind::Encryption];
 
     /// Its files. The last one is written last, and so determines the stage.
     pub fn files(self) -> &'static [&'static str] {
         match self {
-            Kind::Authority => &[FRONT_PROXY_CA, CA],
-            Kind::ServiceAccount => &[SERVICE_ACCOUNT_KEY],
-            Kind::Encryption => &[ENCRYPTION_KEYS],
+            KeyKind::Authority => &[FRONT_PROXY_CA, CA],
+            KeyKind::ServiceAccount => &[SERVICE_ACCOUNT_KEY],
+            KeyKind::Encryption => &[ENCRYPTION_KEYS],
         }
     }
 
@@ -45,17 +45,17 @@ impl Kind {
 
     pub fn noun(self) -> &'static str {
         match self {
-            Kind::Authority => "CA",
-            Kind::ServiceAccount => "service account key",
-            Kind::Encryption => "encryption key",
+            KeyKind::Authority => "CA",
+            KeyKind::ServiceAccount => "service account key",
+            KeyKind::Encryption => "encryption key",
         }
     }
 
     pub fn command(self) -> &'static str {
         match self {
-            Kind::Authority => "skiff certificate rotate-ca",
-            Kind::ServiceAccount => "skiff certificate rotate-service-account-key",
-            Kind::Encryption => "skiff secrets-encrypt rotate-keys",
+            KeyKind::Authority => "skiff certificate rotate-ca",
+            KeyKind::ServiceAccount => "skiff certificate rotate-service-account-key",
+            KeyKind::Encryption => "skiff secrets-encrypt rotate-keys",
         }
     }
 }
@@ -99,7 +99,7 @@ impl Step {
     }
 
     /// Whether the step has yet to be taken. Fails if it is out of order.
-    pub fn is_pending(self, kind: Kind, files: &KeyFiles) -> Result<bool> {
+    pub fn is_pending(self, kind: KeyKind, files: &KeyFiles) -> Result<bool> {
         let stage = kind.main_file(files).stage;
         let (before, after) = self.stages();
         if stage != before && stage != after {
@@ -111,11 +111,11 @@ impl Step {
 
 /// The paths of all key files, in the order in which they are written.
 pub fn all_files() -> impl Iterator<Item = &'static str> {
-    Kind::ALL.into_iter().flat_map(Kind::files).copied()
+    KeyKind::ALL.into_iter().flat_map(KeyKind::files).copied()
 }
 
 /// Reads all key files, which must exist.
-pub fn read(data_dir: &Path) -> Result<KeyFiles> {
+pub fn read_key_files(data_dir: &Path) -> Result<KeyFiles> {
     let read = |name: &'static str| {
         let path = data_dir.join(name);
         let missing =
@@ -126,7 +126,7 @@ pub fn read(data_dir: &Path) -> Result<KeyFiles> {
 }
 
 /// Writes each of the files atomically.
-pub fn write(data_dir: &Path, files: &KeyFiles) -> Result<()> {
+pub fn write_key_files(data_dir: &Path, files: &KeyFiles) -> Result<()> {
     // The embedded store that a move to etcd left behind is not encrypted again, so its keys are kept.
     let copy = data_dir.join(ENCRYPTION_KEYS).with_added_extension("embedded");
     if files.contains_key(ENCRYPTION_KEYS)
@@ -134,7 +134,7 @@ pub fn write(data_dir: &Path, files: &KeyFiles) -> Result<()> {
         && data_dir::checks::has_embedded_store(data_dir)?
         && !copy.exists()
     {
-        pki::write_private(&copy, read(data_dir)?[ENCRYPTION_KEYS].to_text().as_bytes())?;
+        pki::write_private(&copy, read_key_files(data_dir)?[ENCRYPTION_KEYS].to_text().as_bytes())?;
     }
     for (name, file) in all_files().filter_map(|name| Some((name, files.get(name)?))) {
         pki::write_if_changed(&data_dir.join(name), &file.to_text())?;
@@ -149,7 +149,7 @@ pub fn encryption_keys(file: &KeyFile) -> Result<Vec<EncryptionKey>> {
 
 /// The files that a step changes. One that an interrupted attempt has changed already is left out.
 pub fn advance(
-    kind: Kind,
+    kind: KeyKind,
     step: Step,
     files: &KeyFiles,
     now: Timestamp,
@@ -161,7 +161,7 @@ pub fn advance(
         let mut file = files[name].clone();
         match step {
             Step::Prepare => file.other = new_key(name, &file, now, entropy)?,
-            Step::Switch if kind == Kind::Authority => {
+            Step::Switch if kind == KeyKind::Authority => {
                 switch_authority(&mut file, Path::new(name), now, entropy)?
             }
             Step::Switch => std::mem::swap(&mut file.current, &mut file.other),
@@ -217,17 +217,18 @@ mod tests {
             .expect("written");
         let mut states = Vec::new();
         for step in [Step::Prepare, Step::Switch, Step::Finish] {
-            let advanced = |kind| advance(kind, step, &read(path).expect("read"), clock.now(), &entropy);
-            let mut half = advanced(Kind::Authority).expect("advanced");
+            let advanced =
+                |kind| advance(kind, step, &read_key_files(path).expect("read"), clock.now(), &entropy);
+            let mut half = advanced(KeyKind::Authority).expect("advanced");
             half.remove(CA);
-            write(path, &half).expect("written");
-            for kind in Kind::ALL {
-                assert!(step.is_pending(kind, &read(path).expect("read")).expect("in order"));
-                write(path, &advanced(kind).expect("advanced")).expect("written");
-                assert!(!step.is_pending(kind, &read(path).expect("read")).expect("repeatable"));
+            write_key_files(path, &half).expect("written");
+            for kind in KeyKind::ALL {
+                assert!(step.is_pending(kind, &read_key_files(path).expect("read")).expect("in order"));
+                write_key_files(path, &advanced(kind).expect("advanced")).expect("written");
+                assert!(!step.is_pending(kind, &read_key_files(path).expect("read")).expect("repeatable"));
             }
             let pki = load();
-            let files = read(path).expect("read");
+            let files = read_key_files(path).expect("read");
             assert!(files.values().all(|file| file.stage == step.stages().1), "{files:?}");
             assert!(
                 pki.original_ca() == first.ca_certificate()
@@ -249,8 +250,9 @@ mod tests {
             states,
             [([true; 5], [true; 3], 1), ([false; 5], [true; 3], 2), ([false; 5], [false; 3], 2)]
         );
-        let error =
-            Step::Switch.is_pending(Kind::Authority, &read(path).expect("read")).expect_err("out of order");
+        let error = Step::Switch
+            .is_pending(KeyKind::Authority, &read_key_files(path).expect("read"))
+            .expect_err("out of order");
         assert!(error.to_string().contains("--stage prepare"), "{error}");
     }
 }

@@ -33,10 +33,10 @@ pub struct AddressingFlags {
     #[arg(long, value_parser = Interface::find, value_name = "INTERFACE")]
     flannel_iface: Option<Interface>,
     /// CIDRs of pod IPs, one per IP family; defaults to 10.42.0.0/16 for IPv4 and fd00:42::/56 for IPv6
-    #[arg(long, value_delimiter = ',', value_parser = cidr("--cluster-cidr"))]
+    #[arg(long, value_delimiter = ',', value_parser = cidr_parser("--cluster-cidr"))]
     cluster_cidr: Vec<Range>,
     /// CIDRs of Service cluster IPs, one per IP family; defaults to 10.43.0.0/16 for IPv4 and fd00:43::/112 for IPv6
-    #[arg(long, value_delimiter = ',', value_parser = cidr("--service-cidr"))]
+    #[arg(long, value_delimiter = ',', value_parser = cidr_parser("--service-cidr"))]
     service_cidr: Vec<Range>,
     /// IP addresses of the cluster DNS, one per IP family; defaults to the tenth address of each Service CIDR
     #[arg(long, value_delimiter = ',')]
@@ -142,10 +142,10 @@ impl AddressingFlags {
     /// Refuses two values of one family, and CIDRs that overlap each other or the node's address, which would cut it off
     /// from other nodes.
     pub fn check(&self) -> Result<()> {
-        one_per_family("--node-ip", self.node_ip.iter().map(IpAddr::is_ipv4))?;
-        one_per_family("--cluster-dns", self.cluster_dns.iter().map(IpAddr::is_ipv4))?;
-        one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
-        one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
+        check_one_per_family("--node-ip", self.node_ip.iter().map(IpAddr::is_ipv4))?;
+        check_one_per_family("--cluster-dns", self.cluster_dns.iter().map(IpAddr::is_ipv4))?;
+        check_one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
+        check_one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
         self.check_interface()?;
         let pods = self.cluster_cidrs();
         let services = self.service_cidrs();
@@ -196,11 +196,11 @@ impl AddressingFlags {
     }
 }
 
-fn cidr(flag: &'static str) -> impl Fn(&str) -> Result<Range> + Clone + Send + Sync + 'static {
+fn cidr_parser(flag: &'static str) -> impl Fn(&str) -> Result<Range> + Clone + Send + Sync + 'static {
     move |text| text.trim().parse().map_err(|error| anyhow!("{flag}: {error}"))
 }
 
-fn one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {
+fn check_one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {
     let (v4, v6): (Vec<bool>, Vec<bool>) = is_v4.partition(|is_v4| *is_v4);
     ensure!(v4.len() <= 1 && v6.len() <= 1, "{flag}: at most one value per IP family is allowed");
     Ok(())

@@ -22,12 +22,12 @@ use crate::recorded::Recorded;
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "skiff-cluster-settings";
 /// The agent's copy, below the data directory.
-const COPY: &str = "agent/cluster-settings.json";
+const AGENT_COPY: &str = "agent/cluster-settings.json";
 /// The settings that a server last published.
 const RECORD: &str = "server/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
 /// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
-const SHARED: [&[&str]; 8] = [
+const SHARED_FLAGS: [&[&str]; 8] = [
     &["cluster-cidr"],
     &["service-cidr"],
     &["cluster-dns"],
@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 /// Parses `--cluster-domain`.
-pub fn domain(text: &str) -> Result<String> {
+pub fn parse_domain(text: &str) -> Result<String> {
     let name = text.trim_matches('.').to_ascii_lowercase();
     if !name.is_empty() && !api_machinery::names::is_dns1123_subdomain(&name).is_empty() {
         bail!("must be a DNS name such as cluster.local");
@@ -64,7 +64,7 @@ impl ClusterSettings {
         fn list(values: &[impl ToString]) -> String {
             values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
         }
-        let names = SHARED.into_iter().flatten();
+        let names = SHARED_FLAGS.into_iter().flatten();
         let mut values: BTreeMap<String, String> = names
             .filter_map(|name| Some(((*name).to_owned(), flags.value(name)?.to_owned())))
             .collect_btree();
@@ -77,13 +77,13 @@ impl ClusterSettings {
     /// The value of every shared flag, for a server that joins. One that is not set is empty.
     pub fn all(&self) -> BTreeMap<String, String> {
         let value = |name: &&str| ((*name).to_owned(), self.get(name).unwrap_or_default().to_owned());
-        SHARED.into_iter().flatten().map(value).collect_btree()
+        SHARED_FLAGS.into_iter().flatten().map(value).collect_btree()
     }
 
     /// The flags of a server, completed by the settings of the cluster that it joined.
     pub fn adopt<T: Args>(own: &Recorded<T>, mut values: BTreeMap<String, String>) -> Result<Recorded<T>> {
         values.retain(|_, value| !value.is_empty());
-        own.with(Self(values).missing_from(own).arguments)
+        own.with(Self(values).compare_with(own).arguments)
             .context("this version cannot use the cluster's settings")
     }
 
@@ -104,7 +104,7 @@ impl ClusterSettings {
 
     /// The copy in an agent's data directory. A damaged one is replaced from the server.
     pub fn read_copy(data_dir: &Path) -> Option<Self> {
-        Self::read(&data_dir.join(COPY))
+        Self::read(&data_dir.join(AGENT_COPY))
     }
 
     /// Refuses, before a server changes anything, CIDRs that replace those of its last start.
@@ -206,10 +206,10 @@ impl ClusterSettings {
     }
 
     /// Compares a node's own flags with these settings.
-    fn missing_from<T>(&self, own: &Recorded<T>) -> FlagDifferences {
+    fn compare_with<T>(&self, own: &Recorded<T>) -> FlagDifferences {
         let mut arguments = Vec::new();
         let mut conflicts = Vec::new();
-        for group in SHARED {
+        for group in SHARED_FLAGS {
             let is_given = group.iter().any(|name| own.is_given(name));
             for name in group.iter().copied() {
                 let server_value = self.get(name);
@@ -270,7 +270,7 @@ impl<T: Args + Clone> Adoption<T> {
     pub fn flags(&self) -> Result<Recorded<T>> {
         let Some(known) = &self.known else { return Ok(self.own.clone()) };
         self.own
-            .with(known.missing_from(&self.own).arguments)
+            .with(known.compare_with(&self.own).arguments)
             .context("this version cannot use the server's settings")
     }
 
@@ -281,7 +281,7 @@ impl<T: Args + Clone> Adoption<T> {
             Ok(found) => self.accept(found)?,
             Err(error) => tracing::warn!("{error:#}; starting with the last known ones"),
         }
-        for conflict in self.known.iter().flat_map(|known| known.missing_from(&self.own).conflicts) {
+        for conflict in self.known.iter().flat_map(|known| known.compare_with(&self.own).conflicts) {
             tracing::warn!("{conflict}");
         }
         Ok(())
@@ -291,9 +291,9 @@ impl<T: Args + Clone> Adoption<T> {
         self.is_current = true;
         if let Some(found) = found.filter(|found| Some(found) != self.known.as_ref()) {
             self.own
-                .with(found.missing_from(&self.own).arguments)
+                .with(found.compare_with(&self.own).arguments)
                 .context("this version cannot use the server's settings")?;
-            found.save(&self.data_dir.join(COPY))?;
+            found.save(&self.data_dir.join(AGENT_COPY))?;
             self.known = Some(found);
         }
         Ok(())
@@ -306,7 +306,7 @@ impl<T: Args + Clone> Adoption<T> {
 
     async fn poll(mut self, client: &kube::Client) -> anyhow::Error {
         let running =
-            self.known.as_ref().map(|known| known.missing_from(&self.own).arguments).unwrap_or_default();
+            self.known.as_ref().map(|known| known.compare_with(&self.own).arguments).unwrap_or_default();
         let mut backoff = RETRY;
         loop {
             tokio::time::sleep(if self.is_current { POLL_INTERVAL } else { backoff.next_delay() }).await;
@@ -317,10 +317,10 @@ impl<T: Args + Clone> Adoption<T> {
             } else if self
                 .known
                 .as_ref()
-                .is_some_and(|known| known.missing_from(&self.own).arguments != running)
+                .is_some_and(|known| known.compare_with(&self.own).arguments != running)
             {
                 tracing::info!("the cluster's settings changed; restarting");
-                return restart();
+                return restart_process();
             }
         }
     }
@@ -334,7 +334,7 @@ async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option
 }
 
 /// Returns only if the program cannot be run.
-pub fn restart() -> anyhow::Error {
+pub fn restart_process() -> anyhow::Error {
     let mut words = std::env::args_os();
     let program = PathBuf::from(words.next().unwrap_or_default());
     let token: Vec<_> =
@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(adopted.addressing.cluster_dns()[0].to_string(), "10.61.0.10");
         assert_eq!((adopted.cluster_domain.as_str(), adopted.disable_kube_proxy), ("own.test", true));
         assert_eq!(adopted.node_name, None);
-        let conflicts = settings.missing_from(&own).conflicts;
+        let conflicts = settings.compare_with(&own).conflicts;
         assert_eq!(conflicts.len(), 1, "{conflicts:?}");
         assert!(
             conflicts[0]
@@ -417,7 +417,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(data.path().join("agent")).expect("created");
         let read = |text: &str| {
-            std::fs::write(data.path().join(COPY), text).expect("written");
+            std::fs::write(data.path().join(AGENT_COPY), text).expect("written");
             ClusterSettings::read_copy(data.path())
         };
         let copy = read(r#"{"format":1,"settings":{"cluster-domain":"a"}}"#).expect("a copy");

@@ -11,7 +11,7 @@ pub const COMPONENTS: [&str; 5] = ["coredns", "local-storage", "metrics-server",
 pub struct PackagedFlags {
     /// Packaged components to disable (coredns, local-storage, metrics-server, servicelb, traefik), or manifests by
     /// their file name without the extension
-    #[arg(long, value_delimiter = ',', value_parser = name)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_component_name)]
     pub disable: Vec<String>,
 }
 
@@ -22,7 +22,7 @@ impl PackagedFlags {
     }
 }
 
-fn name(text: &str) -> Result<String> {
+fn parse_component_name(text: &str) -> Result<String> {
     let name = text.trim();
     if name.is_empty() || name.len() > 253 || name.contains(char::is_control) {
         bail!("must be the name of a manifest, or one of {}", COMPONENTS.join(", "));

@@ -58,7 +58,7 @@ impl<T: Args> Recorded<T> {
 }
 
 /// The arguments that give `flag` the values that it has in `matches`.
-fn words(flag: &Arg, name: &str, matches: &ArgMatches) -> Vec<OsString> {
+fn reproduce_arguments(flag: &Arg, name: &str, matches: &ArgMatches) -> Vec<OsString> {
     let id = flag.get_id().as_str();
     let long = OsString::from(format!("--{name}"));
     match flag.get_action() {
@@ -90,7 +90,7 @@ impl<T: Args> FromArgMatches for Recorded<T> {
             let name = flag.get_long()?;
             let source = matches.value_source(flag.get_id().as_str())?;
             (source != ValueSource::DefaultValue)
-                .then(|| GivenFlag { name: name.to_owned(), words: words(flag, name, matches) })
+                .then(|| GivenFlag { name: name.to_owned(), words: reproduce_arguments(flag, name, matches) })
         });
         let values = command.get_arguments().filter_map(|flag| {
             let values: Vec<_> =

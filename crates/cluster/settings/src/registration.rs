@@ -35,10 +35,10 @@ const RETRY: Backoff = Backoff::from_millis(250, 30_000);
 #[derive(Args, Clone, Debug, Default)]
 pub struct RegistrationFlags {
     /// Labels of the node, as KEY=VALUE
-    #[arg(long, value_delimiter = ',', value_parser = label)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_label)]
     pub node_label: Vec<(String, String)>,
     /// Taints of the node, as KEY=VALUE:EFFECT or KEY:EFFECT
-    #[arg(long, value_delimiter = ',', value_parser = taint)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_taint)]
     pub node_taint: Vec<Taint>,
     /// Public IP addresses of the node, which it reports as ExternalIP
     #[arg(long, value_delimiter = ',')]
@@ -53,7 +53,7 @@ fn check_pair(key: &str, value: &str) -> Result<()> {
     }
 }
 
-fn label(text: &str) -> Result<(String, String)> {
+fn parse_label(text: &str) -> Result<(String, String)> {
     let (key, value) = text.trim().split_once('=').context("must be of the form KEY=VALUE")?;
     check_pair(key, value)?;
     let domain = format!(".{}", key.split_once('/').map_or("", |(domain, _)| domain));
@@ -67,7 +67,7 @@ fn label(text: &str) -> Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn taint(text: &str) -> Result<Taint> {
+fn parse_taint(text: &str) -> Result<Taint> {
     let (pair, effect) = text.trim().rsplit_once(':').context("must be of the form KEY=VALUE:EFFECT")?;
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     check_pair(key, value)?;
@@ -84,14 +84,14 @@ fn taint_text(taint: &Taint) -> String {
 }
 
 /// Adds a taint. It replaces one of the same key and effect, which the API would refuse as a duplicate.
-fn put(taints: &mut Vec<Taint>, new: &Taint) {
+fn upsert_taint(taints: &mut Vec<Taint>, new: &Taint) {
     if !taints.iter().any(|old| taint_text(old) == taint_text(new)) {
         taints.retain(|old| (&old.key, &old.effect) != (&new.key, &new.effect));
         taints.push(new.clone());
     }
 }
 
-fn applied<'a>(node: &'a Node, annotation: &str) -> &'a str {
+fn annotation_or_empty<'a>(node: &'a Node, annotation: &str) -> &'a str {
     node.metadata.annotations.as_ref().and_then(|all| all.get(annotation)).map_or("", String::as_str)
 }
 
@@ -116,19 +116,21 @@ impl RegistrationFlags {
     pub fn add_to(&self, labels: &mut BTreeMap<String, String>, taints: &mut Vec<Taint>) {
         labels.extend(self.node_label.iter().cloned());
         for taint in &self.node_taint {
-            put(taints, taint);
+            upsert_taint(taints, taint);
         }
     }
 
-    fn update(&self, node: &Node, writer: Writer) -> Update {
+    fn plan_update(&self, node: &Node, writer: Writer) -> Update {
         let mut patch = json!({});
         let mut advice = None;
         let or_null = |text: String| Some(text).filter(|text| !text.is_empty());
         let wanted: Vec<String> =
             self.node_label.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let label_value = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
-        if applied(node, APPLIED_LABELS) != wanted.join(",") {
-            for (key, value) in applied(node, APPLIED_LABELS).split(',').filter_map(|text| label(text).ok()) {
+        if annotation_or_empty(node, APPLIED_LABELS) != wanted.join(",") {
+            for (key, value) in
+                annotation_or_empty(node, APPLIED_LABELS).split(',').filter_map(|text| parse_label(text).ok())
+            {
                 if label_value(&key) == Some(&value) {
                     patch["metadata"]["labels"][key] = Value::Null;
                 }
@@ -142,15 +144,16 @@ impl RegistrationFlags {
             patch["metadata"]["labels"][CONTROL_PLANE] = json!("true");
         }
         let wanted: Vec<String> = self.node_taint.iter().map(taint_text).collect();
-        if applied(node, APPLIED_TAINTS) != wanted.join(",") {
+        if annotation_or_empty(node, APPLIED_TAINTS) != wanted.join(",") {
             let current = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
             let is_dropped = |taint: &Taint| {
                 let text = taint_text(taint);
-                !wanted.contains(&text) && applied(node, APPLIED_TAINTS).split(',').any(|old| old == text)
+                !wanted.contains(&text)
+                    && annotation_or_empty(node, APPLIED_TAINTS).split(',').any(|old| old == text)
             };
             let mut taints: Vec<Taint> = current.iter().filter(|taint| !is_dropped(taint)).cloned().collect();
             for taint in &self.node_taint {
-                put(&mut taints, taint);
+                upsert_taint(&mut taints, taint);
             }
             if taints != current && writer == Writer::Agent {
                 let is_gone = |old: &&Taint| {
@@ -182,7 +185,7 @@ impl RegistrationFlags {
             loop {
                 changed.mark_unchanged();
                 let node = own_node.get(&ObjectKey::new("", &name));
-                let update = node.as_ref().map(|node| self.update(node, writer)).unwrap_or_default();
+                let update = node.as_ref().map(|node| self.plan_update(node, writer)).unwrap_or_default();
                 if let Some(taints) = update.advice
                     && !advised
                 {
@@ -222,8 +225,8 @@ mod tests {
 
     fn flags(labels: &[&str], taints: &[&str]) -> RegistrationFlags {
         RegistrationFlags {
-            node_label: labels.iter().map(|text| label(text).expect(text)).collect(),
-            node_taint: taints.iter().map(|text| taint(text).expect(text)).collect(),
+            node_label: labels.iter().map(|text| parse_label(text).expect(text)).collect(),
+            node_taint: taints.iter().map(|text| parse_taint(text).expect(text)).collect(),
             node_external_ip: Vec::new(),
         }
     }
@@ -241,36 +244,38 @@ mod tests {
 
     #[test]
     fn changed_flags_replace_only_what_flags_have_set() {
-        let patch =
-            flags(&["new=1"], &["new=1:NoSchedule"]).update(&node(), Writer::Server).patch.expect("a patch");
+        let patch = flags(&["new=1"], &["new=1:NoSchedule"])
+            .plan_update(&node(), Writer::Server)
+            .patch
+            .expect("a patch");
         assert_eq!(patch["metadata"]["labels"], json!({"old": null, "new": "1", CONTROL_PLANE: "true"}));
         assert_eq!(
             patch["spec"]["taints"],
             json!([{"key": "foreign", "effect": "NoExecute"}, {"key": "new", "value": "1", "effect": "NoSchedule"}])
         );
         assert_eq!(
-            flags(&["old=1", "edited=1"], &["old:NoSchedule"]).update(&node(), Writer::Agent),
+            flags(&["old=1", "edited=1"], &["old:NoSchedule"]).plan_update(&node(), Writer::Agent),
             Update::default()
         );
-        assert_eq!(flags(&[], &[]).update(&Node::default(), Writer::Agent), Update::default());
+        assert_eq!(flags(&[], &[]).plan_update(&Node::default(), Writer::Agent), Update::default());
     }
 
     #[test]
     fn an_agent_leaves_taints_to_the_administrator() {
-        let update = flags(&["old=1", "edited=1"], &["new:NoExecute"]).update(&node(), Writer::Agent);
+        let update = flags(&["old=1", "edited=1"], &["new:NoExecute"]).plan_update(&node(), Writer::Agent);
         assert_eq!(update, Update { patch: None, advice: Some("new:NoExecute old:NoSchedule-".to_owned()) });
     }
 
     #[test]
     fn what_the_api_would_refuse_is_refused_at_once() {
         for good in ["a=", "example.com/a=b", "topology.kubernetes.io/zone=z", "node.kubernetes.io/a=b"] {
-            assert!(label(good).is_ok(), "{good}");
+            assert!(parse_label(good).is_ok(), "{good}");
         }
         for bad in ["a", "=b", "a=b c", "node-role.kubernetes.io/worker=true", "k8s.io/a=b"] {
-            assert!(label(bad).is_err(), "{bad}");
+            assert!(parse_label(bad).is_err(), "{bad}");
         }
         for bad in ["a", "a=b", "a=b:Sometimes", ":NoSchedule", "a b:NoSchedule"] {
-            assert!(taint(bad).is_err(), "{bad}");
+            assert!(parse_taint(bad).is_err(), "{bad}");
         }
     }
 }

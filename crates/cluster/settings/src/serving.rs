@@ -21,19 +21,19 @@ pub struct ServingFlags {
     #[arg(long, default_value_t = 6443)]
     pub https_listen_port: u16,
     /// IP address at which pods and nodes reach this server; defaults to --bind-address, or to the node's address
-    #[arg(long, value_parser = advertised)]
+    #[arg(long, value_parser = parse_advertise_address)]
     advertise_address: Option<IpAddr>,
     /// Further host names and IP addresses for the API server's certificate
-    #[arg(long, value_delimiter = ',', value_parser = subject_name)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_subject_name)]
     tls_san: Vec<String>,
     /// Permissions of the --write-kubeconfig file, in octal; that file then defaults to /etc/skiff/skiff.yaml
-    #[arg(long, env = "SKIFF_KUBECONFIG_MODE", value_parser = file_mode, value_name = "MODE")]
+    #[arg(long, env = "SKIFF_KUBECONFIG_MODE", value_parser = parse_file_mode, value_name = "MODE")]
     pub write_kubeconfig_mode: Option<u32>,
     /// Group of the --write-kubeconfig file: a name in /etc/group, or a number
     #[arg(long, value_parser = group_id, value_name = "GROUP")]
     pub write_kubeconfig_group: Option<u32>,
     /// Port range of NodePort Services
-    #[arg(long, default_value = "30000-32767", value_parser = port_range)]
+    #[arg(long, default_value = "30000-32767", value_parser = parse_port_range)]
     pub service_node_port_range: RangeInclusive<u16>,
 }
 
@@ -81,7 +81,7 @@ impl ServingFlags {
     }
 }
 
-fn advertised(text: &str) -> Result<IpAddr> {
+fn parse_advertise_address(text: &str) -> Result<IpAddr> {
     let address: IpAddr = text.parse().ok().context("must be an IP address")?;
     if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
         bail!("must be an address that pods and other nodes can connect to");
@@ -89,7 +89,7 @@ fn advertised(text: &str) -> Result<IpAddr> {
     Ok(address)
 }
 
-fn subject_name(text: &str) -> Result<String> {
+fn parse_subject_name(text: &str) -> Result<String> {
     let text = text.trim();
     if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(address.to_string());
@@ -101,7 +101,7 @@ fn subject_name(text: &str) -> Result<String> {
     Ok(name)
 }
 
-fn file_mode(text: &str) -> Result<u32> {
+fn parse_file_mode(text: &str) -> Result<u32> {
     let mode =
         u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok().filter(|mode| *mode <= 0o777);
     mode.context("must be an octal mode such as 0644")
@@ -123,7 +123,7 @@ fn group_id(text: &str) -> Result<u32> {
 }
 
 /// `FIRST-LAST`, or `FIRST+COUNT` as upstream.
-fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
+fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>> {
     let numbers = |sign: char| {
         let (first, second) = text.split_once(sign)?;
         first.trim().parse::<u16>().ok().zip(second.trim().parse::<u16>().ok())

@@ -49,7 +49,7 @@ pub struct Config {
 pub async fn run(context: Context, mut config: Config) -> Result<()> {
     let directory = config.directory.clone();
     let failed = || format!("cannot write to {}", directory.display());
-    host::files::make_dir_if_missing(&directory, 0o700).with_context(failed)?;
+    host::files::create_dir_if_missing(&directory, 0o700).with_context(failed)?;
     match &config.traefik_image {
         Some(image) => packaged::write_traefik(&directory, image).with_context(failed)?,
         None if packaged::has_traefik(&directory) => config.disabled.push(TRAEFIK.to_owned()),

@@ -71,7 +71,7 @@ fn multiply(duration: Duration, count: usize) -> Duration {
 /// Spaces the reconciles of a key that reads `size` pods or nodes, so that their cost does not grow with its square.
 pub(crate) fn pace(queue: &WorkQueue<ObjectKey>, key: &ObjectKey, size: usize) {
     if size >= MIN_PACED_SIZE {
-        queue.rest(key, multiply(REST_PER_ITEM, size).min(MAX_REST));
+        queue.hold_back(key, multiply(REST_PER_ITEM, size).min(MAX_REST));
     }
 }
 

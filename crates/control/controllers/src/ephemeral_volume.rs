@@ -50,7 +50,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let by_claim = informers.pods.index(|pod| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let ephemeral = volumes::uses(pod).into_iter().filter(|one| one.ephemeral);
+        let ephemeral = volumes::pvcs_of(pod).into_iter().filter(|one| one.ephemeral);
         ephemeral.map(|one| ObjectKey::new(namespace, one.claim).to_string()).collect()
     });
     let keys = queue.clone();
@@ -120,7 +120,7 @@ impl Controller {
     async fn ensure_pvc(&self, pod: &PartialPod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
         let key = ObjectKey::of(wanted);
         if let Some(known) = self.claims.get(&key) {
-            return volumes::made_for(pod, &known).map_err(Error::Foreign);
+            return volumes::check_ephemeral_owner(pod, &known).map_err(Error::Foreign);
         }
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let create_error = |source| Error::Create { claim: key.name.clone(), source };
@@ -130,7 +130,7 @@ impl Controller {
             // Created by us and not yet observed, or by another client.
             Err(error) if api_errors::is_already_exists(&error) => {
                 match api.get_opt(&key.name).await.map_err(create_error)? {
-                    Some(known) => volumes::made_for(pod, &known).map_err(Error::Foreign),
+                    Some(known) => volumes::check_ephemeral_owner(pod, &known).map_err(Error::Foreign),
                     None => Err(create_error(error)),
                 }
             }
@@ -162,8 +162,8 @@ mod tests {
         let [claim] = claims.as_slice() else { panic!("{claims:?}") };
         assert_eq!(ObjectKey::of(claim), ObjectKey::new("n", "p-v"));
         assert_eq!(claim.metadata.labels.as_ref().expect("labels")["a"], "b");
-        assert_eq!(volumes::made_for(&ours, claim), Ok(()));
-        let refused = volumes::made_for(&pod("2"), claim).expect_err("another pod of that name");
+        assert_eq!(volumes::check_ephemeral_owner(&ours, claim), Ok(()));
+        let refused = volumes::check_ephemeral_owner(&pod("2"), claim).expect_err("another pod of that name");
         assert_eq!(refused, "PVC n/p-v was not created for pod n/p (pod is not owner)");
     }
 }

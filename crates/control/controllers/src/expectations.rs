@@ -80,7 +80,7 @@ impl Expectations {
 
     fn note_create(&self, key: &ObjectKey, version: Result<&Option<String>, &kube::Error>) {
         match version {
-            Ok(version) => self.written.note(key.clone(), version.as_deref()),
+            Ok(version) => self.written.record_write(key.clone(), version.as_deref()),
             Err(error) if api_errors::outcome_is_unknown(error) => {
                 self.unknown_writes().entry(key.clone()).or_default().created = true;
             }
@@ -180,12 +180,12 @@ impl Expectations {
 
     /// Records the response to a create or update.
     pub(crate) fn expect_write<K: kube::Resource>(&self, key: &ObjectKey, object: &K) {
-        self.written.note(key.clone(), object.meta().resource_version.as_deref());
+        self.written.record_write(key.clone(), object.meta().resource_version.as_deref());
     }
 
     /// As [`Expectations::expect_write`], for a response that was not decoded.
     pub(crate) fn expect_written(&self, key: &ObjectKey, written: &Written) {
-        self.written.note(key.clone(), written.resource_version.as_deref());
+        self.written.record_write(key.clone(), written.resource_version.as_deref());
     }
 
     /// Records the deletion of the object with this UID.
@@ -205,7 +205,7 @@ impl Expectations {
             deleted.remove(key);
         }
         drop(deleted);
-        self.written.ready(key, revision) && deletions_observed
+        self.written.has_caught_up(key, revision) && deletions_observed
     }
 
     /// As [`Expectations::are_satisfied`], for a reconciler that deletes nothing through these expectations.

@@ -36,7 +36,7 @@ pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
         return BTreeSet::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
+    volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
 
 /// Objects by the UID of their controller; orphans by namespace and labels.

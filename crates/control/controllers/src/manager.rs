@@ -1,7 +1,7 @@
 //! The controller manager: its configuration, and the table that starts each enabled controller.
 
 use api_client::Context;
-use api_client::service_account::Accounts;
+use api_client::service_account::ServiceAccountClients;
 
 use crate::informers::Informers;
 use crate::resources::Resources;
@@ -45,7 +45,7 @@ pub struct Config {
     /// Whether the local-path provisioner runs.
     pub local_path: bool,
     /// Gives each controller its own service account; without it all use the informers' client.
-    pub accounts: Option<Accounts>,
+    pub accounts: Option<ServiceAccountClients>,
 }
 
 impl Config {

@@ -338,7 +338,7 @@ impl SchedulerCache {
 
 /// Whether two states of a node are equal for scheduling. Heartbeats are ignored.
 fn same_for_scheduling(a: &Node, b: &Node) -> bool {
-    fn allocatable(node: &Node) -> Option<&resources::List> {
+    fn allocatable(node: &Node) -> Option<&resources::ResourceList> {
         node.status.as_ref()?.allocatable.as_ref()
     }
     a.metadata.labels == b.metadata.labels && a.spec == b.spec && allocatable(a) == allocatable(b)

@@ -49,7 +49,7 @@ pub fn feasible_nodes(
     chain.apply(cache.node_match(pending, |node| node.reject.clone()));
     let ports = &pending.info.ports;
     if !ports.is_empty() && has_filter(Plugin::NodePorts) {
-        chain.apply(|slot| ports::conflict(ports, cache.host_ports(slot)).then_some(Reject::Ports));
+        chain.apply(|slot| ports::any_conflict(ports, cache.host_ports(slot)).then_some(Reject::Ports));
     }
     if has_filter(Plugin::NodeResourcesFit) {
         chain.apply(

@@ -26,11 +26,12 @@ impl NodeMatch {
     pub fn of(node: &Node, pending: &PendingPod) -> NodeMatch {
         let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         let added = pending.profile.added_affinity.as_ref();
-        let own = if pending.has_node_preference { affinity::preference(&pending.pod, node) } else { 0 };
+        let own =
+            if pending.has_node_preference { affinity::preferred_weight(&pending.pod, node) } else { 0 };
         NodeMatch {
             reject: node_reject(node, pending),
             soft_taints: if node_taints.is_empty() { 0 } else { pending.soft_taints(node_taints) },
-            preference: own + added.map_or(0, |added| affinity::preferred(added, node)),
+            preference: own + added.map_or(0, |added| affinity::preferred_weight_of_affinity(added, node)),
         }
     }
 }

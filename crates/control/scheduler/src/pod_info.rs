@@ -32,7 +32,7 @@ fn pvc_references(pod: &PartialPod) -> Vec<PvcReference> {
         key: ObjectKey::new(namespace, used.claim),
         ephemeral: used.ephemeral,
     };
-    volumes::uses(pod).into_iter().map(claim).collect()
+    volumes::pvcs_of(pod).into_iter().map(claim).collect()
 }
 
 /// The requests and constraints of a pod, pending or scheduled.

@@ -115,7 +115,7 @@ impl Client {
         let request = ListContentRequest { filters };
         let mut found = Vec::new();
         let take = |part: ListContentResponse| found.extend(part.info);
-        self.connection.gather(path, request, READ_TIMEOUT, take).await?;
+        self.connection.collect_stream(path, request, READ_TIMEOUT, take).await?;
         Ok(found)
     }
 
@@ -125,7 +125,7 @@ impl Client {
         let mut bytes = Vec::new();
         let request = ReadContentRequest { digest };
         let take = |part: ReadContentResponse| bytes.extend(part.data);
-        self.connection.gather(path, request, READ_TIMEOUT, take).await?;
+        self.connection.collect_stream(path, request, READ_TIMEOUT, take).await?;
         Ok(bytes)
     }
 }

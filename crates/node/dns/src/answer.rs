@@ -18,7 +18,7 @@ pub enum Verdict {
     Answer(Vec<u8>),
     /// Forward the query upstream.
     Forward,
-    /// The name is a CNAME for an external one: send this query upstream, and pass the response to [`followed`].
+    /// The name is a CNAME for an external one: send this query upstream, and pass the response to [`complete_cname_response`].
     Follow(Vec<u8>),
     /// Not a query; do not respond.
     Ignore,
@@ -44,7 +44,7 @@ pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation:
         Ok(query) => query,
         Err(invalid) => return invalid.into(),
     };
-    if let Some(code) = refusal(&query) {
+    if let Some(code) = refusal_code(&query) {
         return Verdict::Answer(Response::error(code).encode(&query, transport));
     }
     match records::resolve(zone, &query) {
@@ -57,7 +57,7 @@ pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation:
     }
 }
 
-pub(crate) fn refusal(query: &Query) -> Option<ResponseCode> {
+pub(crate) fn refusal_code(query: &Query) -> Option<ResponseCode> {
     if matches!(query.record_type, record_type::AXFR | record_type::IXFR) {
         return Some(ResponseCode::Refused);
     }
@@ -66,7 +66,7 @@ pub(crate) fn refusal(query: &Query) -> Option<ResponseCode> {
 
 /// The response to a query for a CNAME of an external name, given the upstream's response for that name, which is empty
 /// if there was none. As in CoreDNS, the CNAME is returned without an error whatever became of its target.
-pub fn followed(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport) -> Verdict {
+pub fn complete_cname_response(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport) -> Verdict {
     let query = match Query::parse(query) {
         Ok(query) => query,
         Err(invalid) => return invalid.into(),

@@ -55,7 +55,7 @@ impl Upstreams {
     }
 
     /// The current list; empty if the file cannot be read.
-    pub fn now(&self) -> Vec<SocketAddr> {
+    pub fn current_servers(&self) -> Vec<SocketAddr> {
         match self {
             Upstreams::Fixed(servers) => servers.clone(),
             Upstreams::File { path, except } => match ResolvConf::read(path) {
@@ -130,12 +130,14 @@ impl Forwarder {
         let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
         let stub = lock(&self.stub_domains).servers_for(&queried_name(original)?).map(<[_]>::to_vec);
-        let servers =
-            stub.unwrap_or_else(|| self.upstreams.now()).into_iter().map(|server| (server, transport));
+        let servers = stub
+            .unwrap_or_else(|| self.upstreams.current_servers())
+            .into_iter()
+            .map(|server| (server, transport));
         let (down, up): (Vec<Upstream>, Vec<Upstream>) =
             servers.partition(|upstream| lock(&self.down).contains_key(upstream));
         for upstream in &down {
-            self.check(*upstream, &sent, tasks);
+            self.recheck_down_server(*upstream, &sent, tasks);
         }
         let mut last = None;
         for upstream in up.iter().chain(&down) {
@@ -146,7 +148,7 @@ impl Forwarder {
             };
             let Some(response) = response else { continue };
             if !wire::is_server_error(&response) {
-                last = Some(self.completed(*upstream, &sent, response).await);
+                last = Some(self.complete_over_tcp(*upstream, &sent, response).await);
                 break;
             }
             last = Some(response);
@@ -176,8 +178,8 @@ impl Forwarder {
         let (server, transport) = upstream;
         let attempt = async {
             match transport {
-                Transport::Udp => udp(server, query).await,
-                Transport::Tcp => tcp(server, query).await,
+                Transport::Udp => exchange_udp(server, query).await,
+                Transport::Tcp => exchange_tcp(server, query).await,
             }
         };
         match timeout(limit, attempt).await? {
@@ -221,7 +223,7 @@ impl Forwarder {
     }
 
     /// Sends a server that is down a copy of the query, unless an earlier copy is still in flight.
-    fn check(self: &Arc<Self>, upstream: Upstream, query: &[u8], tasks: &TaskTracker) {
+    fn recheck_down_server(self: &Arc<Self>, upstream: Upstream, query: &[u8], tasks: &TaskTracker) {
         match lock(&self.down).get_mut(&upstream) {
             Some(is_checked) if !*is_checked => *is_checked = true,
             _ => return,
@@ -239,7 +241,7 @@ impl Forwarder {
     }
 
     /// Many servers truncate a response to nothing. Clients that never retry over TCP need the records that fit.
-    async fn completed(&self, upstream: Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
+    async fn complete_over_tcp(&self, upstream: Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
         let (server, transport) = upstream;
         let over_tcp = (server, Transport::Tcp);
         if transport == Transport::Tcp
@@ -258,7 +260,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let any: SocketAddr = match upstream {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -277,7 +279,7 @@ async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     }
 }
 
-async fn tcp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(upstream).await?;
     write_frame(&mut stream, query).await?;
     let response = read_frame(&mut stream).await?;
@@ -334,7 +336,7 @@ mod tests {
         let own = IpAddr::from([10, 43, 0, 10]);
         std::fs::write(file.path(), "search example.org\n").unwrap();
         let upstreams = Upstreams::File { path: file.path().to_owned(), except: vec![own] };
-        assert_eq!(upstreams.now(), Upstreams::of_this_machine(own).now());
+        assert_eq!(upstreams.current_servers(), Upstreams::of_this_machine(own).current_servers());
     }
 
     #[test]
@@ -344,9 +346,9 @@ mod tests {
             Upstreams::File { path: file.path().to_owned(), except: vec![Ipv4Addr::LOCALHOST.into()] };
         for address in ["192.0.2.1", "192.0.2.2"] {
             std::fs::write(file.path(), format!("nameserver {address}\n")).unwrap();
-            assert_eq!(upstreams.now(), [SocketAddr::new(address.parse().unwrap(), 53)]);
+            assert_eq!(upstreams.current_servers(), [SocketAddr::new(address.parse().unwrap(), 53)]);
         }
         drop(file);
-        assert_eq!(upstreams.now(), []);
+        assert_eq!(upstreams.current_servers(), []);
     }
 }

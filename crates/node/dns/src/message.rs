@@ -176,7 +176,7 @@ pub enum InvalidQuery {
 impl Query {
     pub fn parse(message: &[u8]) -> Result<Self, InvalidQuery> {
         let mut reader = Reader { message, offset: 0 };
-        let (Some(id), Some(flags)) = (reader.number(), reader.number()) else {
+        let (Some(id), Some(flags)) = (reader.read_u16(), reader.read_u16()) else {
             return Err(InvalidQuery::NotAQuery);
         };
         if message.len() < HEADER_BYTES || flags & FLAG_RESPONSE != 0 {
@@ -193,28 +193,28 @@ impl Query {
     }
 
     fn parse_sections(id: u16, flags: u16, reader: &mut Reader<'_>) -> Option<Self> {
-        if reader.number()? != 1 {
+        if reader.read_u16()? != 1 {
             return None;
         }
         let mut record_count = 0;
         for _ in 0..3 {
-            record_count += usize::from(reader.number()?);
+            record_count += usize::from(reader.read_u16()?);
         }
         // The first name of a message has nothing before it to point to.
-        let (labels, false) = reader.labels()? else { return None };
+        let (labels, false) = reader.read_labels()? else { return None };
         let name = Name::from_labels(labels)?;
-        let record_type = reader.number()?;
-        let class = reader.number()?;
+        let record_type = reader.read_u16()?;
+        let class = reader.read_u16()?;
         let mut edns = None;
         for _ in 0..record_count {
-            reader.labels()?;
-            let is_opt = reader.number()? == record_type::OPT;
+            reader.read_labels()?;
+            let is_opt = reader.read_u16()? == record_type::OPT;
             // An OPT record has these in place of the class and the TTL.
-            let udp_payload = reader.number()?;
-            let [_extended_code, version] = reader.number()?.to_be_bytes();
-            let flags = reader.number()?;
-            let data_length = reader.number()?;
-            reader.bytes(usize::from(data_length))?;
+            let udp_payload = reader.read_u16()?;
+            let [_extended_code, version] = reader.read_u16()?.to_be_bytes();
+            let flags = reader.read_u16()?;
+            let data_length = reader.read_u16()?;
+            reader.read_bytes(usize::from(data_length))?;
             if is_opt {
                 edns = Some(Edns { udp_payload, version, flags });
             }
@@ -260,24 +260,24 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
+    fn read_bytes(&mut self, count: usize) -> Option<&'a [u8]> {
         let bytes = self.message.get(self.offset..self.offset + count)?;
         self.offset += count;
         Some(bytes)
     }
 
-    fn number(&mut self) -> Option<u16> {
-        self.bytes(2)?.try_into().ok().map(u16::from_be_bytes)
+    fn read_u16(&mut self) -> Option<u16> {
+        self.read_bytes(2)?.try_into().ok().map(u16::from_be_bytes)
     }
 
     /// The labels of a name, and whether a pointer follows them.
-    fn labels(&mut self) -> Option<(Vec<&'a [u8]>, bool)> {
+    fn read_labels(&mut self) -> Option<(Vec<&'a [u8]>, bool)> {
         let mut labels = Vec::new();
         loop {
-            match self.bytes(1)?[0] {
+            match self.read_bytes(1)?[0] {
                 0 => return Some((labels, false)),
-                length @ 1..64 => labels.push(self.bytes(usize::from(length))?),
-                0xc0.. => return self.bytes(1).map(|_| (labels, true)),
+                length @ 1..64 => labels.push(self.read_bytes(usize::from(length))?),
+                0xc0.. => return self.read_bytes(1).map(|_| (labels, true)),
                 _ => return None,
             }
         }
@@ -320,7 +320,7 @@ impl Response {
         {
             for record in *records {
                 let start = writer.message.len();
-                writer.record(record);
+                writer.write_record(record);
                 if writer.message.len() > limit {
                     writer.message.truncate(start);
                     flags |= FLAG_TRUNCATED;
@@ -343,9 +343,9 @@ struct Writer<'a> {
 impl<'a> Writer<'a> {
     fn with_question(name: &'a Name, query: &Query) -> Self {
         let mut writer = Self { message: vec![0; HEADER_BYTES], offsets: BTreeMap::new() };
-        writer.name(name, true);
-        writer.number(query.record_type);
-        writer.number(query.class);
+        writer.write_name(name, true);
+        writer.write_u16(query.record_type);
+        writer.write_u16(query.class);
         writer
     }
 
@@ -356,14 +356,14 @@ impl<'a> Writer<'a> {
         self.message.extend_from_slice(option);
     }
 
-    fn number(&mut self, number: u16) {
+    fn write_u16(&mut self, number: u16) {
         self.message.extend(number.to_be_bytes());
     }
 
-    fn name(&mut self, name: &'a Name, may_compress: bool) {
+    fn write_name(&mut self, name: &'a Name, may_compress: bool) {
         for (label, suffix) in name.labels_with_suffixes() {
             if let Some(offset) = self.offsets.get(suffix).filter(|_| may_compress) {
-                return self.number(POINTER | offset);
+                return self.write_u16(POINTER | offset);
             }
             if let Some(offset) =
                 u16::try_from(self.message.len()).ok().filter(|offset| offset & POINTER == 0)
@@ -375,9 +375,9 @@ impl<'a> Writer<'a> {
         self.message.push(0);
     }
 
-    fn record(&mut self, record: &'a Record) {
-        self.name(&record.owner, true);
-        self.number(match record.data {
+    fn write_record(&mut self, record: &'a Record) {
+        self.write_name(&record.owner, true);
+        self.write_u16(match record.data {
             RecordData::Address(IpAddr::V4(_)) => record_type::A,
             RecordData::Address(IpAddr::V6(_)) => record_type::AAAA,
             RecordData::Cname(_) => record_type::CNAME,
@@ -387,29 +387,31 @@ impl<'a> Writer<'a> {
             RecordData::Soa { .. } => record_type::SOA,
             RecordData::Txt(_) => record_type::TXT,
         });
-        self.number(CLASS_INTERNET);
+        self.write_u16(CLASS_INTERNET);
         self.message.extend(record.ttl_seconds.to_be_bytes());
-        self.number(0);
+        self.write_u16(0);
         let start = self.message.len();
-        self.record_data(record);
+        self.write_record_data(record);
         let length = u16::try_from(self.message.len() - start).expect("a record has at most two names");
         self.message[start - 2..start].copy_from_slice(&length.to_be_bytes());
     }
 
-    fn record_data(&mut self, record: &'a Record) {
+    fn write_record_data(&mut self, record: &'a Record) {
         match &record.data {
             RecordData::Address(IpAddr::V4(address)) => self.message.extend(address.octets()),
             RecordData::Address(IpAddr::V6(address)) => self.message.extend(address.octets()),
-            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => self.name(name, true),
+            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => {
+                self.write_name(name, true)
+            }
             RecordData::Srv { weight, port, target } => {
                 let priority = 0;
                 self.message.extend([priority, *weight, *port].map(u16::to_be_bytes).concat());
                 // RFC 2782 forbids compression here, and older versions of Go's resolver reject it.
-                self.name(target, false);
+                self.write_name(target, false);
             }
             RecordData::Soa { name_server, mailbox } => {
-                self.name(name_server, true);
-                self.name(mailbox, true);
+                self.write_name(name_server, true);
+                self.write_name(mailbox, true);
                 // Serial, refresh, retry and expiry matter only to secondary servers. The last is the negative TTL.
                 self.message
                     .extend([1, 7200, 1800, 86_400, record.ttl_seconds].map(u32::to_be_bytes).concat());

@@ -46,7 +46,7 @@ pub struct NodeConfig {
 
 /// Runs until shutdown.
 pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
-    let zone: SharedZone = Arc::new(RwLock::new(Arc::new(Zone::not_yet(&config.domain))));
+    let zone: SharedZone = Arc::new(RwLock::new(Arc::new(Zone::unsynced(&config.domain))));
     let path = if config.resolv_conf.as_os_str().is_empty() {
         host::resolv_conf::DEFAULT_PATH.into()
     } else {
@@ -77,7 +77,7 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
     let has_rules = monitor.is_some();
     let keep_rules = async {
         if let Some(monitor) = monitor {
-            rules.keep(monitor, wanted).await;
+            rules.reapply_on_change(monitor, wanted).await;
         }
     };
     let stubs =
@@ -139,7 +139,11 @@ impl Rules<'_> {
     }
 
     /// Loads the rules again whenever the roles change or another program, such as a firewall, changes the table.
-    async fn keep(&self, mut monitor: mpsc::Receiver<()>, mut roles: watch::Receiver<Option<Vec<Role>>>) {
+    async fn reapply_on_change(
+        &self,
+        mut monitor: mpsc::Receiver<()>,
+        mut roles: watch::Receiver<Option<Vec<Role>>>,
+    ) {
         loop {
             tokio::select! {
                 Some(()) = monitor.recv() => {}
@@ -164,7 +168,7 @@ impl Rules<'_> {
                 return self.apply(Some(&vec![Role::Passive; self.addresses.len()])).await;
             }
         }
-        self.nft.apply(&redirect::removal()).await
+        self.nft.apply(&redirect::removal_script()).await
     }
 }
 
@@ -177,8 +181,8 @@ async fn follow_services(
     namespaces_and_nodes: &NamespacesAndNodes,
     changed: &Arc<Notify>,
 ) {
-    let services: Informer<Service> = start(context, changed);
-    let slices: Informer<EndpointSlice> = start(context, changed);
+    let services: Informer<Service> = start_informer(context, changed);
+    let slices: Informer<EndpointSlice> = start_informer(context, changed);
     services.synced().await;
     slices.synced().await;
     let built_in = ObjectKey::new(role::NAMESPACE, role::SERVICE);
@@ -211,7 +215,7 @@ async fn follow_services(
     }
 }
 
-fn start<K>(context: &Context, changed: &Arc<Notify>) -> Informer<K>
+fn start_informer<K>(context: &Context, changed: &Arc<Notify>) -> Informer<K>
 where
     K: kube::Resource<DynamicType = ()> + Object,
 {

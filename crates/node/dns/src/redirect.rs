@@ -60,7 +60,7 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
 }
 
 /// A script that deletes the table, if it exists.
-pub fn removal() -> String {
+pub fn removal_script() -> String {
     format!("add table inet {TABLE}\ndelete table inet {TABLE}\n")
 }
 

@@ -13,7 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
 
-use crate::answer::{Transport, Verdict, fit_datagram, followed, rotated_answer, server_failure};
+use crate::answer::{
+    Transport, Verdict, complete_cname_response, fit_datagram, rotated_answer, server_failure,
+};
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
@@ -51,11 +53,11 @@ pub enum Error {
 pub struct Server {
     udp: UdpSocket,
     tcp: TcpListener,
-    shared: Shared,
+    shared: QueryHandler,
 }
 
 #[derive(Clone)]
-struct Shared {
+struct QueryHandler {
     zone: SharedZone,
     forwarder: Arc<Forwarder>,
     entropy: Entropy,
@@ -86,8 +88,12 @@ impl Server {
         let failed = |error| Error::Listen { address, error };
         let tcp = TcpListener::bind(address).await.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        let shared =
-            Shared { zone, forwarder, entropy, forward_permits: Arc::new(Semaphore::new(MAX_FORWARDS)) };
+        let shared = QueryHandler {
+            zone,
+            forwarder,
+            entropy,
+            forward_permits: Arc::new(Semaphore::new(MAX_FORWARDS)),
+        };
         Ok(Self { udp, tcp, shared })
     }
 
@@ -106,7 +112,7 @@ impl Server {
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
+async fn serve_udp(socket: Arc<UdpSocket>, shared: QueryHandler, tasks: TaskTracker) {
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
@@ -144,7 +150,7 @@ async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
+async fn serve_tcp(listener: TcpListener, shared: QueryHandler, tasks: TaskTracker) {
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, client, slot) = limit.accept(&listener).await;
@@ -161,7 +167,7 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
 /// Serves queries until the client closes the connection or is idle.
 async fn serve_connection(
     mut stream: TcpStream,
-    shared: &Shared,
+    shared: &QueryHandler,
     tasks: &TaskTracker,
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
@@ -174,7 +180,7 @@ async fn serve_connection(
     Ok(())
 }
 
-impl Shared {
+impl QueryHandler {
     fn zone(&self) -> Arc<Zone> {
         self.zone.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
@@ -206,7 +212,7 @@ impl Shared {
             Verdict::Forward => self.query_upstream(original, query, transport, tasks).await,
             Verdict::Follow(target_query) => {
                 let target = self.resolve_target(&target_query, transport, tasks).await.unwrap_or_default();
-                match followed(&self.zone(), query, &target, transport) {
+                match complete_cname_response(&self.zone(), query, &target, transport) {
                     Verdict::Answer(bytes) => Some(bytes),
                     Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
 
-use crate::answer::refusal;
+use crate::answer::refusal_code;
 use crate::corefile::{self, Directive};
 use crate::message::{Query, Transport};
 use crate::plugins::{Outcome, PluginError, Plugins, is_in_zone};
@@ -59,7 +59,7 @@ impl StubDomains {
         if self.main.is_empty() && self.domains.is_empty() {
             return Outcome::Unchanged;
         }
-        let Some(query) = Query::parse(query).ok().filter(|query| refusal(query).is_none()) else {
+        let Some(query) = Query::parse(query).ok().filter(|query| refusal_code(query).is_none()) else {
             return Outcome::Unchanged;
         };
         let name = query.name.to_lowercase();
@@ -201,13 +201,16 @@ impl<'a> Parser<'a> {
         if self.domains.domains.len() == MAX_DOMAINS {
             bail!("there are more than {MAX_DOMAINS} domains");
         }
-        let servers =
-            servers.unwrap_or_default().iter().map(|server| self.server(server)).collect::<Result<_, _>>()?;
+        let servers = servers
+            .unwrap_or_default()
+            .iter()
+            .map(|server| self.parse_name_server(server))
+            .collect::<Result<_, _>>()?;
         self.domains.domains.insert(domain, Domain { servers, plugins });
         Ok(())
     }
 
-    fn server(&self, text: &str) -> Result<SocketAddr> {
+    fn parse_name_server(&self, text: &str) -> Result<SocketAddr> {
         let plain = text.trim_start_matches("dns://");
         let server = plain.parse().or_else(|_| plain.parse().map(|address| SocketAddr::new(address, 53)));
         match server {

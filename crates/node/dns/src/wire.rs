@@ -15,14 +15,14 @@ const SERVER_ERRORS: [u8; 3] = [2, 4, 5];
 pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>> {
     let limit = limit.checked_sub(option.len())?;
     let mut end = HEADER_BYTES;
-    for _ in 0..number(response, QUESTION_COUNT)? {
+    for _ in 0..read_u16(response, QUESTION_COUNT)? {
         end = skip_name(response, end)? + 4;
     }
     let mut kept: u16 = 0;
-    for _ in 0..number(response, ANSWER_COUNT)? {
+    for _ in 0..read_u16(response, ANSWER_COUNT)? {
         // The name is followed by type, class, TTL and the length of the data.
         let length_at = skip_name(response, end)? + 8;
-        let next = length_at + 2 + usize::from(number(response, length_at)?);
+        let next = length_at + 2 + usize::from(read_u16(response, length_at)?);
         if next > limit {
             break;
         }
@@ -51,7 +51,7 @@ pub fn is_response(message: &[u8]) -> bool {
 
 /// Whether a response is truncated and has no answer record.
 pub fn is_truncated_and_empty(response: &[u8]) -> bool {
-    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, ANSWER_COUNT) == Some(0)
+    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && read_u16(response, ANSWER_COUNT) == Some(0)
 }
 
 /// Whether a response reports a server failure, so that another server should be tried.
@@ -64,7 +64,7 @@ pub fn root_query([high, low]: [u8; 2]) -> [u8; 17] {
     [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1]
 }
 
-fn number(message: &[u8], at: usize) -> Option<u16> {
+fn read_u16(message: &[u8], at: usize) -> Option<u16> {
     message.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
 }
 

@@ -112,13 +112,13 @@ impl<'a> Filter<'a> {
 
 impl Zone {
     /// The zone before the informers have synced. It never returns NXDOMAIN, which clients would cache.
-    pub fn not_yet(domain: &str) -> Self {
+    pub fn unsynced(domain: &str) -> Self {
         Self { domain: domain.trim_end_matches('.').to_ascii_lowercase(), ..Self::default() }
     }
 
     /// The zone of all Services and their slices.
     pub fn build(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Self {
-        let mut zone = Self { has_synced: true, ..Self::not_yet(domain) };
+        let mut zone = Self { has_synced: true, ..Self::unsynced(domain) };
         for service in services {
             if let (Some(namespace), Some(name)) = (&service.metadata.namespace, &service.metadata.name) {
                 zone.objects_of(namespace, name).service = Some(service.clone());

@@ -22,7 +22,7 @@ use crate::proxier::ProxyMode;
 pub(crate) const MAX_TRIGGERS: usize = 10_000;
 
 /// The current state of a Service whose object or EndpointSlices changed.
-pub struct Changed {
+pub struct ChangedService {
     /// Its name.
     pub name: ServiceName,
     /// Its object, if there is one.
@@ -34,12 +34,12 @@ pub struct Changed {
 /// A change tracker for Services and EndpointSlices.
 #[derive(Clone, Default)]
 pub struct ChangeTracker {
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<TrackedState>>,
     changed: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Known {
+struct TrackedState {
     zone: Option<String>,
     addresses: OwnAddresses,
     service_cidrs: BTreeMap<String, Vec<IpNet>>,
@@ -53,9 +53,9 @@ impl ChangeTracker {
     /// Follows both from now on.
     pub fn follow(&self, services: &Informer<Service>, slices: &Informer<EndpointSlice>) {
         let this = self.clone();
-        services.on_change(move |change| this.service(&change));
+        services.on_change(move |change| this.on_service_change(&change));
         let this = self.clone();
-        slices.on_change(move |change| this.slice(&change));
+        slices.on_change(move |change| this.on_slice_change(&change));
     }
 
     /// Follows the zone of this proxy's node. A new zone changes which hints apply, so every Service is planned again.
@@ -125,12 +125,16 @@ impl ChangeTracker {
     }
 
     /// All Services that changed since the last call.
-    pub fn take(&self) -> Vec<Changed> {
+    pub fn take(&self) -> Vec<ChangedService> {
         let mut known = self.known();
         let names = std::mem::take(&mut known.changed);
         let changed = |name: ServiceName| {
             let slices = known.slices.get(&name).map(|slices| slices.values().cloned().collect());
-            Changed { service: known.services.get(&name).cloned(), slices: slices.unwrap_or_default(), name }
+            ChangedService {
+                service: known.services.get(&name).cloned(),
+                slices: slices.unwrap_or_default(),
+                name,
+            }
         };
         names.into_iter().map(changed).collect()
     }
@@ -140,11 +144,11 @@ impl ChangeTracker {
         std::mem::take(&mut self.known().triggers)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, TrackedState> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn service(&self, change: &Change<'_, Service>) {
+    fn on_service_change(&self, change: &Change<'_, Service>) {
         SERVICE_CHANGES.with([]).inc();
         let metadata = &change.latest().metadata;
         let (Some(namespace), Some(name)) = (&metadata.namespace, &metadata.name) else { return };
@@ -158,13 +162,13 @@ impl ChangeTracker {
         self.changed.notify_one();
     }
 
-    fn slice(&self, change: &Change<'_, EndpointSlice>) {
+    fn on_slice_change(&self, change: &Change<'_, EndpointSlice>) {
         ENDPOINT_CHANGES.with([]).inc();
         let mut known = self.known();
         if let Some(new) = change.new.filter(|_| known.triggers.len() < MAX_TRIGGERS) {
             known.triggers.extend(metrics::trigger(change.old.map(|old| &**old), new));
         }
-        if let Some((service, name)) = change.old.and_then(|slice| names(slice)) {
+        if let Some((service, name)) = change.old.and_then(|slice| service_and_slice_name(slice)) {
             let empty = known.slices.get_mut(&service).is_some_and(|slices| {
                 slices.remove(&name);
                 slices.is_empty()
@@ -175,7 +179,7 @@ impl ChangeTracker {
             known.changed.insert(service);
         }
         if let Some(slice) = change.new
-            && let Some((service, name)) = names(slice)
+            && let Some((service, name)) = service_and_slice_name(slice)
         {
             known.slices.entry(service.clone()).or_default().insert(name, slice.clone());
             known.changed.insert(service);
@@ -185,7 +189,7 @@ impl ChangeTracker {
 }
 
 /// The Service that a slice belongs to, and the slice's own name.
-fn names(slice: &EndpointSlice) -> Option<(ServiceName, String)> {
+fn service_and_slice_name(slice: &EndpointSlice) -> Option<(ServiceName, String)> {
     let metadata = &slice.metadata;
     let service = metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
     Some(((metadata.namespace.clone()?, service.clone()), metadata.name.clone()?))

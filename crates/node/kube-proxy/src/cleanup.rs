@@ -7,12 +7,12 @@ use host::nft::{Nft, NftProgram};
 use host::process::ProcessError;
 use tokio_util::task::TaskTracker;
 
-use crate::iptables::ours;
+use crate::iptables::is_own_chain;
 use crate::proxier::{ApplyError, ProxyMode};
 use crate::rules::TABLE;
 
 /// Cleans up after every mode but this one. `nftables` and `ipvs` share one table, which an ordinary sync converts.
-pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
+pub async fn remove_other_modes(mode: ProxyMode) -> Result<(), ApplyError> {
     if mode != ProxyMode::Ipvs && host::ipvs::clear().await? {
         tracing::info!("removed virtual services left by ipvs mode");
     }
@@ -28,15 +28,15 @@ pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
 }
 
 /// Removes the rules of every mode.
-pub async fn all() -> Result<(), ApplyError> {
+pub async fn remove_all_modes() -> Result<(), ApplyError> {
     crate::localhost::disable_or_warn(&NftProgram::new(TaskTracker::new())).await;
-    others(ProxyMode::Nftables).await?;
-    others(ProxyMode::Iptables).await?;
-    unused_families(&[]).await
+    remove_other_modes(ProxyMode::Nftables).await?;
+    remove_other_modes(ProxyMode::Iptables).await?;
+    remove_unused_families(&[]).await
 }
 
 /// Removes the table of a family that the cluster no longer has.
-pub async fn unused_families(used: &[IpFamily]) -> Result<(), ApplyError> {
+pub async fn remove_unused_families(used: &[IpFamily]) -> Result<(), ApplyError> {
     let nft = NftProgram::new(TaskTracker::new());
     for family in IpFamily::ALL.into_iter().filter(|family| !used.contains(family)) {
         // A kernel that cannot list tables of this family has none.
@@ -55,7 +55,7 @@ async fn remove_chains() -> Result<(), ApplyError> {
         }
         saved => saved?,
     };
-    if let Some(script) = iptables::removal(&saved, ours) {
+    if let Some(script) = iptables::removal_script(&saved, is_own_chain) {
         iptables::restore(&script, |_| {}).await?;
         tracing::info!("removed chains left by iptables mode");
     }

@@ -26,15 +26,15 @@ pub struct StaleFlow {
 
 /// The entries that changes make stale: those to endpoints that no longer serve, and all of a port that had no backends.
 /// As with TCP, a flow stays with an endpoint that only terminates or that topology no longer prefers.
-pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
+pub fn stale_after_changes(changes: &Changes) -> BTreeSet<StaleFlow> {
     let mut stale = BTreeSet::new();
     let none = PortPlan::default();
     for (_, change) in changes.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
         let old = change.old.as_ref().unwrap_or(&none);
         let new = change.new.as_ref().unwrap_or(&none);
         for frontend in old.frontends.keys() {
-            let now = reachable(new, frontend);
-            let lost = reachable(old, frontend).into_iter().filter(|backend| !now.contains(backend));
+            let now = reachable_backends(new, frontend);
+            let lost = reachable_backends(old, frontend).into_iter().filter(|backend| !now.contains(backend));
             stale.extend(lost.map(|backend| StaleFlow { frontend: *frontend, backend: Some(backend) }));
         }
         for frontend in new.frontends.keys() {
@@ -47,7 +47,7 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
     stale
 }
 
-fn reachable(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
+fn reachable_backends(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
     if plan.frontends.contains_key(frontend) {
         plan.cluster.iter().chain(&plan.local).chain(&plan.draining).copied().collect_btree()
     } else {
@@ -65,7 +65,7 @@ pub struct Flow {
 }
 
 /// Flows in a listing of `conntrack -L -p udp`.
-pub fn read(listing: &str) -> Vec<Flow> {
+pub fn parse_flows(listing: &str) -> Vec<Flow> {
     let flow = |line: &str| {
         // A line has each field twice: for the original direction, and then for replies.
         let value = |name: &'static str, occurrence: usize| {
@@ -82,11 +82,11 @@ pub fn read(listing: &str) -> Vec<Flow> {
 }
 
 /// The entries that became stale while kube-proxy was down: those from a plan's frontend to anything but its backends.
-pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
+pub fn stale_at_startup(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
     let mut allowed: BTreeMap<Frontend, BTreeSet<Backend>> = BTreeMap::new();
     for (_, port) in plan.ports.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
         for frontend in port.frontends.keys() {
-            allowed.entry(*frontend).or_default().extend(reachable(port, frontend));
+            allowed.entry(*frontend).or_default().extend(reachable_backends(port, frontend));
         }
     }
     let mut stale = BTreeSet::new();
@@ -109,11 +109,11 @@ pub async fn list(family: IpFamily) -> Result<Vec<Flow>, ProcessError> {
         ..Command::new("conntrack").args(["-L", "-f", family.select("ipv4", "ipv6"), "-p", "udp"])
     };
     let output = LinuxRunner.run(&command).await?;
-    Ok(read(&String::from_utf8_lossy(&output.stdout)))
+    Ok(parse_flows(&String::from_utf8_lossy(&output.stdout)))
 }
 
 /// Deletes the matching conntrack entries.
-pub async fn forget(family: IpFamily, flow: &StaleFlow) -> Result<(), ProcessError> {
+pub async fn delete_entries(family: IpFamily, flow: &StaleFlow) -> Result<(), ProcessError> {
     let (address, port) = match flow.frontend {
         Frontend::Address(address, _, port) => (Some(address), port),
         Frontend::NodePort(_, port) => (None, port),
@@ -170,7 +170,9 @@ mod tests {
         let of = |protocol, old: &[u8], new: &[u8]| {
             let old = Some(port(protocol, old));
             let new = Some(port(protocol, new));
-            stale(&Changes::from([(name(protocol), PortChange { old, new })])).into_iter().collect::<Vec<_>>()
+            stale_after_changes(&Changes::from([(name(protocol), PortChange { old, new })]))
+                .into_iter()
+                .collect::<Vec<_>>()
         };
         let both = |backend| {
             [Frontend::Address(ADDRESS, Protocol::Udp, 53), Frontend::NodePort(Protocol::Udp, 30053)]
@@ -186,7 +188,7 @@ mod tests {
     fn flows_stay_with_a_draining_endpoint_until_it_stops_serving() {
         let stale_backends = |old: &PortPlan, new: &PortPlan| {
             let change = PortChange { old: Some(old.clone()), new: Some(new.clone()) };
-            let flows = stale(&Changes::from([(name(Protocol::Udp), change)]));
+            let flows = stale_after_changes(&Changes::from([(name(Protocol::Udp), change)]));
             flows.iter().map(|flow| flow.backend).collect::<Vec<_>>()
         };
         let draining = PortPlan { draining: vec![pod(1)], ..port(Protocol::Udp, &[2]) };
@@ -202,19 +204,19 @@ udp      17 29 src=10.42.0.7 dst=10.43.0.9 sport=4001 dport=53 [UNREPLIED] src=1
 udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=30053 [UNREPLIED] src=192.0.2.1 dst=192.0.2.9 sport=30053 dport=4000 mark=0 use=1
 udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=123 src=192.0.2.1 dst=192.0.2.9 sport=123 dport=4000 mark=0 use=1
 ";
-        let flows = read(listing);
+        let flows = parse_flows(listing);
         assert_eq!(flows.len(), 4);
         let ports = BTreeMap::from([(name(Protocol::Udp), port(Protocol::Udp, &[2]))]);
         let plan = Plan { ports, ..Plan::default() };
         let address = Frontend::Address(ADDRESS, Protocol::Udp, 53);
         let untranslated = (IpAddr::from([192, 0, 2, 1]), 30053);
         assert_eq!(
-            left_over(&flows, &plan).into_iter().collect::<Vec<_>>(),
+            stale_at_startup(&flows, &plan).into_iter().collect::<Vec<_>>(),
             [
                 StaleFlow { frontend: address, backend: Some(pod(1)) },
                 StaleFlow { frontend: Frontend::NodePort(Protocol::Udp, 30053), backend: Some(untranslated) },
             ]
         );
-        assert!(left_over(&flows, &Plan::default()).is_empty());
+        assert!(stale_at_startup(&flows, &Plan::default()).is_empty());
     }
 }

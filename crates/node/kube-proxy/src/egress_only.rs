@@ -21,7 +21,7 @@ pub async fn run_without_services(
     let families = ranges.per_family().map_err(Error::Ranges)?;
     crate::localhost::disable_or_warn(&*nft).await;
     let mut tables: Vec<_> =
-        families.iter().map(|one| Nftables::with(nft.clone(), Translator::None, one)).collect();
+        families.iter().map(|one| Nftables::with_translator(nft.clone(), Translator::None, one)).collect();
     let mut monitor = tables[0].monitor().map_err(Error::Monitor)?;
     let mut backoff = SYNC_BACKOFF;
     loop {

@@ -14,7 +14,7 @@ use host::tunables::sysctl;
 use small_code::CollectBTree;
 use tokio::sync::mpsc;
 
-pub use layout::{Jump, Part, Shared, Table, fixed, jumps, part};
+pub use layout::{Jump, PortChains, SharedChain, Table, base_chains, build_port_chains, jumps};
 
 use crate::plan::{Changes, Plan, PortName, Ranges};
 use crate::proxier::{ApplyError, Proxier};
@@ -29,7 +29,7 @@ pub struct Iptables {
     /// Monitors the tables, which iptables-nft keeps in nftables.
     nft: Arc<NftProgram>,
     ranges: Ranges,
-    parts: BTreeMap<PortName, Part>,
+    parts: BTreeMap<PortName, PortChains>,
     health_check_ports: Vec<u16>,
     /// Whether the kernel is known to match the cached chains.
     in_sync: bool,
@@ -51,36 +51,40 @@ impl Iptables {
     }
 
     /// Records changes and returns the resulting edit.
-    fn take(&mut self, changes: &Changes) -> Edit {
+    fn record_changes(&mut self, changes: &Changes) -> Edit {
         let mut edit = Edit::default();
         for (name, change) in changes {
-            let new = change.new.as_ref().map(|plan| part(name, plan, &self.ranges)).unwrap_or_default();
+            let new = change
+                .new
+                .as_ref()
+                .map(|plan| build_port_chains(name, plan, &self.ranges))
+                .unwrap_or_default();
             let old = match change.new {
                 Some(_) => self.parts.insert(name.clone(), new.clone()),
                 None => self.parts.remove(name),
             };
-            edit.part(&old.unwrap_or_default(), &new);
+            edit.add_port_change(&old.unwrap_or_default(), &new);
         }
         for shared in std::mem::take(&mut edit.shared) {
-            let (chain, rules) = self.shared(shared);
+            let (chain, rules) = self.shared_chain(shared);
             edit.written.insert(chain, rules);
         }
         edit
     }
 
-    fn shared(&self, shared: Shared) -> ((Table, String), Vec<String>) {
+    fn shared_chain(&self, shared: SharedChain) -> ((Table, String), Vec<String>) {
         let (table, name) = shared.chain();
         let rules = self.parts.values().filter_map(|part| part.shared.get(&shared)).flatten();
-        let rules = rules.cloned().chain(shared.last(&self.ranges)).collect();
+        let rules = rules.cloned().chain(shared.trailing_rules(&self.ranges)).collect();
         ((table, name.to_owned()), rules)
     }
 
-    fn wanted(&self) -> Chains {
+    fn desired_chains(&self) -> Chains {
         let is_tcp_liberal =
             sysctl("net/netfilter/nf_conntrack_tcp_be_liberal").is_ok_and(|value| value != 0);
-        let mut chains = fixed(&self.ranges, is_tcp_liberal);
+        let mut chains = base_chains(&self.ranges, is_tcp_liberal);
         chains.extend(layout::health_checks(&self.health_check_ports));
-        chains.extend(Shared::ALL.map(|shared| self.shared(shared)));
+        chains.extend(SharedChain::ALL.map(|shared| self.shared_chain(shared)));
         for part in self.parts.values() {
             chains.extend(part.own.iter().map(|(name, rules)| ((Table::Nat, name.clone()), rules.clone())));
         }
@@ -91,14 +95,14 @@ impl Iptables {
         if script.is_empty() {
             return Ok(());
         }
-        Ok(host::iptables::restore(script, |process| self.nft.disregard(process)).await?)
+        Ok(host::iptables::restore(script, |process| self.nft.ignore_changes_by(process)).await?)
     }
 
-    async fn reread(&mut self) -> Result<(), ApplyError> {
+    async fn full_sync(&mut self) -> Result<(), ApplyError> {
         let listing = host::iptables::save().await?;
-        let mut saved = read(&listing);
+        let mut saved = parse_saved_rules(&listing);
         saved.may_be_outdated = !self.is_written;
-        self.restore(&repair(&saved, &self.wanted())).await?;
+        self.restore(&repair_script(&saved, &self.desired_chains())).await?;
         self.in_sync = true;
         self.is_written = true;
         Ok(())
@@ -122,16 +126,16 @@ impl Proxier for Iptables {
     }
 
     async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
-        let saved = read(&host::iptables::save().await?);
-        if saved.chains.keys().any(|(_, name)| ours(name)) {
+        let saved = parse_saved_rules(&host::iptables::save().await?);
+        if saved.chains.keys().any(|(_, name)| is_own_chain(name)) {
             return Ok(());
         }
         let without_services = Self::new(self.nft.clone(), self.ranges.clone());
-        self.restore(&repair(&saved, &without_services.wanted())).await
+        self.restore(&repair_script(&saved, &without_services.desired_chains())).await
     }
 
     async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
-        let mut edit = self.take(changes);
+        let mut edit = self.record_changes(changes);
         let health_check_ports: Vec<u16> = plan.health.values().map(|check| check.port).collect();
         if health_check_ports != self.health_check_ports {
             edit.written.extend(layout::health_checks(&health_check_ports));
@@ -150,7 +154,7 @@ impl Proxier for Iptables {
             }
         }
         self.is_written &= script.is_empty();
-        self.reread().await
+        self.full_sync().await
     }
 }
 
@@ -158,19 +162,19 @@ impl Proxier for Iptables {
 struct Edit {
     written: Chains,
     deleted: BTreeSet<(Table, String)>,
-    shared: BTreeSet<Shared>,
+    shared: BTreeSet<SharedChain>,
     jumps: Vec<(Table, String)>,
 }
 
 impl Edit {
-    fn part(&mut self, old: &Part, new: &Part) {
+    fn add_port_change(&mut self, old: &PortChains, new: &PortChains) {
         for (name, rules) in new.own.iter().filter(|(name, rules)| old.own.get(*name) != Some(rules)) {
             self.written.insert((Table::Nat, name.clone()), rules.clone());
         }
         let stale = old.own.keys().filter(|name| !new.own.contains_key(*name));
         self.deleted.extend(stale.map(|name| (Table::Nat, name.clone())));
         self.shared.extend(
-            Shared::ALL.into_iter().filter(|shared| old.shared.get(shared) != new.shared.get(shared)),
+            SharedChain::ALL.into_iter().filter(|shared| old.shared.get(shared) != new.shared.get(shared)),
         );
     }
 
@@ -218,7 +222,7 @@ struct SavedRules {
     may_be_outdated: bool,
 }
 
-fn read(listing: &str) -> SavedRules {
+fn parse_saved_rules(listing: &str) -> SavedRules {
     let mut saved = SavedRules::default();
     let mut table = None;
     for line in listing.lines() {
@@ -242,15 +246,18 @@ fn read(listing: &str) -> SavedRules {
 
 /// The script that repairs chains with a wrong rule count, missing jumps, and stale chains of an earlier run. Empty if
 /// all is in order.
-fn repair(saved: &SavedRules, wanted: &Chains) -> String {
+fn repair_script(saved: &SavedRules, wanted: &Chains) -> String {
     let mut edit = Edit::default();
     for Jump { table, chain, target, matches } in jumps() {
         if !saved.jumps.contains(&(table, chain.to_owned(), target.to_owned())) {
             edit.jumps.push((table, format!("{chain} {matches} -j {target}")));
         }
     }
-    let stale =
-        saved.chains.keys().filter(|(_, name)| ours(name)).filter(|chain| !wanted.contains_key(*chain));
+    let stale = saved
+        .chains
+        .keys()
+        .filter(|(_, name)| is_own_chain(name))
+        .filter(|chain| !wanted.contains_key(*chain));
     edit.deleted = stale.cloned().collect_btree();
     let counts_match = wanted.iter().all(|(chain, rules)| saved.chains.get(chain) == Some(&rules.len()));
     if saved.may_be_outdated || !counts_match || !edit.deleted.is_empty() {
@@ -260,9 +267,9 @@ fn repair(saved: &SavedRules, wanted: &Chains) -> String {
 }
 
 /// Whether a chain is this mode's.
-pub fn ours(name: &str) -> bool {
+pub fn is_own_chain(name: &str) -> bool {
     CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours))
-        && !layout::others(name)
+        && !layout::is_kubelet_chain(name)
         && !name.starts_with(host::iptables::ALLOW_CHAIN_PREFIX)
 }
 

@@ -87,7 +87,8 @@ impl Ipvs {
         ranges: Ranges,
         settings: Settings,
     ) -> Self {
-        let filter = Nftables::with(nft.clone(), Translator::VirtualServer(BTreeSet::new()), &ranges);
+        let filter =
+            Nftables::with_translator(nft.clone(), Translator::VirtualServer(BTreeSet::new()), &ranges);
         let table = Table::new(settings.scheduler.clone());
         let services = Services::new();
         let addresses = Addresses::default();
@@ -106,15 +107,15 @@ impl Ipvs {
         }
     }
 
-    fn ours(&self, service: &VirtualService) -> bool {
+    fn is_managed(&self, service: &VirtualService) -> bool {
         !self.settings.exclude.iter().any(|network| network.contains(service.address))
     }
 
     /// Reads the kernel's state and returns whether the node's own addresses changed.
-    async fn look(&mut self) -> Result<bool, ApplyError> {
+    async fn read_kernel_state(&mut self) -> Result<bool, ApplyError> {
         self.kernel.prepare(self.settings.strict_arp).await?;
         let mut services = self.kernel.services().await?;
-        services.retain(|service, _| self.ours(service));
+        services.retain(|service, _| self.is_managed(service));
         self.services = services;
         let addresses = self.kernel.addresses().await?;
         let addresses_changed = addresses.own != self.addresses.own;
@@ -124,7 +125,10 @@ impl Ipvs {
     }
 
     /// Applies the additions for some frontends, and returns the pending deletions.
-    async fn advance(&mut self, frontends: &BTreeSet<Frontend>) -> Result<PendingRemovals, ApplyError> {
+    async fn apply_additions(
+        &mut self,
+        frontends: &BTreeSet<Frontend>,
+    ) -> Result<PendingRemovals, ApplyError> {
         let networks = self.ranges.node_port_networks();
         let serves_node_ports = |address: &Ipv4Addr| {
             networks
@@ -133,11 +137,11 @@ impl Ipvs {
         };
         let own: &BTreeSet<Ipv4Addr> =
             &self.addresses.own.iter().copied().filter(serves_node_ports).collect_btree();
-        let services = table::services(frontends, own);
+        let services = table::virtual_services(frontends, own);
         // Whether a destination is removed or drained depends on its connections, and the cached counts are old.
         let losing = services.iter().filter(|service| {
             let held = self.services.get(*service);
-            held.is_some_and(|held| table::loses(held, self.table.wanted(service, own)))
+            held.is_some_and(|held| table::loses_destination(held, self.table.wanted(service, own)))
         });
         let losing: Vec<_> = losing.copied().collect();
         if !losing.is_empty() {
@@ -149,15 +153,15 @@ impl Ipvs {
         }
         let mut additions = Vec::new();
         let mut removals = PendingRemovals::default();
-        for service in services.into_iter().filter(|service| self.ours(service)) {
+        for service in services.into_iter().filter(|service| self.is_managed(service)) {
             let want = self.table.wanted(&service, own);
             let changes = table::difference(service, self.services.get(&service), want);
             if want.is_some() { additions.extend(changes) } else { removals.services.extend(changes) }
         }
-        self.change(additions).await?;
+        self.apply_changes(additions).await?;
         let mut addresses = Vec::new();
         for address in frontends.iter().filter_map(address) {
-            match (self.table.has(address), self.addresses.held.contains(&address)) {
+            match (self.table.has_address(address), self.addresses.held.contains(&address)) {
                 (true, false) if !self.addresses.own.contains(&address) => addresses.push(address),
                 (false, true) => removals.addresses.push(address),
                 _ => {}
@@ -176,7 +180,7 @@ impl Ipvs {
         if !std::mem::take(&mut self.in_sync) {
             return None;
         }
-        match self.advance(frontends).await {
+        match self.apply_additions(frontends).await {
             Ok(removals) => Some(removals),
             Err(error) => {
                 tracing::debug!(%error, "incremental IPVS sync failed; falling back to a full sync");
@@ -186,41 +190,41 @@ impl Ipvs {
     }
 
     /// All frontends, desired or existing.
-    fn all(&self) -> BTreeSet<Frontend> {
+    fn all_frontends(&self) -> BTreeSet<Frontend> {
         let mut all = self.table.frontends();
         all.extend(self.addresses.held.iter().map(|address| {
             // Any port: only the address counts.
             Frontend::Address((*address).into(), crate::plan::Protocol::Tcp, 0)
         }));
         all.extend(self.services.keys().filter_map(|service| {
-            let protocol = crate::plan::Protocol::named(&service.protocol.to_string())?;
+            let protocol = crate::plan::Protocol::from_nft_name(&service.protocol.to_string())?;
             Some(Frontend::Address(service.address.into(), protocol, service.port))
         }));
         all
     }
 
-    async fn change(&mut self, changes: Vec<Change>) -> Result<(), ApplyError> {
+    async fn apply_changes(&mut self, changes: Vec<Change>) -> Result<(), ApplyError> {
         if changes.is_empty() {
             return Ok(());
         }
         self.kernel.change(changes.clone()).await?;
-        table::record(&mut self.services, &changes);
+        table::update_cache(&mut self.services, &changes);
         Ok(())
     }
 
     /// Addresses are deleted first: packets to an address without a virtual service would reach the node itself.
-    async fn retire(&mut self, removals: PendingRemovals) -> Result<(), ApplyError> {
+    async fn apply_removals(&mut self, removals: PendingRemovals) -> Result<(), ApplyError> {
         for address in &removals.addresses {
             self.addresses.held.remove(address);
         }
         self.kernel.hold(Vec::new(), removals.addresses).await?;
-        self.change(removals.services).await
+        self.apply_changes(removals.services).await
     }
 
     /// Rebuilds the nftables part for the node's current addresses.
     fn renew_filter(&mut self, plan: &Plan) -> Changes {
         let translator = Translator::VirtualServer(self.addresses.own.clone());
-        self.filter = Nftables::with(self.nft.clone(), translator, &self.ranges);
+        self.filter = Nftables::with_translator(self.nft.clone(), translator, &self.ranges);
         let as_addition = |port: &crate::plan::PortPlan| PortChange { old: None, new: Some(port.clone()) };
         plan.ports.iter().map(|(name, port)| (name.clone(), as_addition(port))).collect_btree()
     }
@@ -276,17 +280,17 @@ impl Proxier for Ipvs {
     }
 
     async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
-        let touched = self.table.take(changes);
+        let touched = self.table.record_changes(changes);
         let mut full_filter_changes = None;
         let removals = match self.try_incremental_sync(&touched).await {
             Some(removals) => Ok(removals),
-            None => match self.look().await {
+            None => match self.read_kernel_state().await {
                 Ok(addresses_changed) => {
                     if addresses_changed {
                         full_filter_changes = Some(self.renew_filter(plan));
                     }
-                    let all = self.all();
-                    self.advance(&all).await
+                    let all = self.all_frontends();
+                    self.apply_additions(&all).await
                 }
                 Err(error) => Err(error),
             },
@@ -296,7 +300,7 @@ impl Proxier for Ipvs {
             self.filter.reconcile(plan, full_filter_changes.as_ref().unwrap_or(changes)).await;
         let removals = removals?;
         filter_result?;
-        self.retire(removals).await?;
+        self.apply_removals(removals).await?;
         self.in_sync = true;
         Ok(())
     }

@@ -144,11 +144,11 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
                 Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges.clone(), settings))
             }
         };
-        stacks.push(Stack::new(ranges, proxier));
+        stacks.push(FamilyStack::new(ranges, proxier));
     }
     let keep_localnet = async {
         match localnet_monitor {
-            Some(monitor) => localhost::keep(&*nft, monitor).await,
+            Some(monitor) => localhost::restore_on_change(&*nft, monitor).await,
             None => std::future::pending().await,
         }
     };
@@ -161,22 +161,22 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
 
 /// Like [`run`] for one IP family, with a given mode implementation.
 pub async fn run_with(context: Context, config: Config, proxier: Box<dyn Proxier>) -> Result<(), Error> {
-    let stack = Stack::new(config.ranges.clone(), proxier);
+    let stack = FamilyStack::new(config.ranges.clone(), proxier);
     run_stacks(context, config, vec![stack]).await
 }
 
 /// `stacks` is not empty.
-async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Result<(), Error> {
-    let services: Informer<Service> = start(&context, Selection::default());
-    let slices: Informer<EndpointSlice> = start(&context, Selection::default());
+async fn run_stacks(context: Context, config: Config, stacks: Vec<FamilyStack>) -> Result<(), Error> {
+    let services: Informer<Service> = start_informer(&context, Selection::default());
+    let slices: Informer<EndpointSlice> = start_informer(&context, Selection::default());
     let tracker = ChangeTracker::default();
     tracker.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(format!("metadata.name={}", config.node_name));
-    let own_node = start(&context, Selection { fields, ..Selection::default() });
+    let own_node = start_informer(&context, Selection { fields, ..Selection::default() });
     tracker.follow_zone(&own_node);
     tracker.follow_addresses(&own_node, config.mode);
-    let service_cidrs = start(&context, Selection::default());
+    let service_cidrs = start_informer(&context, Selection::default());
     tracker.follow_service_cidrs(&service_cidrs);
     let configured_networks: Vec<IpNet> =
         stacks.iter().flat_map(|stack| stack.ranges.service_networks()).collect();
@@ -206,7 +206,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
     };
     let mut retry = proxy.reconcile(&tracker).await;
     let synced = async {
-        synced(&services, &slices, &own_node).await;
+        wait_for_informers(&services, &slices, &own_node).await;
         wait_for_service_cidrs(&services, &service_cidrs, &configured_networks).await;
     };
     tokio::pin!(synced);
@@ -220,14 +220,14 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
                 Some(()) => { proxy.invalidate(); drain(&mut monitor); }
                 None => return Err(Error::MonitorEnded),
             },
-            () = until(retry) => proxy.invalidate(),
+            () = sleep_until_deadline(retry) => proxy.invalidate(),
         }
         retry = proxy.reconcile(&tracker).await;
     }
 }
 
 /// Returns when the first sync can start. Without the Node's addresses, it would remove the rules of `servicelb`.
-async fn synced(
+async fn wait_for_informers(
     services: &Informer<Service>,
     slices: &Informer<EndpointSlice>,
     own_node: &Informer<core::Node>,
@@ -262,7 +262,7 @@ async fn wait_for_service_cidrs(
 }
 
 /// The plan and rules of one IP family.
-struct Stack {
+struct FamilyStack {
     family: IpFamily,
     ranges: Ranges,
     proxier: Box<dyn Proxier>,
@@ -275,7 +275,7 @@ struct Stack {
     triggers: Vec<Timestamp>,
 }
 
-impl Stack {
+impl FamilyStack {
     fn new(ranges: Ranges, proxier: Box<dyn Proxier>) -> Self {
         Self {
             family: ranges.family(),
@@ -298,7 +298,7 @@ impl Stack {
 
     async fn sync(&mut self, clock: &api_machinery::clock::Clock) -> Result<(), ApplyError> {
         let changes = std::mem::take(&mut self.pending);
-        self.stale.extend(conntrack::stale(&changes));
+        self.stale.extend(conntrack::stale_after_changes(&changes));
         let started = Instant::now();
         let result = self.proxier.reconcile(&self.plan, &changes).await;
         metrics::record_sync(self.family, started.elapsed());
@@ -309,7 +309,7 @@ impl Stack {
 
     async fn clear_conntrack(&mut self) {
         for flow in std::mem::take(&mut self.stale) {
-            if let Err(error) = conntrack::forget(self.family, &flow).await {
+            if let Err(error) = conntrack::delete_entries(self.family, &flow).await {
                 tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
             }
         }
@@ -317,7 +317,7 @@ impl Stack {
 }
 
 struct Proxy {
-    stacks: Vec<Stack>,
+    stacks: Vec<FamilyStack>,
     node: Node,
     backoff: Backoff,
     /// The informers have synced.
@@ -339,7 +339,7 @@ impl Proxy {
     async fn reconcile(&mut self, tracker: &ChangeTracker) -> Option<Instant> {
         self.status.sync_started();
         if self.synced {
-            self.take(tracker);
+            self.update_plans(tracker);
             if !self.conntrack_checked {
                 self.conntrack_checked = true;
                 self.prepare_conntrack().await;
@@ -366,7 +366,10 @@ impl Proxy {
         }
         if let Some(mode) = self.pending_cleanup.filter(|_| self.synced) {
             let families: Vec<_> = self.stacks.iter().map(|stack| stack.family).collect();
-            match cleanup::others(mode).await.and(cleanup::unused_families(&families).await) {
+            match cleanup::remove_other_modes(mode)
+                .await
+                .and(cleanup::remove_unused_families(&families).await)
+            {
                 Ok(()) => self.pending_cleanup = None,
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying")
@@ -382,7 +385,7 @@ impl Proxy {
         }
     }
 
-    fn take(&mut self, tracker: &ChangeTracker) {
+    fn update_plans(&mut self, tracker: &ChangeTracker) {
         let triggers = tracker.take_triggers();
         let services = tracker.take();
         self.node.zone = tracker.zone();
@@ -407,7 +410,7 @@ impl Proxy {
                 {
                     node_services::add_localhost(service, &mut service_plan);
                 }
-                plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
+                plan::merge_changes(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
             }
             // A dual-stack pod is an endpoint in each family, and counts once.
             for (service, check) in &stack.plan.health {
@@ -423,7 +426,7 @@ impl Proxy {
         self.conntrack.apply();
         for stack in &mut self.stacks {
             match conntrack::list(stack.family).await {
-                Ok(flows) => stack.stale.extend(conntrack::left_over(&flows, &stack.plan)),
+                Ok(flows) => stack.stale.extend(conntrack::stale_at_startup(&flows, &stack.plan)),
                 Err(error) => {
                     tracing::warn!(%error, "failed to list UDP conntrack entries; stale ones may remain")
                 }
@@ -432,7 +435,7 @@ impl Proxy {
     }
 }
 
-async fn until(deadline: Option<Instant>) {
+async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -443,7 +446,7 @@ fn drain(monitor: &mut mpsc::Receiver<()>) {
     while monitor.try_recv().is_ok() {}
 }
 
-fn start<K>(context: &Context, selection: Selection) -> Informer<K>
+fn start_informer<K>(context: &Context, selection: Selection) -> Informer<K>
 where
     K: kube::Resource<DynamicType = ()> + api_client::api::Object,
 {

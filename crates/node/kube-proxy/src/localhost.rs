@@ -46,7 +46,7 @@ async fn load(nft: &dyn Nft) -> Result<(), LocalhostError> {
 }
 
 /// Restores the table whenever another program, such as a firewall, changes it. Returns if the monitor ends.
-pub async fn keep(nft: &dyn Nft, mut monitor: mpsc::Receiver<()>) {
+pub async fn restore_on_change(nft: &dyn Nft, mut monitor: mpsc::Receiver<()>) {
     while monitor.recv().await.is_some() {
         let mut backoff = transport::retry::Backoff::from_millis(500, 5000);
         while let Err(error) = restore(nft).await {

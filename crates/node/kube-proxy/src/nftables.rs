@@ -28,11 +28,11 @@ pub struct Nftables {
 impl Nftables {
     /// Nothing is read or written yet.
     pub fn new(nft: Arc<dyn Nft>, ranges: &Ranges) -> Self {
-        Self::with(nft, Translator::Maps, ranges)
+        Self::with_translator(nft, Translator::Maps, ranges)
     }
 
     /// Like [`Self::new`], with a given translator.
-    pub fn with(nft: Arc<dyn Nft>, translator: Translator, ranges: &Ranges) -> Self {
+    pub fn with_translator(nft: Arc<dyn Nft>, translator: Translator, ranges: &Ranges) -> Self {
         let base = translator.base(ranges);
         Self { nft, base, ledger: Ledger::new(translator, ranges), in_sync: false }
     }
@@ -46,7 +46,7 @@ impl Nftables {
         if !transaction.before.is_empty() {
             self.nft.apply(&transaction.before).await?;
         }
-        let elements = elements(transaction);
+        let elements = element_changes(transaction);
         if !elements.is_empty() {
             self.nft.change(self.base.family, TABLE, elements).await?;
         }
@@ -56,11 +56,11 @@ impl Nftables {
         Ok(())
     }
 
-    async fn reread(&mut self) -> Result<(), NftError> {
+    async fn full_sync(&mut self) -> Result<(), NftError> {
         let wanted = self.ledger.ruleset();
         let transaction = match self.nft.list(self.base.family, TABLE).await? {
             None => rules::difference(None, &wanted),
-            Some(listing) => match read(&listing) {
+            Some(listing) => match parse_listing(&listing) {
                 Some(actual) => rules::difference(Some(&actual), &wanted),
                 // The table has foreign contents: replace it, with all chains in one transaction.
                 None => {
@@ -114,11 +114,11 @@ impl Proxier for Nftables {
                 }
             }
         }
-        Ok(self.reread().await?)
+        Ok(self.full_sync().await?)
     }
 }
 
-fn elements(transaction: &Transaction) -> Vec<ElementChange> {
+fn element_changes(transaction: &Transaction) -> Vec<ElementChange> {
     let deleted = transaction.deleted.iter().flat_map(|(map, keys)| {
         keys.iter().map(|key| ElementChange { map: map.clone(), key: key.bytes(), change: Change::Delete })
     });
@@ -126,13 +126,13 @@ fn elements(transaction: &Transaction) -> Vec<ElementChange> {
         elements.iter().map(|(key, value)| ElementChange {
             map: map.clone(),
             key: key.bytes(),
-            change: change(value),
+            change: encode_value(value),
         })
     });
     deleted.chain(added).collect()
 }
 
-fn change(value: &Value) -> Change {
+fn encode_value(value: &Value) -> Change {
     match value {
         Value::Nothing => Change::Member,
         Value::Drop => Change::Verdict(Verdict::Drop),
@@ -146,7 +146,7 @@ fn change(value: &Value) -> Change {
 }
 
 /// Parses `nft --json list table`; `None` if it contains something that kube-proxy never writes.
-pub fn read(listing: &Json) -> Option<Ruleset> {
+pub fn parse_listing(listing: &Json) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
     for item in listing["nftables"].as_array().map(Vec::as_slice).unwrap_or_default() {
         let Some((kind, body)) = item.as_object().and_then(|item| item.iter().next()) else { continue };
@@ -157,7 +157,7 @@ pub fn read(listing: &Json) -> Option<Ruleset> {
                 let listed = body["elem"].as_array().or(body["elements"].as_array());
                 let listed = listed.filter(|_| !name.starts_with(AFFINITY_SET_PREFIX));
                 let elements: Option<BTreeMap<Key, Value>> =
-                    listed.map(Vec::as_slice).unwrap_or_default().iter().map(element).collect();
+                    listed.map(Vec::as_slice).unwrap_or_default().iter().map(parse_element).collect();
                 ruleset.maps.insert(name, Map { kind: String::new(), elements: elements? });
             }
             "chain" => {
@@ -174,20 +174,22 @@ pub fn read(listing: &Json) -> Option<Ruleset> {
 }
 
 /// A map element is `[key, value]`, a set element is the key.
-fn element(element: &Json) -> Option<(Key, Value)> {
+fn parse_element(element: &Json) -> Option<(Key, Value)> {
     match element.as_array().map(Vec::as_slice) {
-        Some([key, value]) => Some((Key::parse(&words(key))?, Value::parse(&words(value))?)),
-        _ => Some((Key::parse(&words(element))?, Value::Nothing)),
+        Some([key, value]) => {
+            Some((Key::parse(&format_expression(key))?, Value::parse(&format_expression(value))?))
+        }
+        _ => Some((Key::parse(&format_expression(element))?, Value::Nothing)),
     }
 }
 
 /// An expression as nft writes it in a script.
-fn words(value: &Json) -> String {
+fn format_expression(value: &Json) -> String {
     match value {
         Json::String(text) => text.clone(),
         Json::Object(object) => match object.iter().next().map(|(name, value)| (name.as_str(), value)) {
             Some(("concat", Json::Array(parts))) => parts.iter().map(words).collect::<Vec<_>>().join(" . "),
-            Some(("elem", inner)) => words(&inner["val"]),
+            Some(("elem", inner)) => format_expression(&inner["val"]),
             Some(("drop", _)) => "drop".to_owned(),
             Some((verdict @ ("goto" | "jump"), target)) => {
                 format!("{verdict} {}", target["target"].as_str().unwrap_or_default())

@@ -173,7 +173,7 @@ impl Protocol {
     }
 
     /// Parses a name as nft prints it. Without `/etc/protocols` that is the number.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_nft_name(name: &str) -> Option<Self> {
         let is = |protocol: &Self| protocol.name() == name || Ok(protocol.number()) == name.parse();
         [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(is)
     }
@@ -392,7 +392,7 @@ impl Plan {
 }
 
 /// Merges later changes into earlier ones.
-pub fn merge(changes: &mut Changes, later: Changes) {
+pub fn merge_changes(changes: &mut Changes, later: Changes) {
     for (name, PortChange { old, new }) in later {
         changes.entry(name).and_modify(|change| change.new = new.clone()).or_insert(PortChange { old, new });
     }

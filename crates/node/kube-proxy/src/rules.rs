@@ -18,7 +18,7 @@ use std::net::Ipv4Addr;
 
 use host::ip_family::IpFamily;
 
-pub use build::{Fragment, Shared, base, fragment};
+pub use build::{Fragment, SharedObject, base, fragment};
 pub use element::{Key, MapName, Value, octets};
 pub use ledger::Ledger;
 
@@ -168,25 +168,25 @@ impl Transaction {
     fn add_map(&mut self, name: &str, kind: &str) {
         let ip = self.family.nft();
         let object_type = if kind.contains(" : ") { "map" } else { "set" };
-        line(&mut self.before, format_args!("add {object_type} {ip} {TABLE} {name} {{ type {kind}; }}"));
+        push_line(&mut self.before, format_args!("add {object_type} {ip} {TABLE} {name} {{ type {kind}; }}"));
     }
 
     fn add_chain(&mut self, name: &str, hook: &str) {
         let ip = self.family.nft();
         let body = if hook.is_empty() { String::new() } else { format!(" {{ {hook} policy accept; }}") };
-        line(&mut self.before, format_args!("add chain {ip} {TABLE} {name}{body}"));
+        push_line(&mut self.before, format_args!("add chain {ip} {TABLE} {name}{body}"));
     }
 
-    fn rewrite(&mut self, name: &str, old: Option<&Chain>, chain: &Chain) {
+    fn rewrite_chain(&mut self, name: &str, old: Option<&Chain>, chain: &Chain) {
         let ip = self.family.nft();
         if old.is_some_and(|old| old.rules == chain.rules) {
             return;
         }
         if old.is_some_and(|old| !old.rules.is_empty()) {
-            line(&mut self.before, format_args!("flush chain {ip} {TABLE} {name}"));
+            push_line(&mut self.before, format_args!("flush chain {ip} {TABLE} {name}"));
         }
         for Rule { text, fingerprint } in &chain.rules {
-            line(
+            push_line(
                 &mut self.before,
                 format_args!("add rule {ip} {TABLE} {name} {text} comment \"{fingerprint}\""),
             );
@@ -198,18 +198,18 @@ impl Transaction {
         let ip = self.family.nft();
         for verb in ["flush", "delete"] {
             for chain in chains {
-                line(&mut self.after, format_args!("{verb} chain {ip} {TABLE} {chain}"));
+                push_line(&mut self.after, format_args!("{verb} chain {ip} {TABLE} {chain}"));
             }
         }
         for map in maps {
             let is_set =
                 map.starts_with(AFFINITY_SET_PREFIX) || SETS.iter().any(|set| set.to_string() == map);
             let object_type = if is_set { "set" } else { "map" };
-            line(&mut self.after, format_args!("delete {object_type} {ip} {TABLE} {map}"));
+            push_line(&mut self.after, format_args!("delete {object_type} {ip} {TABLE} {map}"));
         }
     }
 
-    fn element(&mut self, map: &str, key: Key, old: Option<Value>, new: Option<Value>) {
+    fn change_element(&mut self, map: &str, key: Key, old: Option<Value>, new: Option<Value>) {
         if old == new {
             return;
         }
@@ -230,7 +230,7 @@ pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
     let mut transaction = Transaction::new(desired.family);
     let ip = desired.family.nft();
     if actual.is_none() {
-        line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
+        push_line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
     }
     let actual = actual.unwrap_or(&empty);
     for (name, map) in desired.maps.iter().filter(|(name, _)| !actual.maps.contains_key(*name)) {
@@ -240,21 +240,21 @@ pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
         transaction.add_chain(name, &chain.hook);
     }
     for (name, chain) in &desired.chains {
-        transaction.rewrite(name, actual.chains.get(name), chain);
+        transaction.rewrite_chain(name, actual.chains.get(name), chain);
     }
     for (name, map) in &desired.maps {
         let old = &actual.maps.get(name).unwrap_or(&none).elements;
         for (key, value) in old {
-            transaction.element(name, *key, Some(value.clone()), map.elements.get(key).cloned());
+            transaction.change_element(name, *key, Some(value.clone()), map.elements.get(key).cloned());
         }
         for (key, value) in map.elements.iter().filter(|(key, _)| !old.contains_key(*key)) {
-            transaction.element(name, *key, None, Some(value.clone()));
+            transaction.change_element(name, *key, None, Some(value.clone()));
         }
     }
     // Deleting a map deletes its elements, but a chain can be deleted only once no element refers to it.
     for (name, map) in actual.maps.iter().filter(|(name, _)| !desired.maps.contains_key(*name)) {
         for (key, value) in &map.elements {
-            transaction.element(name, *key, Some(value.clone()), None);
+            transaction.change_element(name, *key, Some(value.clone()), None);
         }
     }
     let chains: Vec<&str> =
@@ -264,7 +264,7 @@ pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
     transaction
 }
 
-fn line(script: &mut String, arguments: std::fmt::Arguments<'_>) {
+fn push_line(script: &mut String, arguments: std::fmt::Arguments<'_>) {
     writeln!(script, "{arguments}").expect("a String takes every write");
 }
 

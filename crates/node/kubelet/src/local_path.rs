@@ -133,8 +133,8 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
         }
     }
     // Any container user may write. The parent directory keeps other users of the host out.
-    host::files::make_dir_if_missing(parent, 0o700)?;
-    host::files::make_dir(path, 0o777)
+    host::files::create_dir_if_missing(parent, 0o700)?;
+    host::files::create_dir(path, 0o777)
 }
 
 /// Removes the directory that this node created for the volume in a `nodePath`, and then its record.

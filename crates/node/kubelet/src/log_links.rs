@@ -25,7 +25,7 @@ pub fn links_beside(pod_logs: &Path) -> PathBuf {
 pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
     let stem = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
     let stem = stem.get(..MAX_FILE_NAME - SUFFIX.len()).unwrap_or(&stem);
-    host::files::make_dir(directory, 0o755)?;
+    host::files::create_dir(directory, 0o755)?;
     match std::os::unix::fs::symlink(log, directory.join(format!("{stem}{SUFFIX}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),

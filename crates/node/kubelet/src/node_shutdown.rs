@@ -48,7 +48,7 @@ impl ShutdownManager {
         let mut backoff = LOGIND_BACKOFF;
         loop {
             let error =
-                match Logind::follow(&LogindPaths::default(), self.settings.total_grace_period()).await {
+                match Logind::connect(&LogindPaths::default(), self.settings.total_grace_period()).await {
                     Ok(mut logind) => self.handle_events(&mut logind).await,
                     Err(error) => error,
                 };

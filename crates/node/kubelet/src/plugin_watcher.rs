@@ -69,7 +69,7 @@ impl PluginWatcher {
         known: &mut BTreeMap<Socket, DropGuard>,
     ) -> std::io::Result<()> {
         for directory in PLUGIN_DIRS {
-            host::files::make_dir(&self.paths.agent_dir().join(directory), 0o750)?;
+            host::files::create_dir(&self.paths.agent_dir().join(directory), 0o750)?;
             let link = self.paths.data_dir.join(directory);
             if is_upstream_root(&self.paths.data_dir) && !link.exists() {
                 std::os::unix::fs::symlink(Path::new("agent").join(directory), link)?;

@@ -33,9 +33,9 @@ impl PodSetup {
         limits: Option<Limits>,
     ) -> anyhow::Result<Option<Timestamp>> {
         let directory = self.paths.pod_dir(uid(pod));
-        host::files::make_dir(&directory, 0o750)?;
-        host::files::make_dir(&directory.join("volumes"), 0o750)?;
-        host::files::make_dir(&self.paths.log_dir(pod), 0o755)?;
+        host::files::create_dir(&directory, 0o750)?;
+        host::files::create_dir(&directory.join("volumes"), 0o750)?;
+        host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
         if let Some(limits) = limits {
             self.cgroups.apply(pod, limits).await?;
         }

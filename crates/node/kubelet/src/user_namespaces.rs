@@ -57,7 +57,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
     let host_id = usable_range_starts(subordinate).find(|start| !used.contains(start));
     let host_id =
         host_id.ok_or_else(|| io::Error::other("no free range of 65536 host IDs; see /etc/subuid"))?;
-    host::files::make_dir(&pod_dir, 0o750)?;
+    host::files::create_dir(&pod_dir, 0o750)?;
     let record = serde_json::to_vec(&RangeRecord { version: FORMAT_VERSION, host_id })?;
     host::files::write_atomic(&pod_dir.join(FILE), &record, 0o600)?;
     Ok(host_id)
@@ -120,7 +120,7 @@ pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
     }
     let state = Layout::under(&data_dir).directory.join("state");
     for plugin in ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"] {
-        host::files::make_dir(&state.join(plugin), 0o700)?;
+        host::files::create_dir(&state.join(plugin), 0o700)?;
     }
     let mut is_closed = false;
     let mut path: Vec<_> = state.ancestors().skip(1).take_while(|path| path.starts_with(&data_dir)).collect();

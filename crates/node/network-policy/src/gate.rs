@@ -88,7 +88,8 @@ impl StartGate {
             }
             return Ok(());
         };
-        let revision = newest_policy(client, pod.metadata.namespace.as_deref().unwrap_or_default()).await;
+        let revision =
+            newest_policy_revision(client, pod.metadata.namespace.as_deref().unwrap_or_default()).await;
         let ready = status.wait_for(|status| status.policy_revision >= revision && covers(&status.owners));
         if timeout(limit, ready).await.is_ok_and(|ready| ready.is_ok()) {
             return Ok(());
@@ -102,7 +103,7 @@ impl StartGate {
 }
 
 /// The resourceVersion that the controller must reach: its watch may lag behind the one that delivered the pod.
-async fn newest_policy(client: kube::Client, namespace: &str) -> u64 {
+async fn newest_policy_revision(client: kube::Client, namespace: &str) -> u64 {
     let api = Api::<Policy>::namespaced(client, namespace);
     let error = match timeout(LIST_TIMEOUT, api.list(&ListParams::default())).await {
         Ok(Ok(list)) => {

@@ -11,7 +11,7 @@ use small_code::StableSort;
 const IPV4: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
 
 /// The number of an address.
-pub(crate) fn number(address: IpAddr) -> u128 {
+pub(crate) fn address_to_number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),
@@ -19,7 +19,7 @@ pub(crate) fn number(address: IpAddr) -> u128 {
 }
 
 /// The address that has a number.
-pub(crate) fn address(number: u128) -> IpAddr {
+pub(crate) fn number_to_address(number: u128) -> IpAddr {
     Ipv6Addr::from_bits(number).to_canonical()
 }
 
@@ -43,7 +43,10 @@ impl FromIterator<(u128, u128)> for Intervals {
 
 impl FromIterator<IpAddr> for Intervals {
     fn from_iter<I: IntoIterator<Item = IpAddr>>(addresses: I) -> Self {
-        addresses.into_iter().map(|address| (number(address), number(address))).collect()
+        addresses
+            .into_iter()
+            .map(|address| (address_to_number(address), address_to_number(address)))
+            .collect()
     }
 }
 
@@ -55,13 +58,16 @@ impl Intervals {
             let first = range.nth(0)?;
             let size = if range.is_v4() { 32 } else { 128 };
             let host_bits = u128::MAX.checked_shr(128 - size + u32::from(range.prefix())).unwrap_or(0);
-            Some(Self(vec![(number(first), number(first) | host_bits)]).of(IpFamily::of(first)))
+            Some(
+                Self(vec![(address_to_number(first), address_to_number(first) | host_bits)])
+                    .in_family(IpFamily::of(first)),
+            )
         };
         Some(ranges.iter().filter_map(addresses).flat_map(|one| one.0).collect())
     }
 
     /// The addresses of one family.
-    pub fn of(&self, family: IpFamily) -> Self {
+    pub fn in_family(&self, family: IpFamily) -> Self {
         let ipv4 = Self(vec![IPV4]);
         self.without(&family.select(ipv4.complement(), ipv4))
     }
@@ -115,9 +121,12 @@ mod tests {
             let set = Intervals::from_cidrs([&cidr.to_owned()]).unwrap();
             let inside: IpAddr = inside.parse().unwrap();
             let outside: IpAddr = outside.parse().unwrap();
-            assert!(set.contains(number(inside)) && !set.contains(number(outside)), "{cidr}");
+            assert!(
+                set.contains(address_to_number(inside)) && !set.contains(address_to_number(outside)),
+                "{cidr}"
+            );
             assert_eq!(
-                IpFamily::ALL.map(|family| set.of(family).is_empty()),
+                IpFamily::ALL.map(|family| set.in_family(family).is_empty()),
                 [inside.is_ipv6(), inside.is_ipv4()]
             );
         }

@@ -34,7 +34,7 @@ pub enum Error {
 }
 
 /// Runs `nft list`; `None` if the object does not exist, which includes machines without nftables.
-async fn list(what: &[&str]) -> Result<Option<String>, Error> {
+async fn nft_list(what: &[&str]) -> Result<Option<String>, Error> {
     const ABSENT: [&str; 3] =
         ["No such file or directory", "not supported", "cache initialization failed: Invalid argument"];
     let command = Command::new("nft").args(["list"].iter().chain(what).copied());
@@ -52,7 +52,7 @@ async fn list(what: &[&str]) -> Result<Option<String>, Error> {
 
 /// The pods that the kernel has rules for; `None` without a table.
 pub(crate) async fn read_owners() -> Result<Option<AddressOwners>, Error> {
-    Ok(list(&["chain", "inet", TABLE, OWNERS_CHAIN]).await?.as_deref().map(script::parse_owners))
+    Ok(nft_list(&["chain", "inet", TABLE, OWNERS_CHAIN]).await?.as_deref().map(script::parse_owners))
 }
 
 /// Makes bridged packets traverse the IP hooks.
@@ -102,7 +102,7 @@ impl PolicyTable {
             Self { nft, owners: None, script: String::new(), repaired: None, has_fallback: false };
         // `nft list tables` would read all of kube-proxy's sets.
         for family in ["inet", "bridge"] {
-            if let Some(listing) = list(&["table", family, TABLE]).await? {
+            if let Some(listing) = nft_list(&["table", family, TABLE]).await? {
                 table.script += &(script::flush(family) + &listing);
                 table.owners.get_or_insert_default().extend(script::parse_owners(&listing));
                 table.has_fallback = family == "bridge";
@@ -130,7 +130,7 @@ impl PolicyTable {
                 None => plan.is_isolated(address) && !plan.local_pods[address].network.started,
             });
         if self.has_fallback && !fallback {
-            rules += &delete("bridge");
+            rules += &delete_table_script("bridge");
         }
         rules += &script::add_owners(&kept);
         self.nft.apply(&rules).await?;
@@ -157,7 +157,7 @@ impl PolicyTable {
 
     /// Restores the table after another program may have changed it.
     pub async fn repair(&mut self) -> Result<(), Error> {
-        let listing = || list(&["table", "inet", TABLE]);
+        let listing = || nft_list(&["table", "inet", TABLE]);
         // A large transaction of our own overflows the monitor, which then reports a change: do not repair for ever.
         if self.script.is_empty() || (self.repaired.is_some() && listing().await? == self.repaired) {
             return Ok(());
@@ -170,8 +170,8 @@ impl PolicyTable {
 
     pub async fn remove(&mut self) -> Result<(), Error> {
         if self.owners.is_some() {
-            let fallback = if self.has_fallback { delete("bridge") } else { String::new() };
-            self.nft.apply(&(delete("inet") + &fallback)).await?;
+            let fallback = if self.has_fallback { delete_table_script("bridge") } else { String::new() };
+            self.nft.apply(&(delete_table_script("inet") + &fallback)).await?;
             self.script = String::new();
             self.owners = None;
             self.repaired = None;
@@ -182,6 +182,6 @@ impl PolicyTable {
 }
 
 /// Deletes the table of a family, whether or not it exists.
-fn delete(family: &str) -> String {
+fn delete_table_script(family: &str) -> String {
     format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
 }

@@ -68,9 +68,11 @@ impl Traffic {
 
     /// The part of this traffic, and of the pods, in one family; `None` if it matches nothing.
     pub fn in_family(&self, pods: &Intervals, family: IpFamily) -> Option<(Self, Intervals)> {
-        let pods = Some(pods.of(family)).filter(|pods| !pods.is_empty())?;
-        let part =
-            Self { peers: self.peers.as_ref().map(|peers| peers.of(family)), ports: self.ports.clone() };
+        let pods = Some(pods.in_family(family)).filter(|pods| !pods.is_empty())?;
+        let part = Self {
+            peers: self.peers.as_ref().map(|peers| peers.in_family(family)),
+            ports: self.ports.clone(),
+        };
         let matches_nothing = part.sets().any(Intervals::is_empty);
         (!matches_nothing).then_some((part, pods))
     }

@@ -85,7 +85,7 @@ pub struct Connection<'a> {
 }
 
 /// An absent selector selects everything; an invalid one gives `None`.
-fn selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
+fn compile_selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
     selector.map_or(Some(LabelSelector::everything()), |selector| labels::compile(Some(selector)).ok())
 }
 
@@ -102,7 +102,7 @@ impl From<&NetworkPolicy> for Policy {
         };
         let mut ingress: Option<Vec<_>> = has_type("Ingress", true).then(|| ingress.collect());
         let mut egress = has_type("Egress", !egress.is_empty()).then_some(egress);
-        let pods = selector(spec.pod_selector.as_ref()).unwrap_or_else(|| {
+        let pods = compile_selector(spec.pod_selector.as_ref()).unwrap_or_else(|| {
             // Which pods were meant is unknown: isolate all, and allow nothing.
             for rules in ingress.iter_mut().chain(&mut egress) {
                 rules.clear();
@@ -189,7 +189,7 @@ impl Rule {
             };
             in_namespace && labels::matches(&selector.pods, pod.metadata.labels.as_ref())
         };
-        peers.ip_blocks.contains(intervals::number(peer.address))
+        peers.ip_blocks.contains(intervals::address_to_number(peer.address))
             || peer.pod.is_some_and(|pod| peers.selectors.iter().any(|selector| selects(selector, pod)))
     }
 }
@@ -205,9 +205,9 @@ impl Peers {
             let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
                 (None, None) => return None,
                 (None, Some(_)) => None,
-                (namespaces, _) => Some(selector(namespaces.as_ref())?),
+                (namespaces, _) => Some(compile_selector(namespaces.as_ref())?),
             };
-            Some(PeerSelector { namespaces, pods: selector(peer.pod_selector.as_ref())? })
+            Some(PeerSelector { namespaces, pods: compile_selector(peer.pod_selector.as_ref())? })
         });
         Self { ip_blocks: blocks.iter().flat_map(Intervals::iter).collect(), selectors: selectors.collect() }
     }

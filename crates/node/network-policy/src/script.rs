@@ -24,13 +24,13 @@ pub(crate) type AddressOwners = BTreeMap<IpAddr, String>;
 const ESTABLISHED: &str = "ct state established,related accept";
 const NEIGHBOR_DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
 
-fn set(elements: impl Iterator<Item = impl Display>) -> String {
+fn anonymous_set(elements: impl Iterator<Item = impl Display>) -> String {
     format!("{{ {} }}", elements.map(|element| element.to_string()).collect::<Vec<_>>().join(", "))
 }
 
 /// Writes a number of an [`Intervals`].
 type Notation = fn(u128) -> String;
-const ADDRESS: Notation = |number| intervals::address(number).to_string();
+const ADDRESS: Notation = |number| intervals::number_to_address(number).to_string();
 const PORT: Notation = |number| number.to_string();
 
 fn elements(values: &Intervals, write: Notation) -> impl Iterator<Item = String> {
@@ -48,7 +48,7 @@ fn and_any(
     values: impl Iterator<Item = String>,
     as_set: bool,
 ) -> Vec<String> {
-    let values = if as_set { vec![set(values)] } else { values.collect() };
+    let values = if as_set { vec![anonymous_set(values)] } else { values.collect() };
     matches
         .iter()
         .flat_map(|before| values.iter().map(move |value| format!("{before}{field} {value} ")))
@@ -57,9 +57,9 @@ fn and_any(
 
 /// A rule about some addresses; nftables has no empty set.
 fn address_rule(family: IpFamily, field: &str, addresses: &Intervals, rest: &str) -> Option<String> {
-    let addresses = addresses.of(family);
+    let addresses = addresses.in_family(family);
     (!addresses.is_empty())
-        .then(|| format!("{} {field} {} {rest}", family.nft(), set(elements(&addresses, ADDRESS))))
+        .then(|| format!("{} {field} {} {rest}", family.nft(), anonymous_set(elements(&addresses, ADDRESS))))
 }
 
 fn chain(name: &str, lines: impl IntoIterator<Item = impl Display>) -> String {
@@ -83,8 +83,8 @@ pub(crate) fn rules(plan: &Plan, bridge: &str) -> String {
     let both = ["jump from-pod", "jump to-pod"];
     let chains = [
         chain(OWNERS_CHAIN, None::<&str>),
-        chain("from-pod", filter(plan, &plan.egress, Direction::Egress, bridge)),
-        chain("to-pod", filter(plan, &plan.ingress, Direction::Ingress, bridge)),
+        chain("from-pod", filter_rules(plan, &plan.egress, Direction::Egress, bridge)),
+        chain("to-pod", filter_rules(plan, &plan.ingress, Direction::Ingress, bridge)),
         // Routed and bridged packets: after DNAT and kube-proxy's rejections, before masquerading.
         base_chain("forward", 10, None, &both),
         // IPVS sends what it has translated through this hook. The node's own connections, such as probes, pass.
@@ -97,13 +97,13 @@ pub(crate) fn rules(plan: &Plan, bridge: &str) -> String {
 }
 
 /// Returns for what is allowed, and drops all other traffic of local pods, including pods that are not known yet.
-fn filter(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str) -> Vec<String> {
+fn filter_rules(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str) -> Vec<String> {
     let (own, interface) = match direction {
         Direction::Ingress => ("daddr", "oifname"),
         Direction::Egress => ("saddr", "iifname"),
     };
     let mut rules: Vec<String> =
-        IpFamily::ALL.into_iter().flat_map(|family| allowed(plan, filter, direction, family)).collect();
+        IpFamily::ALL.into_iter().flat_map(|family| allow_rules(plan, filter, direction, family)).collect();
     // The interface also covers broadcast, multicast and link-local IPv6; the addresses cover other CNI configurations.
     rules.push(format!("{interface} \"{bridge}\" drop"));
     rules.extend(
@@ -113,7 +113,7 @@ fn filter(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str) -> V
 }
 
 /// The rules that return for the allowed traffic of one family.
-fn allowed(plan: &Plan, filter: &Filter, direction: Direction, family: IpFamily) -> Vec<String> {
+fn allow_rules(plan: &Plan, filter: &Filter, direction: Direction, family: IpFamily) -> Vec<String> {
     let (own, peer) = if direction == Direction::Ingress { ("daddr", "saddr") } else { ("saddr", "daddr") };
     let ip = family.nft();
     let open = plan.local_pods.keys().copied().filter(|address| !filter.isolated.contains(address)).collect();
@@ -122,11 +122,11 @@ fn allowed(plan: &Plan, filter: &Filter, direction: Direction, family: IpFamily)
         filter.isolated.iter().filter(|address| IpFamily::of(**address) == family).collect();
     if !isolated.is_empty() {
         // A pod can always reach itself, also through a Service.
-        let pairs = set(isolated.iter().map(|address| format!("{address} . {address}")));
+        let pairs = anonymous_set(isolated.iter().map(|address| format!("{address} . {address}")));
         rules.push(format!("{ip} saddr . {ip} daddr {pairs} return"));
     } else if filter.isolated.is_empty()
         && direction == Direction::Ingress
-        && !plan.guarded.of(family).is_empty()
+        && !plan.guarded.in_family(family).is_empty()
     {
         let multicast =
             family.select("meta nfproto ipv4 fib daddr type { broadcast, multicast }", "ip6 daddr ff00::/8");

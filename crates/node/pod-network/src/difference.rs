@@ -12,25 +12,30 @@ use crate::plan::{DEVICE, Device, PROTOCOL, Plan, VXLAN_ID, VXLAN_PORT};
 pub fn difference(plan: &Plan, current: &OverlayState) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut current = current.clone();
-    if !device(plan.device.as_ref(), current.vxlan.as_ref(), &mut changes) {
+    if !add_device_changes(plan.device.as_ref(), current.vxlan.as_ref(), &mut changes) {
         // Deleting the device deletes everything on it.
         current.neighbours.clear();
         current.forwarding.clear();
         current.routes.retain(|route| route.link != DEVICE);
     }
-    changes.extend(entries(
+    changes.extend(neighbour_changes(
         &plan.neighbours,
         &current.neighbours,
         Change::DeleteNeighbour,
         Change::ReplaceNeighbour,
     ));
-    routes(&plan.routes, &current.routes, &mut changes);
-    changes.extend(entries(&plan.forwarding, &current.forwarding, Change::DeleteFdb, Change::ReplaceFdb));
+    add_route_changes(&plan.routes, &current.routes, &mut changes);
+    changes.extend(neighbour_changes(
+        &plan.forwarding,
+        &current.forwarding,
+        Change::DeleteFdb,
+        Change::ReplaceFdb,
+    ));
     changes
 }
 
 /// Deletions come first: a changed entry is deleted by its key and then added again.
-fn entries(
+fn neighbour_changes(
     wanted: &BTreeSet<Neighbour>,
     current: &[Neighbour],
     delete: fn(String, Neighbour) -> Change,
@@ -41,7 +46,7 @@ fn entries(
     stale.chain(missing).map(|(change, entry)| change(DEVICE.to_owned(), *entry)).collect()
 }
 
-fn routes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut Vec<Change>) {
+fn add_route_changes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut Vec<Change>) {
     for route in wanted.iter().filter(|route| !current.contains(route)) {
         changes.push(Change::ReplaceRoute {
             route: route.clone(),
@@ -58,7 +63,7 @@ fn routes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut Vec<Change>
 }
 
 /// Adds the device's changes. Returns whether the existing device is kept.
-fn device(wanted: Option<&Device>, current: Option<&Vxlan>, changes: &mut Vec<Change>) -> bool {
+fn add_device_changes(wanted: Option<&Device>, current: Option<&Vxlan>, changes: &mut Vec<Change>) -> bool {
     let name = || DEVICE.to_owned();
     let kept = current.filter(|current| {
         wanted.is_some_and(|wanted| {

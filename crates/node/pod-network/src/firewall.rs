@@ -94,7 +94,7 @@ pub async fn sync(config: &Config) -> BTreeSet<String> {
 async fn sync_one(iptables: Iptables, config: &Config) -> Result<(), ProcessError> {
     let Config { bridge, services, dns, .. } = config;
     let chains = rules::chains(iptables.family, bridge, services, dns);
-    if let Some(script) = rules::repair(&iptables.save(TABLE).await?, &chains) {
+    if let Some(script) = rules::repair_script(&iptables.save(TABLE).await?, &chains) {
         iptables.restore(&script).await?;
         tracing::info!(program = iptables.name(), "allowed pod and Service traffic in the host's firewall");
     }

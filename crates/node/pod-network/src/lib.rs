@@ -124,7 +124,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
             () = context.shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}
             seen = monitor.changed() => seen?,
-            () = until(retry) => {}
+            () = sleep_until_deadline(retry) => {}
         }
         tokio::time::sleep(BATCH_INTERVAL).await;
     }
@@ -133,7 +133,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
 /// A Node's pod CIDRs are immutable, so one that is older than a family of the cluster has none in it.
 fn warn_of_missing_cidrs(nodes: &[Arc<Node>], config: &Config) {
     let own = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(&config.node_name));
-    let cidrs = own.map(|node| plan::ranges(node)).unwrap_or_default();
+    let cidrs = own.map(|node| plan::pod_cidrs(node)).unwrap_or_default();
     let lacks = |family: &&IpFamily| {
         !cidrs.is_empty() && cidrs.iter().all(|cidr| IpFamily::of(cidr.addr()) != **family)
     };
@@ -173,10 +173,10 @@ impl Network {
             return SyncOutcome::Retry;
         }
         // The MAC address is published only once this node can receive.
-        self.publish(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
+        self.publish_mac(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
     }
 
-    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<String>) -> SyncOutcome {
+    async fn publish_mac(&self, nodes: &[Arc<Node>], mac: Option<String>) -> SyncOutcome {
         let name = self.config.node_name.as_str();
         let Some(node) = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) else {
             return SyncOutcome::Done;
@@ -210,7 +210,7 @@ pub async fn remove(pod_cidrs: &[IpNet]) -> Result<(), LinkError> {
     links::apply(Vec::from_iter(pod_cidrs.iter().copied().map(Change::DeleteUnreachableRoute))).await
 }
 
-async fn until(deadline: Option<Instant>) {
+async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,

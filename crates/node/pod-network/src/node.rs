@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use api_client::Context;
 use host::ip_family::IpFamily;
 use host::links::{self, LinkError};
-use host::network::{NetworkError, NodeRanges, hold, parse_cidrs};
+use host::network::{NetworkError, NodeRanges, parse_cidrs, prepare_node};
 use host::nft::NftError;
 
 use crate::plan::{Mode, pod_mtu};
@@ -61,7 +61,7 @@ impl NodeNetwork {
                 None
             }
         };
-        hold(&ranges).await?;
+        prepare_node(&ranges).await?;
         Ok(Self {
             link,
             overlay,

@@ -52,7 +52,7 @@ pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
 
 /// The MAC address of a node's device: locally administered, and derived from the node's unique IP address.
 #[must_use]
-pub fn mac(address: IpAddr) -> MacAddress {
+pub fn vtep_mac(address: IpAddr) -> MacAddress {
     let bytes = match address {
         IpAddr::V4(address) => address.octets(),
         IpAddr::V6(address) => {
@@ -116,7 +116,7 @@ pub fn dual_stack_plan<'a>(
     secondary: Option<&Underlay>,
 ) -> Plan {
     let device = (mode != Mode::Direct).then(|| Device {
-        mac: mac(underlay.address),
+        mac: vtep_mac(underlay.address),
         mtu: pod_mtu(mode, underlay),
         local: underlay.address,
         addresses: BTreeSet::new(),
@@ -127,11 +127,11 @@ pub fn dual_stack_plan<'a>(
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if name == node_name {
-            let bases = ranges(node).into_iter().map(|range| range.addr());
+            let bases = pod_cidrs(node).into_iter().map(|range| range.addr());
             if let Some(device) = &mut plan.device {
                 device.addresses.extend(bases);
             }
-            for range in ranges(node) {
+            for range in pod_cidrs(node) {
                 owners.insert(range, name.to_owned());
             }
         } else {
@@ -139,11 +139,11 @@ pub fn dual_stack_plan<'a>(
         }
     }
     for (name, node) in others {
-        let endpoint = address(node, underlay.address.is_ipv4());
+        let endpoint = internal_ip(node, underlay.address.is_ipv4());
         if endpoint.is_none() && (mode == Mode::Vxlan || secondary.is_none()) {
             continue;
         }
-        for range in ranges(node) {
+        for range in pod_cidrs(node) {
             // A CIDR belongs to one node: this one if it has it, otherwise the first by name.
             if owners.entry(range).or_insert_with(|| name.to_owned()) != name {
                 continue;
@@ -154,7 +154,7 @@ pub fn dual_stack_plan<'a>(
                 (Some(route), _) => {
                     plan.routes.insert(route);
                 }
-                (None, Some(endpoint)) if mode != Mode::Direct => plan.tunnel(node, endpoint, range),
+                (None, Some(endpoint)) if mode != Mode::Direct => plan.add_tunnel(node, endpoint, range),
                 (None, _) => {}
             }
         }
@@ -164,13 +164,13 @@ pub fn dual_stack_plan<'a>(
 
 /// The route to a pod CIDR of a node that has an address in the link's subnet.
 fn direct_route(node: &Node, range: IpNet, link: &Underlay) -> Option<Route> {
-    let gateway = address(node, range.addr().is_ipv4())?;
+    let gateway = internal_ip(node, range.addr().is_ipv4())?;
     let is_on_link = IpNet::new(link.address, link.prefix).is_ok_and(|subnet| subnet.contains(&gateway));
     is_on_link.then(|| Route { destination: range, gateway, link: link.link.clone() })
 }
 
 impl Plan {
-    fn tunnel(&mut self, node: &Node, address: IpAddr, range: IpNet) {
+    fn add_tunnel(&mut self, node: &Node, address: IpAddr, range: IpNet) {
         let base = range.addr();
         let annotations = node.metadata.annotations.as_ref();
         let mac = annotations.and_then(|annotations| annotations.get(MAC_ANNOTATION));
@@ -182,7 +182,7 @@ impl Plan {
 }
 
 /// The node's InternalIP in the given family.
-fn address(node: &Node, v4: bool) -> Option<IpAddr> {
+fn internal_ip(node: &Node, v4: bool) -> Option<IpAddr> {
     let all = node.status.as_ref()?.addresses.as_ref()?;
     let internal = all.iter().filter(|address| address.type_ == "InternalIP");
     internal
@@ -191,7 +191,7 @@ fn address(node: &Node, v4: bool) -> Option<IpAddr> {
 }
 
 /// A node's pod CIDRs.
-pub(crate) fn ranges(node: &Node) -> Vec<IpNet> {
+pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {
         Some(all) if !all.is_empty() => all.iter().collect(),

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
 use crate::difference::difference;
-use crate::plan::{DEVICE, Mode, Plan, dual_stack_plan, mac, plan, pod_mtu};
+use crate::plan::{DEVICE, Mode, Plan, dual_stack_plan, plan, pod_mtu, vtep_mac};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
@@ -136,14 +136,14 @@ fn direct_routes_use_the_nodes_address_in_each_family() {
 #[test]
 fn hosts_of_different_ipv6_subnets_have_different_mac_addresses() {
     let all =
-        ["2001:db8:1::1", "2001:db8:2::1", "2001:db8:1::2", "2001:db8:1:1::1"].map(|host| mac(ip(host)));
+        ["2001:db8:1::1", "2001:db8:2::1", "2001:db8:1::2", "2001:db8:1:1::1"].map(|host| vtep_mac(ip(host)));
     assert_eq!(std::collections::BTreeSet::from(all).len(), all.len());
 }
 
 #[test]
 fn hardware_addresses_are_local_and_of_one_machine() {
-    assert_eq!(mac(ip("172.30.0.2")).to_string(), "0e:53:ac:1e:00:02");
-    assert_eq!(mac(ip("fd00::1:2")).to_string(), "0e:53:00:01:00:02");
+    assert_eq!(vtep_mac(ip("172.30.0.2")).to_string(), "0e:53:ac:1e:00:02");
+    assert_eq!(vtep_mac(ip("fd00::1:2")).to_string(), "0e:53:00:01:00:02");
 }
 
 fn lines(plan: &Plan, current: &OverlayState) -> Vec<String> {
@@ -219,8 +219,8 @@ const DAMAGES: &[Damage] = &[
                 gateway: ip("10.42.9.0"),
                 link: DEVICE.to_owned(),
             });
-            held.neighbours.push(Neighbour { mac: mac(ip("0.0.0.9")), address: ip("10.42.9.0") });
-            held.forwarding.push(Neighbour { mac: mac(ip("0.0.0.9")), address: ip("172.30.0.9") });
+            held.neighbours.push(Neighbour { mac: vtep_mac(ip("0.0.0.9")), address: ip("10.42.9.0") });
+            held.forwarding.push(Neighbour { mac: vtep_mac(ip("0.0.0.9")), address: ip("172.30.0.9") });
         },
         &[
             "neighbour delete 10.42.9.0 dev skiff-vxlan",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use api_catalog::custom::{Definition, define_stored};
 use api_machinery::encode;
-use api_machinery::resource::{Resource, Selectable};
+use api_machinery::resource::{Resource, SelectableField};
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::Value;
@@ -40,7 +40,7 @@ pub struct Crd {
 impl Crd {
     /// Parses a stored CRD; `None` if it is not established or is invalid.
     pub(crate) fn read(name: &str, text: &Bytes, revision: u64, known: Option<&Crd>) -> Option<Crd> {
-        let object = &encode::parse_unowned(text, revision).ok()?;
+        let object = &encode::parse_without_managed_fields(text, revision).ok()?;
         if !is_condition_true(object, "Established") {
             return None;
         }
@@ -97,8 +97,8 @@ fn digest(value: &Value) -> [u8; 32] {
 fn cache_resource(definition: &Definition) -> Arc<Resource> {
     let stored = &definition.storage().resource;
     let all = definition.versions.iter().flat_map(|version| &version.resource.selectable);
-    let known = |field: &&Selectable| !stored.selectable.iter().any(|known| known.field == field.field);
-    let mut extra_fields: Vec<Selectable> = Vec::new();
+    let known = |field: &&SelectableField| !stored.selectable.iter().any(|known| known.field == field.field);
+    let mut extra_fields: Vec<SelectableField> = Vec::new();
     for field in all.filter(known) {
         if !extra_fields.iter().any(|known| known.field == field.field) {
             extra_fields.push(field.clone());

@@ -108,7 +108,7 @@ impl Foreign {
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let resource = self.catalog.find(group, version, &stored.plural);
         let resource = resource.map_or(stored, |resource| &**resource);
-        let mut object = api_protobuf::object(bytes, resource)?;
+        let mut object = api_protobuf::decode_object(bytes, resource)?;
         if let Some(view) = &resource.view_of {
             (view.to_stored)(&mut object);
         }
@@ -207,7 +207,7 @@ mod tests {
     fn protobuf_is_decoded_by_the_keys_resource() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {}, "volumeMode": "Filesystem"}, "status": {"phase": "Pending"}});
-        let written = api_protobuf::reply(&claim).expect("protobuf");
+        let written = api_protobuf::encode_response(&claim).expect("protobuf");
         assert_eq!(read("/registry/persistentvolumeclaims/n/a", &written), Ok(claim.clone()));
         let why = read("/registry/pods/n/a", &written).expect_err("a claim is no pod");
         assert!(why.contains("invalid protobuf body"), "{why}");

@@ -62,7 +62,7 @@ pub fn encode(object: &Value) -> Result<Bytes, ApiError> {
 
 /// Like [`encode`], with `managed_fields` as the `managedFields`.
 pub fn encode_with(object: &Value, managed_fields: &Tracked) -> Result<Bytes, ApiError> {
-    encode::stored_with(object, &managed_fields.json).map_err(ApiError::internal)
+    encode::stored_with_managed_fields(object, &managed_fields.json).map_err(ApiError::internal)
 }
 
 /// A transaction that creates an object that must not exist yet. It must have a new UID.

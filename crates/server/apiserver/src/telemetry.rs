@@ -95,7 +95,7 @@ impl Telemetry {
                 span.set_number("http.response.status_code", code.into());
             }
             if let Some(record) = &scope.record {
-                record.responded(code).await;
+                record.emit_response(code).await;
             }
             response
         })
@@ -197,7 +197,7 @@ impl RequestScope {
             name: &info.name,
         };
         record.apply_policy(authenticated.map(audit_user), &attributes);
-        if authenticated.is_some() && !record.received().await {
+        if authenticated.is_some() && !record.emit_request_received().await {
             return Err(ApiError::internal("failed to store audit event"));
         }
         if let Some(user) = user.filter(|_| self.impersonator.get().is_some()) {

@@ -86,7 +86,7 @@ impl Backend {
         let shared = Arc::new(Shared { name, settings, usage, losses, closing: CancellationToken::new() });
         let (queue, events) = mpsc::unbounded_channel();
         let mut task = JoinSet::new();
-        task.spawn_boxed(deliver(shared.clone(), events, sink));
+        task.spawn_boxed(deliver_batches(shared.clone(), events, sink));
         Backend { shared, queue, _task: task }
     }
 
@@ -140,7 +140,11 @@ impl Backend {
     }
 }
 
-async fn deliver(shared: Arc<Shared>, queue: mpsc::UnboundedReceiver<QueuedEvent>, mut sink: Box<dyn Sink>) {
+async fn deliver_batches(
+    shared: Arc<Shared>,
+    queue: mpsc::UnboundedReceiver<QueuedEvent>,
+    mut sink: Box<dyn Sink>,
+) {
     let mut batcher = Batcher { shared: &shared, queue, next: None };
     let mut bucket = shared.settings.throttle.map(|Throttle { qps, burst }| TokenBucket::new(qps, burst));
     while let Some(batch) = batcher.next_batch().await {

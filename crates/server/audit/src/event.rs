@@ -94,7 +94,7 @@ impl Event {
     pub(crate) fn encode(&self, format: Format) -> String {
         escape_controls(match format {
             Format::Json => serde_json::to_string(self).expect("all keys are strings"),
-            Format::Legacy => self.legacy(),
+            Format::Legacy => self.encode_legacy(),
         })
     }
 
@@ -114,7 +114,7 @@ impl Event {
         line
     }
 
-    fn legacy(&self) -> String {
+    fn encode_legacy(&self) -> String {
         let quote_or = |text: &str, absent: &str| go_quote(if text.is_empty() { absent } else { text });
         let groups =
             |user: &User| user.groups.iter().map(|group| go_quote(group)).collect::<Vec<_>>().join(",");

@@ -36,7 +36,7 @@ pub(crate) struct LogFile {
 impl LogFile {
     /// Opens the log for appending. A new file and new directories are accessible to their owner only.
     pub(crate) fn open(settings: LogSettings) -> io::Result<LogFile> {
-        let file = (settings.path != Path::new("-")).then(|| open(&settings.path)).transpose()?;
+        let file = (settings.path != Path::new("-")).then(|| open_for_append(&settings.path)).transpose()?;
         Ok(LogFile { settings, file, is_rotation_failing: false })
     }
 
@@ -55,14 +55,14 @@ impl LogFile {
         }
         // Another program, such as logrotate, may have moved or deleted it.
         if !fs::metadata(&settings.path).is_ok_and(|found| found.ino() == open_file.ino()) {
-            *file = open(&settings.path)?;
+            *file = open_for_append(&settings.path)?;
         }
         let mut length = file.metadata()?.len();
         let mut rotated = false;
         if settings.max_bytes > 0 && length > 0 && length + lines.len() as u64 > settings.max_bytes {
             match fs::rename(&settings.path, settings.unused_backup_path(now)) {
                 Ok(()) => {
-                    *file = open(&settings.path)?;
+                    *file = open_for_append(&settings.path)?;
                     length = 0;
                     rotated = true;
                 }
@@ -82,7 +82,7 @@ impl LogFile {
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(Path::new("")))?;
     let mut file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
     let found = file.metadata()?;

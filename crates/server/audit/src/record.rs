@@ -63,7 +63,7 @@ impl Record {
             request_uri: request.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned(),
             verb: request.method.as_str().to_ascii_lowercase(),
             source_ips: source_ips(&request.headers, peer),
-            user_agent: shorten(&agent.unwrap_or_default(), MAX_TEXT_BYTES),
+            user_agent: truncate_text(&agent.unwrap_or_default(), MAX_TEXT_BYTES),
             request_received_timestamp: rfc3339_micro(auditor.clock.now()),
             ..Event::default()
         };
@@ -119,8 +119,8 @@ impl Record {
     }
 
     /// Generates the `RequestReceived` event. False if the request must be rejected, because a strict backend lost the event.
-    pub async fn received(&self) -> bool {
-        let is_stored = self.process(Stage::RequestReceived).await;
+    pub async fn emit_request_received(&self) -> bool {
+        let is_stored = self.emit_and_wait(Stage::RequestReceived).await;
         if !is_stored {
             REJECTED.with([]).inc();
             self.state().is_finished = true;
@@ -164,19 +164,19 @@ impl Record {
             [(namespace, "namespace"), (name, "name"), (uid, "uid"), (resource_version, "resourceVersion")]
         {
             if field.is_empty() {
-                *field = shorten(object["metadata"][key].str_or_empty(), MAX_TEXT_BYTES);
+                *field = truncate_text(object["metadata"][key].str_or_empty(), MAX_TEXT_BYTES);
             }
         }
     }
 
     /// Records the request's object or patch. The caller has checked the level.
     pub fn set_request_object(&self, object: Value) {
-        self.state().event.request_object = self.checked(self.encode(object));
+        self.state().event.request_object = self.within_size_limit(self.encode(object));
     }
 
     /// Records the response's object. The caller has checked the level.
     pub fn set_response_object(&self, object: Value) {
-        self.state().event.response_object = self.checked(self.encode(object));
+        self.state().event.response_object = self.within_size_limit(self.encode(object));
     }
 
     /// Records a list or table: `head` with `items` in its `field`. The caller has checked the level.
@@ -197,7 +197,7 @@ impl Record {
             held.fetch_sub(bytes, Ordering::Relaxed);
             return self.mark_truncated();
         }
-        let list = self.checked(list);
+        let list = self.within_size_limit(list);
         let mut state = self.state();
         state.list_bytes += bytes;
         state.event.response_object = list;
@@ -215,7 +215,7 @@ impl Record {
         object.to_string()
     }
 
-    fn checked(&self, json: String) -> Option<Box<RawValue>> {
+    fn within_size_limit(&self, json: String) -> Option<Box<RawValue>> {
         let checked = (json.len() <= MAX_OBJECT_BYTES).then(|| RawValue::from_string(json).ok()).flatten();
         if checked.is_none() {
             self.mark_truncated();
@@ -229,7 +229,7 @@ impl Record {
         for key in ["status", "message", "reason", "details", "code"] {
             match &status[key] {
                 Value::Null => {}
-                Value::String(text) => bounded[key] = shorten(text, MAX_STATUS_BYTES).into(),
+                Value::String(text) => bounded[key] = truncate_text(text, MAX_STATUS_BYTES).into(),
                 value if value.to_string().len() > MAX_STATUS_BYTES => self.mark_truncated(),
                 value => bounded[key] = value.clone(),
             }
@@ -253,7 +253,7 @@ impl Record {
     }
 
     /// The response's headers are ready. Only a long-running request has a further event, when the record is dropped.
-    pub async fn responded(&self, code: u16) {
+    pub async fn emit_response(&self, code: u16) {
         self.set_code(code);
         let stage = {
             let mut state = self.state();
@@ -264,11 +264,11 @@ impl Record {
                 state.final_stage()
             }
         };
-        self.process(stage).await;
+        self.emit_and_wait(stage).await;
     }
 
     /// Generates an event and waits for the blocking backends. False if a strict one lost it.
-    async fn process(&self, stage: Stage) -> bool {
+    async fn emit_and_wait(&self, stage: Stage) -> bool {
         let backends = &self.auditor.backends;
         let is_included = self.state().includes(stage);
         if is_included {
@@ -344,7 +344,7 @@ impl State {
     }
 }
 
-fn shorten(text: &str, max_bytes: usize) -> String {
+fn truncate_text(text: &str, max_bytes: usize) -> String {
     if text.len() > max_bytes {
         format!("{}...TRUNCATED", &text[..text.floor_char_boundary(max_bytes)])
     } else {

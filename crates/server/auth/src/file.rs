@@ -41,7 +41,7 @@ pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<()> {
 }
 
 /// Fails with all errors, each with the line in `text` of its field or of the nearest parent.
-pub fn report(errors: &Errors, text: &str) -> Result<()> {
+pub fn fail_on_errors(errors: &Errors, text: &str) -> Result<()> {
     let describe = |error: &FieldError| {
         // Upstream's paths leave out the field `webhook`.
         let mut path = error.field.clone();
@@ -113,7 +113,7 @@ impl<T> Reloading<T> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let State { value, source } = &mut *state;
         if let Some((source, build)) = source {
-            source.check(&mut |text| {
+            source.reload_if_changed(&mut |text| {
                 let new = build(text, Some(&**value))?;
                 *value = Arc::new(new);
                 Ok(())
@@ -125,7 +125,7 @@ impl<T> Reloading<T> {
 
 impl Source {
     /// Calls `apply` if a check is due and the text differs from the one that is in use.
-    fn check(&mut self, apply: &mut dyn FnMut(&str) -> Result<()>) {
+    fn reload_if_changed(&mut self, apply: &mut dyn FnMut(&str) -> Result<()>) {
         if self.checked.elapsed() < CHECK_INTERVAL {
             return;
         }
@@ -142,14 +142,14 @@ impl Source {
             Ok(Some(text)) => {
                 tracing::info!(flag = self.flag, file = %self.path.display(), "reloaded the configuration");
                 self.loaded = text;
-                self.record("success");
+                self.record_reload("success");
             }
             Err(error) => {
                 let error = format!("{error:#}");
                 if last_error.as_ref() != Some(&error) {
                     let file = self.path.display();
                     tracing::error!(flag = self.flag, %file, error, "failed to reload; keeping the old configuration");
-                    self.record("failure");
+                    self.record_reload("failure");
                 }
                 self.last_error = Some(error);
             }
@@ -157,7 +157,7 @@ impl Source {
         self.checked = Instant::now();
     }
 
-    fn record(&self, status: &str) {
+    fn record_reload(&self, status: &str) {
         if let Some(ReloadMetrics { count, last_time }) = self.metrics {
             count.with([status]).inc();
             last_time.with([status]).set(Clock::system().now().as_second() as f64);

@@ -1,7 +1,7 @@
 //! The authenticators and authorizers that flags and configuration files add to the built-in ones: OIDC, token files, ABAC
 //! and webhooks.
 //!
-//! [`SignInFlags::load`] validates all settings without connecting anywhere. Files are checked for changes, and providers'
+//! [`AuthFlags::load`] validates all settings without connecting anywhere. Files are checked for changes, and providers'
 //! keys for their age, when a request needs them, so an idle server does nothing. Tokens are kept only as digests, and appear
 //! in no error.
 
@@ -17,5 +17,5 @@ mod review_client;
 mod test_server;
 mod user;
 
-pub use options::{SignIn, SignInFlags};
+pub use options::{AuthConfig, AuthFlags};
 pub use user::User;

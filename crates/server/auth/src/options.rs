@@ -45,7 +45,7 @@ static AUTHORIZATION_RELOADED: Gauge<1> = Gauge::new(
 
 /// The API server's flags for authentication and authorization. Some exclude others, so their defaults are applied later.
 #[derive(Args, Clone, Debug)]
-pub struct SignInFlags {
+pub struct AuthFlags {
     /// Allow anonymous requests for health, version and cluster-info; true by default
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     anonymous_auth: Option<bool>,
@@ -116,29 +116,29 @@ pub struct SignInFlags {
 
 /// The configured authenticators and authorizers. The default adds no authenticator, and has the Node and RBAC authorizers.
 #[derive(Clone, Default)]
-pub struct SignIn {
+pub struct AuthConfig {
     /// The authenticators.
     pub authentication: Arc<Authentication>,
     /// The authorizers.
     pub authorizers: Arc<Authorizers>,
 }
 
-impl std::fmt::Debug for SignIn {
+impl std::fmt::Debug for AuthConfig {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("SignIn")
     }
 }
 
 /// Upstream treats an empty flag as unset.
-fn text(flag: &Option<String>) -> &str {
+fn flag_or_empty(flag: &Option<String>) -> &str {
     flag.as_deref().unwrap_or_default()
 }
 
-impl SignInFlags {
+impl AuthFlags {
     /// Validates the flags and loads their files. `disallowed` are the issuers of service account tokens.
-    pub fn load(&self, disallowed: &[String]) -> Result<SignIn> {
-        let authorizers = self.authorizers()?;
-        let issuers = self.issuers(disallowed)?;
+    pub fn load(&self, disallowed: &[String]) -> Result<AuthConfig> {
+        let authorizers = self.load_authorizers()?;
+        let issuers = self.load_issuers(disallowed)?;
         let from_file = issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone());
         let anonymous = match (from_file, self.anonymous_auth) {
             (Some(_), Some(_)) => {
@@ -171,10 +171,10 @@ impl SignInFlags {
             webhook: self.token_webhook()?,
             ..Authentication::default()
         };
-        Ok(SignIn { authentication: Arc::new(authentication), authorizers: Arc::new(authorizers) })
+        Ok(AuthConfig { authentication: Arc::new(authentication), authorizers: Arc::new(authorizers) })
     }
 
-    fn issuers(&self, disallowed: &[String]) -> Result<Option<Reloading<Issuers>>> {
+    fn load_issuers(&self, disallowed: &[String]) -> Result<Option<Reloading<Issuers>>> {
         let texts = [
             &self.oidc_issuer_url,
             &self.oidc_client_id,
@@ -183,7 +183,7 @@ impl SignInFlags {
             &self.oidc_groups_claim,
             &self.oidc_groups_prefix,
         ];
-        let has_flags = texts.into_iter().any(|flag| !text(flag).is_empty())
+        let has_flags = texts.into_iter().any(|flag| !flag_or_empty(flag).is_empty())
             || self.oidc_ca_file.is_some()
             || !self.oidc_signing_algs.is_empty()
             || !self.oidc_required_claim.is_empty();
@@ -202,16 +202,19 @@ impl SignInFlags {
             }
             (None, true) => {
                 let algorithms = Some(self.oidc_signing_algs.clone()).filter(|list| !list.is_empty());
-                let issuers =
-                    Issuers::single(self.oidc()?, algorithms.unwrap_or(vec!["RS256".to_owned()]), disallowed);
+                let issuers = Issuers::from_flags(
+                    self.jwt_authenticator()?,
+                    algorithms.unwrap_or(vec!["RS256".to_owned()]),
+                    disallowed,
+                );
                 Ok(Some(Reloading::fixed(issuers.context("--oidc-*")?)))
             }
         }
     }
 
-    fn oidc(&self) -> Result<JwtAuthenticator> {
-        let url = text(&self.oidc_issuer_url);
-        let client = text(&self.oidc_client_id);
+    fn jwt_authenticator(&self) -> Result<JwtAuthenticator> {
+        let url = flag_or_empty(&self.oidc_issuer_url);
+        let client = flag_or_empty(&self.oidc_client_id);
         if url.is_empty() || client.is_empty() {
             bail!(
                 "oidc-issuer-url and oidc-client-id must be specified together when any oidc-* flags are set"
@@ -228,7 +231,7 @@ impl SignInFlags {
                 pem.with_context(|| format!("--oidc-ca-file: {}", path.display()))?;
         }
         let claim = self.oidc_username_claim.as_deref().unwrap_or("sub");
-        let prefix = match text(&self.oidc_username_prefix) {
+        let prefix = match flag_or_empty(&self.oidc_username_prefix) {
             "" if claim != "email" => format!("{url}#"),
             "-" => String::new(),
             prefix => prefix.to_owned(),
@@ -239,8 +242,11 @@ impl SignInFlags {
             ..Mapping::default()
         };
         config.claim_mappings.username = mapping(claim, &prefix);
-        config.claim_mappings.groups = mapping(text(&self.oidc_groups_claim), text(&self.oidc_groups_prefix));
-        if text(&self.oidc_groups_claim).is_empty() && !text(&self.oidc_groups_prefix).is_empty() {
+        config.claim_mappings.groups =
+            mapping(flag_or_empty(&self.oidc_groups_claim), flag_or_empty(&self.oidc_groups_prefix));
+        if flag_or_empty(&self.oidc_groups_claim).is_empty()
+            && !flag_or_empty(&self.oidc_groups_prefix).is_empty()
+        {
             tracing::warn!("--oidc-groups-prefix has no effect without --oidc-groups-claim");
         }
         for required in &self.oidc_required_claim {
@@ -268,7 +274,7 @@ impl SignInFlags {
         webhook.map(Some).context(flag)
     }
 
-    fn authorizers(&self) -> Result<Authorizers> {
+    fn load_authorizers(&self) -> Result<Authorizers> {
         let read_policy = |path: &PathBuf| {
             let policy = file::read(path).and_then(|text| AbacPolicy::parse(&text));
             policy.map(Arc::new).with_context(|| format!("--authorization-policy-file: {}", path.display()))
@@ -303,7 +309,11 @@ impl SignInFlags {
                     bail!("authorization-mode {modes:?} has mode specified more than once");
                 }
                 let link = |mode: &String| {
-                    if mode == "Webhook" { self.webhook() } else { Link::of_type(mode, abac.as_ref()) }
+                    if mode == "Webhook" {
+                        self.webhook_authorizer()
+                    } else {
+                        Link::of_type(mode, abac.as_ref())
+                    }
                 };
                 Authorizers(Chain::Fixed(modes.iter().map(link).collect::<Result<_, _>>()?))
             }
@@ -320,7 +330,7 @@ impl SignInFlags {
         Ok(authorizers)
     }
 
-    fn webhook(&self) -> Result<Link> {
+    fn webhook_authorizer(&self) -> Result<Link> {
         let kubeconfig = self.authorization_webhook_config_file.clone();
         let webhook = WebhookAuthorizer::new(WebhookSettings {
             name: "default".to_owned(),

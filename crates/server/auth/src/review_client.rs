@@ -112,7 +112,7 @@ impl ReviewClient {
         };
         let stalled = result.is_err() && started.elapsed() >= self.timeout.min(STALL_TIME);
         self.stalled.store(stalled, Ordering::Relaxed);
-        status(&result?, self.kind).map(Arc::new)
+        parse_status(&result?, self.kind).map(Arc::new)
     }
 }
 
@@ -126,7 +126,7 @@ fn is_transient(error: &CallError) -> bool {
 }
 
 /// The `status` of a response, which is null if there is none.
-fn status(response: &[u8], kind: &str) -> Result<Value, ReviewError> {
+fn parse_status(response: &[u8], kind: &str) -> Result<Value, ReviewError> {
     let malformed = |why: &str| ReviewError::Malformed(why.to_owned());
     let review = serde_json::from_slice(response).map_err(|_| malformed("the body is not JSON"))?;
     let Value::Object(mut review) = review else { return Err(malformed("the body is not a JSON object")) };
@@ -137,7 +137,10 @@ fn status(response: &[u8], kind: &str) -> Result<Value, ReviewError> {
 }
 
 /// A field of a response, which may be absent or null.
-pub fn field<T: serde::de::DeserializeOwned + Default>(object: &Value, name: &str) -> Result<T, ReviewError> {
+pub fn decode_field<T: serde::de::DeserializeOwned + Default>(
+    object: &Value,
+    name: &str,
+) -> Result<T, ReviewError> {
     let wrong = || ReviewError::Malformed(format!("{name} or its parent has the wrong type"));
     match &object[name] {
         Value::Null if object.is_null() || object.is_object() => Ok(T::default()),
@@ -147,7 +150,7 @@ pub fn field<T: serde::de::DeserializeOwned + Default>(object: &Value, name: &st
 }
 
 /// Cuts text from another server or a client to a length that suits a log record or an error.
-pub fn shorten(mut text: String) -> String {
+pub fn truncate_message(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(2048));
     text
 }

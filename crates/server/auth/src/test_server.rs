@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::{SignIn, SignInFlags};
+use crate::{AuthConfig, AuthFlags};
 
 /// A status for which the server never responds.
 pub const HANG: u16 = 0;
@@ -35,7 +35,7 @@ pub struct TestServer {
 #[derive(Parser)]
 struct Command {
     #[command(flatten)]
-    flags: SignInFlags,
+    flags: AuthFlags,
 }
 
 impl TestServer {
@@ -88,7 +88,7 @@ impl TestServer {
         std::fs::write(self.directory.path().join(name), self.expand(text)).expect("written");
     }
 
-    pub fn load(&self, flags: &str) -> Result<SignIn, String> {
+    pub fn load(&self, flags: &str) -> Result<AuthConfig, String> {
         let command = Command::try_parse_from(self.expand(&format!("test {flags}")).split_whitespace());
         command
             .map_err(|error| error.to_string())?

@@ -19,7 +19,7 @@ pub struct User {
 
 impl User {
     /// Adds the group `system:authenticated`, unless the authenticator has decided that itself.
-    pub(crate) fn authenticated(mut self) -> User {
+    pub(crate) fn with_authenticated_group(mut self) -> User {
         let is_decided =
             self.groups.iter().any(|group| group == AUTHENTICATED || group == "system:unauthenticated");
         if !is_decided && self.name != "system:anonymous" {

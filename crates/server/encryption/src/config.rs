@@ -87,8 +87,8 @@ impl Configuration {
         if decoded.value.is_null() {
             bail!("the file is empty");
         }
-        document(&Field { path: String::new(), value: &decoded.value }).map_err(
-            |Invalid { path, problem }| {
+        parse_document(&Field { path: String::new(), value: &decoded.value }).map_err(
+            |InvalidField { path, problem }| {
                 // A missing field has the line of its parent.
                 let parents = path.rmatch_indices(['.', '[']).map(|(end, _)| &path[..end]);
                 let line = std::iter::once(&*path).chain(parents).find_map(|path| yaml::line_of(&text, path));
@@ -99,7 +99,7 @@ impl Configuration {
     }
 }
 
-struct Invalid {
+struct InvalidField {
     path: String,
     problem: String,
 }
@@ -111,8 +111,8 @@ struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    fn invalid(&self, problem: impl Into<String>) -> Invalid {
-        Invalid { path: self.path.clone(), problem: problem.into() }
+    fn invalid(&self, problem: impl Into<String>) -> InvalidField {
+        InvalidField { path: self.path.clone(), problem: problem.into() }
     }
 
     fn child(&self, name: &str) -> Field<'a> {
@@ -121,7 +121,7 @@ impl<'a> Field<'a> {
     }
 
     /// Requires a map with no other fields than these.
-    fn allow(&self, known: &[&str]) -> Result<(), Invalid> {
+    fn allow_only(&self, known: &[&str]) -> Result<(), InvalidField> {
         let fields = self.value.as_object().ok_or_else(|| self.invalid("must be a map"))?;
         match fields.keys().find(|name| !known.contains(&name.as_str())) {
             // `secret:KEY` without a space is a field whose name holds the key.
@@ -131,7 +131,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn items(&self) -> Result<Vec<Field<'a>>, Invalid> {
+    fn required_list(&self) -> Result<Vec<Field<'a>>, InvalidField> {
         let item = |(index, value)| Field { path: format!("{}[{index}]", self.path), value };
         match self.value {
             Value::Array(items) if !items.is_empty() => Ok(items.iter().enumerate().map(item).collect()),
@@ -140,7 +140,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn text(&self) -> Result<&'a str, Invalid> {
+    fn required_string(&self) -> Result<&'a str, InvalidField> {
         match self.value {
             Value::String(text) if !text.is_empty() => Ok(text),
             Value::String(_) | Value::Null => Err(self.invalid("Required value")),
@@ -149,11 +149,11 @@ impl<'a> Field<'a> {
     }
 }
 
-fn document(root: &Field<'_>) -> Result<Configuration, Invalid> {
-    root.allow(&["apiVersion", "kind", "resources"])?;
+fn parse_document(root: &Field<'_>) -> Result<Configuration, InvalidField> {
+    root.allow_only(&["apiVersion", "kind", "resources"])?;
     let version = root.child("apiVersion");
     let kind = root.child("kind");
-    match (version.text()?, kind.text()?) {
+    match (version.required_string()?, kind.required_string()?) {
         // Upstream still accepts the second form.
         (API_VERSION, KIND) | ("v1", "EncryptionConfig") => {}
         (_, KIND) => return Err(version.invalid(format!("must be {API_VERSION}"))),
@@ -161,19 +161,19 @@ fn document(root: &Field<'_>) -> Result<Configuration, Invalid> {
     }
     let mut configuration = Configuration::default();
     let mut plugins = BTreeSet::new();
-    for entry in root.child("resources").items()? {
-        entry.allow(&["resources", "providers"])?;
+    for entry in root.child("resources").required_list()? {
+        entry.allow_only(&["resources", "providers"])?;
         let mut providers = Vec::new();
-        for field in entry.child("providers").items()? {
-            providers.extend(provider(&field, &mut plugins)?);
+        for field in entry.child("providers").required_list()? {
+            providers.extend(parse_provider(&field, &mut plugins)?);
         }
         let mut listed: Vec<(&str, &str)> = Vec::new();
-        for field in entry.child("resources").items()? {
-            let (group, resource) = resource(&field, &listed)?;
+        for field in entry.child("resources").required_list()? {
+            let (group, resource) = parse_resource(&field, &listed)?;
             listed.push((group, resource));
             for wildcard in [group, "*"] {
                 if configuration.rules.contains_key(&(wildcard.to_owned(), "*".to_owned())) {
-                    let name = field.text()?;
+                    let name = field.required_string()?;
                     let earlier = format!("*.{wildcard}");
                     return Err(
                         field.invalid(format!("resource {name:?} is masked by earlier rule {earlier:?}"))
@@ -188,8 +188,11 @@ fn document(root: &Field<'_>) -> Result<Configuration, Invalid> {
 }
 
 /// The group and the resource of a name that follows `earlier` in its list.
-fn resource<'a>(field: &Field<'a>, earlier: &[(&str, &str)]) -> Result<(&'a str, &'a str), Invalid> {
-    let name = field.text()?;
+fn parse_resource<'a>(
+    field: &Field<'a>,
+    earlier: &[(&str, &str)],
+) -> Result<(&'a str, &'a str), InvalidField> {
+    let name = field.required_string()?;
     let (resource, group) = name.split_once('.').unwrap_or((name, ""));
     let overlaps = |(other_group, other): &(&str, &str)| {
         [group, *other_group].contains(&"*") || (group == *other_group && [resource, *other].contains(&"*"))
@@ -217,9 +220,12 @@ fn resource<'a>(field: &Field<'a>, earlier: &[(&str, &str)]) -> Result<(&'a str,
 }
 
 /// One entry of `providers`, with an element for each of its keys.
-fn provider(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<Vec<ProviderConfig>, Invalid> {
+fn parse_provider(
+    field: &Field<'_>,
+    plugins: &mut BTreeSet<String>,
+) -> Result<Vec<ProviderConfig>, InvalidField> {
     const NAMES: [&str; 5] = ["identity", "kms", "aesgcm", "aescbc", "secretbox"];
-    field.allow(&NAMES)?;
+    field.allow_only(&NAMES)?;
     let mut present = NAMES.into_iter().filter(|name| !field.value[name].is_null());
     let Some(name) = present.next() else {
         return Err(field.invalid(
@@ -233,21 +239,21 @@ fn provider(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<Vec<Pro
     }
     let field = field.child(name);
     let algorithm = match name {
-        "identity" => return field.allow(&[]).map(|()| vec![ProviderConfig::Identity]),
-        "kms" => return kms(&field, plugins).map(|plugin| vec![ProviderConfig::Kms(plugin)]),
+        "identity" => return field.allow_only(&[]).map(|()| vec![ProviderConfig::Identity]),
+        "kms" => return parse_kms(&field, plugins).map(|plugin| vec![ProviderConfig::Kms(plugin)]),
         "aesgcm" => Algorithm::AesGcm,
         "aescbc" => Algorithm::AesCbc,
         _ => Algorithm::Secretbox,
     };
-    field.allow(&["keys"])?;
-    field.child("keys").items()?.iter().map(|field| key(field, algorithm)).collect()
+    field.allow_only(&["keys"])?;
+    field.child("keys").required_list()?.iter().map(|field| parse_key(field, algorithm)).collect()
 }
 
-fn key(field: &Field<'_>, algorithm: Algorithm) -> Result<ProviderConfig, Invalid> {
-    field.allow(&["name", "secret"])?;
-    let name = field.child("name").text()?.to_owned();
+fn parse_key(field: &Field<'_>, algorithm: Algorithm) -> Result<ProviderConfig, InvalidField> {
+    field.allow_only(&["name", "secret"])?;
+    let name = field.child("name").required_string()?.to_owned();
     let encoded = field.child("secret");
-    let secret = STANDARD.decode(encoded.text()?.replace(['\r', '\n'], ""));
+    let secret = STANDARD.decode(encoded.required_string()?.replace(['\r', '\n'], ""));
     let secret = secret.map_err(|_| encoded.invalid("secrets must be base64 encoded"))?;
     let length = secret.len();
     let expected = algorithm.key_lengths();
@@ -259,8 +265,8 @@ fn key(field: &Field<'_>, algorithm: Algorithm) -> Result<ProviderConfig, Invali
     Ok(ProviderConfig::Key { algorithm, name, secret })
 }
 
-fn kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsConfig, Invalid> {
-    field.allow(&["apiVersion", "name", "cachesize", "endpoint", "timeout"])?;
+fn parse_kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsConfig, InvalidField> {
+    field.allow_only(&["apiVersion", "name", "cachesize", "endpoint", "timeout"])?;
     let [version, name, cache, endpoint, timeout] =
         ["apiVersion", "name", "cachesize", "endpoint", "timeout"].map(|name| field.child(name));
     if version.value.is_null() || version.value == "v1" {
@@ -275,14 +281,15 @@ fn kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsConfig, I
     if !cache.value.is_null() {
         return Err(cache.invalid("cachesize is not supported in v2"));
     }
-    let text = name.text()?;
+    let text = name.required_string()?;
     if text.contains(':') {
         return Err(name.invalid(format!("invalid KMS provider name {text:?}, must not contain ':'")));
     }
     if !plugins.insert(text.to_owned()) {
         return Err(name.invalid(format!("duplicate KMS provider name {text:?}, names must be unique")));
     }
-    let path = endpoint.text()?.strip_prefix("unix:").map(|path| path.strip_prefix("//").unwrap_or(path));
+    let path =
+        endpoint.required_string()?.strip_prefix("unix:").map(|path| path.strip_prefix("//").unwrap_or(path));
     let path = path.filter(|path| path.starts_with('/'));
     let path = path.ok_or_else(|| endpoint.invalid("must be unix:///PATH, only unix is supported"))?;
     // `unix:///@NAME` is an abstract socket.
@@ -290,7 +297,7 @@ fn kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsConfig, I
     let is_valid = |time: &Duration| !time.is_zero() && *time <= MAX_KMS_TIMEOUT;
     let timeout = match timeout.value {
         Value::Null => DEFAULT_KMS_TIMEOUT,
-        _ => parse_setting(timeout.text()?)
+        _ => parse_setting(timeout.required_string()?)
             .ok()
             .filter(is_valid)
             .ok_or_else(|| timeout.invalid("timeout should be a positive value of at most 1h, such as 3s"))?,

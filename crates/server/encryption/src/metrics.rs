@@ -24,11 +24,11 @@ static RELOADS: Counter<1> = Counter::new(
     &["status"],
 );
 
-pub fn transformation(resource: &str, direction: &str, prefix: &str, succeeded: bool) {
+pub fn record_transformation(resource: &str, direction: &str, prefix: &str, succeeded: bool) {
     TRANSFORMATIONS.with([resource, if succeeded { "OK" } else { "Unknown" }, direction, prefix]).inc();
 }
 
-pub fn kms_call(provider: &str, method: &str, error: Option<&grpc::Error>, duration: Duration) {
+pub fn record_kms_call(provider: &str, method: &str, error: Option<&grpc::Error>, duration: Duration) {
     let code = match error {
         None => "OK",
         Some(grpc::Error::Unavailable(_)) => "Unavailable",
@@ -40,6 +40,6 @@ pub fn kms_call(provider: &str, method: &str, error: Option<&grpc::Error>, durat
     KMS_CALLS.with([code, method, provider]).observe_duration(duration);
 }
 
-pub fn reload(succeeded: bool) {
+pub fn record_reload(succeeded: bool) {
     RELOADS.with([if succeeded { "success" } else { "failure" }]).inc();
 }

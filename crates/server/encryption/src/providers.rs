@@ -70,7 +70,7 @@ impl Providers {
     }
 
     /// The providers of the most specific rule for a resource.
-    pub fn of(&self, group: &str, resource: &str) -> Option<&Chain> {
+    pub fn chain_for(&self, group: &str, resource: &str) -> Option<&Chain> {
         let find = |wanted: (&str, &str)| self.rules.iter().find(|(name, _)| (&*name.0, &*name.1) == wanted);
         [(group, resource), (group, "*"), ("*", "*")].into_iter().find_map(find).map(|(_, chain)| chain)
     }
@@ -158,12 +158,12 @@ impl Chain {
                 Err(error) => failure = Some(error),
             }
         }
-        Err(failure.unwrap_or_else(|| unknown_provider(stored)))
+        Err(failure.unwrap_or_else(|| unknown_provider_error(stored)))
     }
 }
 
 /// Why a value has no provider. Only its prefix is quoted: the provider, its version and the key's name.
-pub fn unknown_provider(stored: &[u8]) -> anyhow::Error {
+pub fn unknown_provider_error(stored: &[u8]) -> anyhow::Error {
     let header = &stored[PROVIDER_PREFIX.len().min(stored.len())..stored.len().min(100)];
     let parts: Vec<String> =
         header.split(|byte| *byte == b':').take(3).map(|part| part.escape_ascii().to_string()).collect();

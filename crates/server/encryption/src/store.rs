@@ -26,7 +26,7 @@ use transport::retry::Backoff;
 use crate::ciphers::Decrypted;
 use crate::config::ConfigFile;
 use crate::metrics;
-use crate::providers::{Chain, Providers, unknown_provider};
+use crate::providers::{Chain, Providers, unknown_provider_error};
 
 const REGISTRY: &str = "/registry/";
 /// How long a start waits for the plugins. It then continues without them, since a plugin may run in a pod.
@@ -65,19 +65,19 @@ impl KeyLayout {
         group.contains('.').then_some((group, rest.split_once('/')?.0))
     }
 
-    fn context<'a>(&self, key: &'a str) -> Cow<'a, str> {
+    fn authenticated_data<'a>(&self, key: &'a str) -> Cow<'a, str> {
         match key.strip_prefix(REGISTRY) {
             Some(below) if self.etcd_prefix != REGISTRY => format!("{}{below}", self.etcd_prefix).into(),
             _ => key.into(),
         }
     }
 
-    fn count(&self, key: &str, direction: &str, provider: &str, succeeded: bool) {
+    fn record_transformation(&self, key: &str, direction: &str, provider: &str, succeeded: bool) {
         let resource = match self.resource(key).unwrap_or_default() {
             ("", resource) => Cow::Borrowed(resource),
             (group, resource) => format!("{resource}.{group}").into(),
         };
-        metrics::transformation(&resource, direction, provider, succeeded);
+        metrics::record_transformation(&resource, direction, provider, succeeded);
     }
 }
 
@@ -123,7 +123,7 @@ impl EncryptedStore {
         });
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         let mut backoff = Backoff::from_millis(100, 500);
-        while shared.probe(&providers).await.is_err() && Instant::now() < deadline {
+        while shared.probe_plugins(&providers).await.is_err() && Instant::now() < deadline {
             backoff.wait().await;
         }
         if !providers.is_empty() {
@@ -150,11 +150,11 @@ impl Shared {
         if providers.is_empty() {
             return None;
         }
-        self.layout.resource(key).and_then(|(group, resource)| providers.of(group, resource))
+        self.layout.resource(key).and_then(|(group, resource)| providers.chain_for(group, resource))
     }
 
     /// Replaces a stored value by its plaintext, or by a marker.
-    async fn reveal(&self, providers: &Providers, key: &Arc<str>, value: &mut Bytes) {
+    async fn decrypt_in_place(&self, providers: &Providers, key: &Arc<str>, value: &mut Bytes) {
         if !value.starts_with(PROVIDER_PREFIX) && self.chain(providers, key).is_none() {
             return;
         }
@@ -183,8 +183,8 @@ impl Shared {
             }
             bail!("it is not encrypted, and its resource has no identity provider");
         }
-        let chain = chain.ok_or_else(|| unknown_provider(stored))?;
-        let context = layout.context(key);
+        let chain = chain.ok_or_else(|| unknown_provider_error(stored))?;
+        let context = layout.authenticated_data(key);
         let mut decrypted = chain.decrypt(&context, stored).await;
         // A snapshot may have been restored under another prefix.
         if decrypted.is_err()
@@ -194,13 +194,13 @@ impl Shared {
             moved.is_stale = true;
             decrypted = Ok(moved);
         }
-        layout.count(key, "from_storage", chain.label(stored), decrypted.is_ok());
+        layout.record_transformation(key, "from_storage", chain.label(stored), decrypted.is_ok());
         let Decrypted { value, is_stale } = decrypted?;
         let value = (layout.translate)(key, value).map_err(anyhow::Error::msg)?;
         Ok(Decrypted { value, is_stale })
     }
 
-    async fn probe(&self, providers: &Providers) -> Result<()> {
+    async fn probe_plugins(&self, providers: &Providers) -> Result<()> {
         for plugin in &providers.plugins {
             plugin.probe(PROBE_INTERVAL, &self.random).await;
         }
@@ -237,14 +237,14 @@ impl Shared {
                         error,
                         "failed to reload the encryption configuration; keeping the old one"
                     );
-                    metrics::reload(false);
+                    metrics::record_reload(false);
                 }
                 reload_error = reloaded.err();
             }
             let providers = self.providers();
             let before = healthy_plugins(&providers);
             let key_ids = providers.key_ids();
-            if let Err(error) = self.probe(&providers).await {
+            if let Err(error) = self.probe_plugins(&providers).await {
                 tracing::debug!(error = error.to_string(), "KMS plugins are unhealthy");
             }
             if has_changed || providers.key_ids() != key_ids {
@@ -255,7 +255,7 @@ impl Shared {
             } else if Instant::now() < next_recovery {
                 continue;
             }
-            self.recover(&providers).await;
+            self.recover_unreadable(&providers).await;
             next_recovery = Instant::now() + backoff.next_delay();
         }
     }
@@ -278,7 +278,7 @@ impl Shared {
         }
         *self.providers.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(providers);
         tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
-        metrics::reload(true);
+        metrics::record_reload(true);
         Ok(true)
     }
 
@@ -308,7 +308,7 @@ impl Shared {
     }
 
     /// Stores the values again that were unreadable and now decrypt.
-    async fn recover(&self, providers: &Providers) {
+    async fn recover_unreadable(&self, providers: &Providers) {
         let mut keys = std::mem::take(&mut *self.undecrypted()).into_iter();
         for key in keys.by_ref() {
             let outcome = self.republish(providers, &key).await;
@@ -341,7 +341,7 @@ impl Store for EncryptedStore {
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
         let mut found = self.shared.store.get(key).await?;
         if let Some(item) = &mut found {
-            self.shared.reveal(&self.shared.providers(), &item.key, &mut item.value).await;
+            self.shared.decrypt_in_place(&self.shared.providers(), &item.key, &mut item.value).await;
         }
         Ok(found)
     }
@@ -350,7 +350,7 @@ impl Store for EncryptedStore {
         let mut listing = self.shared.store.list(prefix, options).await?;
         let providers = self.shared.providers();
         for item in &mut listing.items {
-            self.shared.reveal(&providers, &item.key, &mut item.value).await;
+            self.shared.decrypt_in_place(&providers, &item.key, &mut item.value).await;
         }
         Ok(listing)
     }
@@ -362,15 +362,20 @@ impl Store for EncryptedStore {
             if let Op::Put(key, value) = op
                 && let Some(chain) = shared.chain(&providers, key)
             {
-                let encrypted = chain.encrypt(&shared.layout.context(key), value, &shared.random);
-                shared.layout.count(key, "to_storage", chain.write_label(), encrypted.is_ok());
+                let encrypted = chain.encrypt(&shared.layout.authenticated_data(key), value, &shared.random);
+                shared.layout.record_transformation(
+                    key,
+                    "to_storage",
+                    chain.write_label(),
+                    encrypted.is_ok(),
+                );
                 *value = encrypted
                     .map_err(|error| StoreError::Encryption(format!("cannot encrypt: {error:#}")))?;
             }
         }
         let mut outcome = shared.store.commit(txn).await?;
         if let Outcome::Conflict { current: Some(item), .. } = &mut outcome {
-            shared.reveal(&providers, &item.key, &mut item.value).await;
+            shared.decrypt_in_place(&providers, &item.key, &mut item.value).await;
         }
         Ok(outcome)
     }
@@ -382,7 +387,7 @@ impl Store for EncryptedStore {
             let providers = shared.providers();
             for event in next.as_mut().map(|batch| &mut batch.events[..]).unwrap_or_default() {
                 if let Some(value) = &mut event.value {
-                    shared.reveal(&providers, &event.key, value).await;
+                    shared.decrypt_in_place(&providers, &event.key, value).await;
                 }
             }
             Some((next, (watch, shared)))

@@ -79,13 +79,13 @@ impl DemandIntegrator {
 
 /// A priority level's inputs to a seat adjustment.
 #[derive(Clone, Copy, Debug)]
-pub struct Claim {
+pub struct SeatClaim {
     pub exempt: bool,
     pub bounds: Bounds,
     pub demand: SeatDemand,
 }
 
-impl Claim {
+impl SeatClaim {
     /// The seats that it gets before any are lent: what it has recently used of its own.
     fn floor(&self) -> f64 {
         let used = self.demand.high_watermark;
@@ -102,14 +102,14 @@ impl Claim {
 }
 
 /// The limit of each level, and the fraction of its target that a level gets unless a bound stops it.
-pub fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
-    let sum = |exempt: bool, of: &dyn Fn(&Claim) -> f64| -> f64 {
+pub fn allocate(claims: &[SeatClaim]) -> (Vec<u32>, f64) {
+    let sum = |exempt: bool, of: &dyn Fn(&SeatClaim) -> f64| -> f64 {
         claims.iter().filter(|claim| claim.exempt == exempt).map(of).sum()
     };
     let total_seats: f64 = claims.iter().map(|claim| f64::from(claim.bounds.nominal)).sum();
-    let available = total_seats - sum(true, &Claim::floor);
+    let available = total_seats - sum(true, &SeatClaim::floor);
     let lowers = sum(false, &|claim| f64::from(claim.bounds.lower));
-    let floors = sum(false, &Claim::floor);
+    let floors = sum(false, &SeatClaim::floor);
     // Bisects for the largest fraction of their targets at which the limited levels fit.
     let mut fraction = 0.0;
     let mut too_large = total_seats;
@@ -121,7 +121,7 @@ pub fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
             too_large = middle;
         }
     }
-    let limit = |claim: &Claim| {
+    let limit = |claim: &SeatClaim| {
         let lower = f64::from(claim.bounds.lower);
         if claim.exempt {
             claim.floor()
@@ -141,10 +141,10 @@ mod tests {
     use super::*;
     use crate::defaults;
 
-    fn claim(lower: u32, upper: u32, demand: u32) -> Claim {
+    fn claim(lower: u32, upper: u32, demand: u32) -> SeatClaim {
         let bounds = Bounds { nominal: 50, lower, upper, max_seats: 1 };
         let demand = SeatDemand { high_watermark: demand, smoothed: demand.into(), ..SeatDemand::default() };
-        Claim { exempt: false, bounds, demand }
+        SeatClaim { exempt: false, bounds, demand }
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn exempt_requests_take_only_lendable_seats() {
-        let exempt = |demand| Claim { exempt: true, bounds: Bounds::default(), ..claim(0, 0, demand) };
+        let exempt = |demand| SeatClaim { exempt: true, bounds: Bounds::default(), ..claim(0, 0, demand) };
         assert_eq!(allocate(&[exempt(40), claim(10, 999, 50), claim(10, 999, 50)]).0, [40, 30, 30]);
         assert_eq!(allocate(&[exempt(500), claim(10, 999, 50), claim(20, 999, 50)]).0, [500, 10, 20]);
     }

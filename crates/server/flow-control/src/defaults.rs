@@ -34,13 +34,13 @@ pub fn is_mandatory(name: &str) -> bool {
     name == EXEMPT || name == CATCH_ALL
 }
 
-fn object(kind: &str, name: &str, spec: Value) -> Value {
+fn default_object(kind: &str, name: &str, spec: Value) -> Value {
     let metadata = json!({"name": name, "annotations": {AUTO_UPDATE: "true"}});
     json!({"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec})
 }
 
 pub fn levels() -> Vec<Value> {
-    let level = |name: &str, spec: Value| object("PriorityLevelConfiguration", name, spec);
+    let level = |name: &str, spec: Value| default_object("PriorityLevelConfiguration", name, spec);
     let limited = |shares: u32, lendable_percent: u32, response: Value| {
         let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable_percent, "limitResponse": response});
         json!({"type": "Limited", "limited": limited})
@@ -62,7 +62,7 @@ pub fn levels() -> Vec<Value> {
     levels
 }
 
-fn schema(
+fn flow_schema(
     name: &str,
     level: &str,
     precedence: u32,
@@ -76,7 +76,7 @@ fn schema(
     if !distinguisher.is_empty() {
         spec["distinguisherMethod"] = json!({"type": distinguisher});
     }
-    object("FlowSchema", name, spec)
+    default_object("FlowSchema", name, spec)
 }
 
 fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster_scope: bool) -> Value {
@@ -108,14 +108,14 @@ pub fn schemas() -> Vec<Value> {
     let elections = json!({"resourceRules": [leases(&["get", "create", "update"])]});
     let heartbeats = json!({"resourceRules": [resource_rule(&["*"], "", &["nodes", "nodes/status"], true), leases(&["*"])]});
     vec![
-        schema(EXEMPT, EXEMPT, 1, "", &[&masters], &everything),
-        schema("probes", EXEMPT, 2, "", &all_users, &probes),
-        schema("system-leader-election", "leader-election", 100, "ByUser", &leaders, &elections),
-        schema("system-node-high", "node-high", 400, "ByUser", &[&nodes], &heartbeats),
-        schema("system-nodes", "system", 500, "ByUser", &[&nodes], &everything),
-        schema("kube-controller-manager", "workload-high", 800, "ByNamespace", &[&manager], &everything),
-        schema("kube-scheduler", "workload-high", 800, "ByNamespace", &[&scheduler], &everything),
-        schema(
+        flow_schema(EXEMPT, EXEMPT, 1, "", &[&masters], &everything),
+        flow_schema("probes", EXEMPT, 2, "", &all_users, &probes),
+        flow_schema("system-leader-election", "leader-election", 100, "ByUser", &leaders, &elections),
+        flow_schema("system-node-high", "node-high", 400, "ByUser", &[&nodes], &heartbeats),
+        flow_schema("system-nodes", "system", 500, "ByUser", &[&nodes], &everything),
+        flow_schema("kube-controller-manager", "workload-high", 800, "ByNamespace", &[&manager], &everything),
+        flow_schema("kube-scheduler", "workload-high", 800, "ByNamespace", &[&scheduler], &everything),
+        flow_schema(
             "kube-system-service-accounts",
             "workload-high",
             900,
@@ -123,8 +123,8 @@ pub fn schemas() -> Vec<Value> {
             &[&system_accounts],
             &everything,
         ),
-        schema("service-accounts", "workload-low", 9000, "ByUser", &[&accounts], &everything),
-        schema(GLOBAL_DEFAULT, GLOBAL_DEFAULT, 9900, "ByUser", &all_users, &everything),
-        schema(CATCH_ALL, CATCH_ALL, 10000, "ByUser", &all_users, &everything),
+        flow_schema("service-accounts", "workload-low", 9000, "ByUser", &[&accounts], &everything),
+        flow_schema(GLOBAL_DEFAULT, GLOBAL_DEFAULT, 9900, "ByUser", &all_users, &everything),
+        flow_schema(CATCH_ALL, CATCH_ALL, 10000, "ByUser", &all_users, &everything),
     ]
 }

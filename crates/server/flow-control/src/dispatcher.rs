@@ -11,7 +11,7 @@ use small_code::StableSort;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::allocation::{self, Bounds, Claim};
+use crate::allocation::{self, Bounds, SeatClaim};
 use crate::attributes::{Attributes, hash};
 use crate::defaults::{self, CATCH_ALL, CONTROLLER_MANAGER, GLOBAL_DEFAULT};
 use crate::estimate::Nanos;
@@ -36,10 +36,10 @@ impl Levels {
     }
 
     /// Recomputes the limits from the demand of the last period.
-    fn adjust(&mut self) {
+    fn adjust_limits(&mut self) {
         let claim = |level: &mut Level| {
             let exempt = level.spec.response == LimitResponse::Exempt;
-            let claim = Claim { exempt, bounds: level.bounds, demand: level.demand };
+            let claim = SeatClaim { exempt, bounds: level.bounds, demand: level.demand };
             level.target = claim.target();
             claim
         };
@@ -73,7 +73,7 @@ fn with_mandatory<'a>(stored: &'a [Arc<Value>], defaults: &'a [Value]) -> BTreeM
     objects
 }
 
-fn uid(object: &Value) -> HeaderValue {
+fn uid_header(object: &Value) -> HeaderValue {
     HeaderValue::from_str(meta::uid(object)).unwrap_or(HeaderValue::from_static(""))
 }
 
@@ -102,8 +102,8 @@ impl Dispatcher {
             let spec = SchemaSpec::read(object);
             // A dangling FlowSchema matches nothing.
             let Some(level) = levels.configured.get(&spec.level).cloned() else { continue };
-            let schema_uid = uid(object);
-            let level_uid = uid(configurations[spec.level.as_str()]);
+            let schema_uid = uid_header(object);
+            let level_uid = uid_header(configurations[spec.level.as_str()]);
             let (position, max_seats) =
                 level.with(|level| (level.register_schema(name), level.bounds.max_seats));
             classes.push(Arc::new(Class {
@@ -146,7 +146,7 @@ impl Dispatcher {
             });
             levels.configured.insert((*name).to_owned(), level);
         }
-        levels.adjust();
+        levels.adjust_limits();
     }
 
     /// The first FlowSchema that matches. With `is_controller`, a request that only a FlowSchema for all users matches is
@@ -184,10 +184,10 @@ impl Dispatcher {
             for level in levels.all() {
                 level.with(Level::end_period);
             }
-            levels.adjust();
+            levels.adjust_limits();
             *adjustment = now + ADJUSTMENT_PERIOD;
         }
-        levels.all().filter_map(|level| level.with(Level::arm)).fold(*adjustment, Nanos::min)
+        levels.all().filter_map(|level| level.with(Level::arm_timer)).fold(*adjustment, Nanos::min)
     }
 }
 

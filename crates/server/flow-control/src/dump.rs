@@ -6,8 +6,8 @@ use jiff::Timestamp;
 
 use crate::dispatcher::Dispatcher;
 use crate::estimate::Nanos;
-use crate::level::{DETAIL_SEPARATOR, Level, Phase, Record};
-use crate::queues::{Queue, Reason};
+use crate::level::{DETAIL_SEPARATOR, Level, Phase, RequestRecord};
+use crate::queues::{Queue, RejectReason};
 use crate::spec::LimitResponse;
 
 const LEVEL_COLUMNS: &str = "PriorityLevelName ActiveQueues IsIdle IsQuiescing WaitingRequests ExecutingRequests \
@@ -43,7 +43,7 @@ pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp)
         rows.extend(own.into_iter().map(|row| [vec![shared.name.clone()], row].concat()));
     }
     drop(levels);
-    Some(align(&rows))
+    Some(format_columns(&rows))
 }
 
 fn cells(values: &[&dyn std::fmt::Display]) -> Vec<String> {
@@ -51,8 +51,9 @@ fn cells(values: &[&dyn std::fmt::Display]) -> Vec<String> {
 }
 
 fn level_row(level: &Level, quiescing: bool) -> Vec<String> {
-    let rejected =
-        |reason: Reason| level.schemas.iter().map(|schema| schema.rejected[reason as usize]).sum::<u64>();
+    let rejected = |reason: RejectReason| {
+        level.schemas.iter().map(|schema| schema.rejected[reason as usize]).sum::<u64>()
+    };
     cells(&[
         &level.set.queues.values().filter(|queue| !queue.waiting.is_empty()).count(),
         &level.is_idle(),
@@ -60,9 +61,9 @@ fn level_row(level: &Level, quiescing: bool) -> Vec<String> {
         &level.waiting.iter().sum::<u32>(),
         &level.executing.iter().sum::<u32>(),
         &level.schemas.iter().map(|schema| schema.dispatched).sum::<u64>(),
-        &(rejected(Reason::ConcurrencyLimit) + rejected(Reason::QueueFull)),
-        &rejected(Reason::TimeOut),
-        &rejected(Reason::Cancelled),
+        &(rejected(RejectReason::ConcurrencyLimit) + rejected(RejectReason::QueueFull)),
+        &rejected(RejectReason::TimeOut),
+        &rejected(RejectReason::Cancelled),
     ])
 }
 
@@ -90,7 +91,7 @@ fn queue_rows(level: &Level) -> Vec<Vec<String>> {
 
 fn request_rows(level: &Level, with_details: bool, origin: Timestamp) -> Vec<Vec<String>> {
     let time = |at: Nanos| (origin + Duration::from_nanos(at)).to_string();
-    let row = |record: &Record, position: i64| {
+    let row = |record: &RequestRecord, position: i64| {
         let text = |bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
         let mut details: Vec<_> =
             record.details.split(|byte| *byte == DETAIL_SEPARATOR).take(10).map(text).collect();
@@ -122,7 +123,7 @@ fn request_rows(level: &Level, with_details: bool, origin: Timestamp) -> Vec<Vec
 }
 
 /// Separates cells by commas, and pads them into columns.
-fn align(rows: &[Vec<String>]) -> String {
+fn format_columns(rows: &[Vec<String>]) -> String {
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count() + 2).max().unwrap_or(0).max(8);
     let widths: Vec<_> = (0..rows[0].len() - 1).map(width).collect();

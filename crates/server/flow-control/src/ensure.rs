@@ -62,7 +62,7 @@ fn auto_update(object: &Value) -> Option<bool> {
 ///
 /// The server maintains the spec of a suggested object unless its annotation is `false`, or is absent after a user has
 /// changed the spec.
-pub fn defaults(resource: Resource, stored: &[Arc<Value>]) -> Vec<Write> {
+pub fn plan_default_writes(resource: Resource, stored: &[Arc<Value>]) -> Vec<Write> {
     let wanted = match resource {
         Resource::Schemas => defaults::schemas(),
         Resource::Levels => defaults::levels(),
@@ -95,7 +95,7 @@ pub fn defaults(resource: Resource, stored: &[Arc<Value>]) -> Vec<Write> {
 }
 
 /// The status to apply to a FlowSchema, unless its `Dangling` condition is up to date.
-pub fn status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Option<Value> {
+pub fn dangling_status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Option<Value> {
     let level = schema["spec"]["priorityLevelConfiguration"]["name"].str_or_empty();
     let (status, reason, outcome) = if levels.iter().any(|known| meta::name(known) == level) {
         ("False", "Found", "and it exists")
@@ -130,7 +130,8 @@ mod tests {
             json!({"name": name, "generation": generation, "annotations": {AUTO_UPDATE: annotation}});
         level["spec"][if name == EXEMPT { EXEMPT } else { "limited" }]["nominalConcurrencyShares"] =
             77.into();
-        let writes = defaults(Resource::Levels, &stored.into_iter().map(Arc::new).collect::<Vec<_>>());
+        let writes =
+            plan_default_writes(Resource::Levels, &stored.into_iter().map(Arc::new).collect::<Vec<_>>());
         let describe = |write| match write {
             Write::Update(level) => (auto_update(&level), LevelSpec::read(&level).shares),
             other => panic!("unexpected {other:?}"),
@@ -158,7 +159,8 @@ mod tests {
             named("adopted", "false"),
             json!({"metadata": {"name": "custom"}}),
         ]);
-        let writes = defaults(Resource::Schemas, &stored.into_iter().map(Arc::new).collect::<Vec<_>>());
+        let writes =
+            plan_default_writes(Resource::Schemas, &stored.into_iter().map(Arc::new).collect::<Vec<_>>());
         assert_eq!(writes, [Write::Delete(named("old", "true")), Write::Create(missing)]);
     }
 
@@ -166,11 +168,11 @@ mod tests {
     fn the_dangling_condition_is_written_once_per_change() {
         let mut schema =
             json!({"metadata": {"name": "s"}, "spec": {"priorityLevelConfiguration": {"name": "l"}}});
-        schema["status"] = status(&schema, &[], "then").expect("no condition yet")["status"].clone();
+        schema["status"] = dangling_status(&schema, &[], "then").expect("no condition yet")["status"].clone();
         assert_eq!(schema["status"]["conditions"][0]["status"], "True");
-        assert_eq!(status(&schema, &[], "now"), None);
-        let found =
-            status(&schema, &[Arc::new(json!({"metadata": {"name": "l"}}))], "now").expect("a change");
+        assert_eq!(dangling_status(&schema, &[], "now"), None);
+        let found = dangling_status(&schema, &[Arc::new(json!({"metadata": {"name": "l"}}))], "now")
+            .expect("a change");
         assert_eq!(found["status"]["conditions"][0]["reason"], "Found");
     }
 }

@@ -49,7 +49,7 @@ impl Work {
     }
 
     /// The work in seat-seconds, if the request executes for `duration`.
-    pub(crate) fn total(self, duration: Nanos) -> f64 {
+    pub(crate) fn seat_seconds(self, duration: Nanos) -> f64 {
         seconds(
             u64::from(self.initial_seats) * duration + u64::from(self.final_seats) * self.additional_latency,
         )

@@ -6,7 +6,7 @@ use std::task::Waker;
 use crate::allocation::{Bounds, DemandIntegrator, SeatDemand};
 use crate::attributes::{Attributes, hash};
 use crate::estimate::{Nanos, Work, seconds};
-use crate::queues::{Arrival, QueueSet, Reason};
+use crate::queues::{Arrival, QueueSet, RejectReason};
 use crate::spec::{LevelSpec, LimitResponse};
 use crate::statistics::{RetryAfter, SchemaStatistics, Utilization};
 
@@ -63,7 +63,7 @@ pub struct Flow<'a> {
 
 /// A request. Records are reused with their buffers, so a request allocates nothing.
 #[derive(Debug)]
-pub struct Record {
+pub struct RequestRecord {
     serial: u64,
     pub phase: Phase,
     pub schema: usize,
@@ -99,7 +99,7 @@ pub struct Level {
     pub spec: LevelSpec,
     pub bounds: Bounds,
     pub set: QueueSet,
-    pub records: Vec<Record>,
+    pub records: Vec<RequestRecord>,
     free: Vec<usize>,
     serial: u64,
     expiries: BTreeSet<(Nanos, usize)>,
@@ -212,7 +212,7 @@ impl Level {
     }
 
     /// The time for which the caller must set a timer that calls [`Level::advance`].
-    pub fn arm(&mut self) -> Option<Nanos> {
+    pub fn arm_timer(&mut self) -> Option<Nanos> {
         self.armed = self.next_expiry();
         self.armed
     }
@@ -264,7 +264,7 @@ impl Level {
             self.free.pop().map(|id| std::mem::take(&mut self.records[id].details)).unwrap_or_default();
         write_details(&mut details, &flow, request);
         let serial = self.serial;
-        let record = Record {
+        let record = RequestRecord {
             serial,
             phase,
             schema: flow.schema,
@@ -333,11 +333,11 @@ impl Level {
         if self.phase(ticket) != Phase::Waiting {
             return Ok(());
         }
-        self.cancel(ticket.id, Reason::TimeOut);
+        self.cancel(ticket.id, RejectReason::TimeOut);
         Err(Rejected { retry_after: self.retry_after.reject(self.now) })
     }
 
-    fn cancel(&mut self, id: usize, reason: Reason) {
+    fn cancel(&mut self, id: usize, reason: RejectReason) {
         self.stop_waiting(id);
         let record = &mut self.records[id];
         record.phase = Phase::Free;
@@ -370,7 +370,7 @@ impl Level {
     pub fn finish(&mut self, ticket: Ticket) {
         let id = ticket.id;
         match self.phase(ticket) {
-            Phase::Waiting => self.cancel(id, Reason::Cancelled),
+            Phase::Waiting => self.cancel(id, RejectReason::Cancelled),
             Phase::Executing if self.records[id].work.additional_latency == 0 => self.release(id),
             Phase::Executing => {
                 self.stop_executing(id);
@@ -441,7 +441,7 @@ mod tests {
         assert!(!level.needs_timer(), "no request waits");
         let next = arrive(&mut level, "b", Work::MINIMAL).expect("a queue");
         assert!(level.needs_timer());
-        assert_eq!((level.phase(next), level.arm()), (Phase::Waiting, Some(5 * MILLISECOND)));
+        assert_eq!((level.phase(next), level.arm_timer()), (Phase::Waiting, Some(5 * MILLISECOND)));
         level.advance(5 * MILLISECOND);
         assert_eq!(level.phase(next), Phase::Executing);
     }

@@ -14,7 +14,7 @@ const ESTIMATED_DURATION: Nanos = 3_000_000;
 
 /// Why a request was not dispatched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum RejectReason {
     ConcurrencyLimit,
     QueueFull,
     TimeOut,
@@ -27,11 +27,11 @@ pub enum Arrival {
     /// It executes, and is charged to this queue if the level has queues.
     Dispatched(Option<u32>),
     Queued(u32),
-    Rejected(Reason),
+    Rejected(RejectReason),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Waiting {
+pub struct WaitingRequest {
     pub id: usize,
     pub work: Work,
     /// The virtual time of its arrival.
@@ -40,7 +40,7 @@ pub struct Waiting {
 
 #[derive(Debug, Default)]
 pub struct Queue {
-    pub waiting: VecDeque<Waiting>,
+    pub waiting: VecDeque<WaitingRequest>,
     /// The estimated seat-seconds of `waiting`.
     pub waiting_work: f64,
     pub executing: u32,
@@ -56,14 +56,14 @@ impl Queue {
     }
 
     fn start(&mut self, work: Work) {
-        self.next_dispatch += work.total(ESTIMATED_DURATION);
+        self.next_dispatch += work.seat_seconds(ESTIMATED_DURATION);
         self.executing += 1;
         self.seats_in_use += work.seats();
     }
 
-    fn take(&mut self, position: usize) -> Option<Waiting> {
+    fn take(&mut self, position: usize) -> Option<WaitingRequest> {
         let request = self.waiting.remove(position)?;
-        let remaining = self.waiting_work - request.work.total(ESTIMATED_DURATION);
+        let remaining = self.waiting_work - request.work.seat_seconds(ESTIMATED_DURATION);
         self.waiting_work = if self.waiting.is_empty() { 0.0 } else { remaining };
         Some(request)
     }
@@ -72,13 +72,13 @@ impl Queue {
 /// The first request of a queue, with the virtual times at which it would start and finish.
 struct Candidate {
     index: u32,
-    first: Waiting,
+    first: WaitingRequest,
     start: f64,
     finish: f64,
 }
 
 /// The distinct queues of a flow.
-fn hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
+fn deal_hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
     let mut sorted: Vec<u32> = Vec::with_capacity(queuing.hand_size as usize);
     let deal = |dealt: u32| {
         let remaining = u64::from(queuing.queues - dealt);
@@ -149,7 +149,7 @@ impl QueueSet {
     pub fn arrive(&mut self, id: usize, flow: impl FnOnce() -> u64, work: Work, unbounded: bool) -> Arrival {
         let LimitResponse::Queue(queuing) = self.response else {
             if !self.fits(work) {
-                return Arrival::Rejected(Reason::ConcurrencyLimit);
+                return Arrival::Rejected(RejectReason::ConcurrencyLimit);
             }
             self.seats_in_use += work.seats();
             return Arrival::Dispatched(None);
@@ -168,15 +168,15 @@ impl QueueSet {
         let load = |index: &u32| {
             self.queues.get(index).map_or((0, 0), |queue| (queue.waiting_work.to_bits(), queue.seats_in_use))
         };
-        let index = hand(flow(), queuing).into_iter().min_by_key(load).unwrap_or_default();
+        let index = deal_hand(flow(), queuing).into_iter().min_by_key(load).unwrap_or_default();
         let length = self.queues.get(&index).map_or(0, |queue| queue.waiting.len());
         if length >= queuing.length_limit as usize && !unbounded {
-            return Arrival::Rejected(Reason::QueueFull);
+            return Arrival::Rejected(RejectReason::QueueFull);
         }
         let arrived = self.virtual_time;
         let queue = self.queue(index);
-        queue.waiting.push_back(Waiting { id, work, arrived });
-        queue.waiting_work += work.total(ESTIMATED_DURATION);
+        queue.waiting.push_back(WaitingRequest { id, work, arrived });
+        queue.waiting_work += work.seat_seconds(ESTIMATED_DURATION);
         self.seats_waiting += work.seats();
         Arrival::Queued(index)
     }
@@ -189,7 +189,7 @@ impl QueueSet {
         let round = self.queues.range(self.last + 1..).chain(self.queues.range(..=self.last));
         let candidates = round.filter_map(|(index, queue)| {
             let (start, work) = queue.virtual_start()?;
-            let finish = start + work.total(ESTIMATED_DURATION);
+            let finish = start + work.seat_seconds(ESTIMATED_DURATION);
             Some(Candidate { index: *index, first: *queue.waiting.front()?, start, finish })
         });
         let Candidate { index, first, start, .. } =
@@ -223,7 +223,7 @@ impl QueueSet {
         let queue = self.queue(index);
         queue.executing -= 1;
         queue.seats_in_use -= work.seats();
-        queue.next_dispatch += work.total(duration) - work.total(ESTIMATED_DURATION);
+        queue.next_dispatch += work.seat_seconds(duration) - work.seat_seconds(ESTIMATED_DURATION);
         self.remove_if_idle(index);
     }
 
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn every_hand_of_distinct_queues_is_dealt_equally_often() {
         let queuing = Queuing { queues: 5, hand_size: 3, length_limit: 1 };
-        let hands: BTreeSet<_> = (0..60).map(|flow| hand(flow, queuing)).collect();
+        let hands: BTreeSet<_> = (0..60).map(|flow| deal_hand(flow, queuing)).collect();
         assert_eq!(hands.len(), 5 * 4 * 3);
         for hand in hands {
             assert_eq!(hand.iter().filter(|card| **card < 5).collect::<BTreeSet<_>>().len(), 3, "{hand:?}");
@@ -268,7 +268,7 @@ mod tests {
                 other => panic!("request {id}: {other:?}"),
             };
         }
-        assert_eq!(noisy(&mut set, 41), Arrival::Rejected(Reason::QueueFull));
+        assert_eq!(noisy(&mut set, 41), Arrival::Rejected(RejectReason::QueueFull));
         assert!(matches!(set.arrive(42, || hash(0, "quiet"), Work::MINIMAL, false), Arrival::Queued(_)));
         let mut running = 0;
         let mut ahead = 0;
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn levels_without_queues_reject_or_are_exempt() {
         for (response, second) in [
-            (LimitResponse::Reject, Arrival::Rejected(Reason::ConcurrencyLimit)),
+            (LimitResponse::Reject, Arrival::Rejected(RejectReason::ConcurrencyLimit)),
             (LimitResponse::Exempt, Arrival::Dispatched(None)),
         ] {
             let mut set = QueueSet::new(response, 1);

@@ -49,7 +49,7 @@ impl SharedLevel {
         level.advance(now);
         let result = operation(&mut level);
         if level.needs_timer() {
-            level.arm();
+            level.arm_timer();
             self.timer.changed.notify_one();
         }
         result

@@ -8,15 +8,15 @@ use crate::attributes::Attributes;
 const ANY: &str = "*";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
-fn text(value: &Value) -> String {
+fn read_string(value: &Value) -> String {
     value.str_or_empty().to_owned()
 }
 
-fn each<T>(list: &Value, read: fn(&Value) -> T) -> Vec<T> {
+fn read_list<T>(list: &Value, read: fn(&Value) -> T) -> Vec<T> {
     list.array_or_empty().iter().map(read).collect()
 }
 
-fn number(value: &Value) -> Option<u32> {
+fn read_u32(value: &Value) -> Option<u32> {
     value.as_u64().map(|number| u32::try_from(number).unwrap_or(u32::MAX))
 }
 
@@ -37,15 +37,15 @@ impl Subject {
     fn read(subject: &Value) -> Subject {
         let account = &subject["serviceAccount"];
         let parsed = match subject["kind"].as_str() {
-            Some("Group") => Subject::Group(text(&subject["group"]["name"])),
+            Some("Group") => Subject::Group(read_string(&subject["group"]["name"])),
             Some("ServiceAccount") => {
-                let prefix = format!("{SERVICE_ACCOUNT_PREFIX}{}:", text(&account["namespace"]));
-                match text(&account["name"]).as_str() {
+                let prefix = format!("{SERVICE_ACCOUNT_PREFIX}{}:", read_string(&account["namespace"]));
+                match read_string(&account["name"]).as_str() {
                     ANY => Subject::UserPrefix(prefix),
                     name => Subject::User(prefix + name),
                 }
             }
-            _ => Subject::User(text(&subject["user"]["name"])),
+            _ => Subject::User(read_string(&subject["user"]["name"])),
         };
         if matches!(&parsed, Subject::User(name) | Subject::Group(name) if name == ANY) {
             Subject::Any
@@ -76,10 +76,10 @@ struct ResourceRule {
 impl ResourceRule {
     fn read(rule: &Value) -> ResourceRule {
         ResourceRule {
-            verbs: each(&rule["verbs"], text),
-            api_groups: each(&rule["apiGroups"], text),
-            resources: each(&rule["resources"], text),
-            namespaces: each(&rule["namespaces"], text),
+            verbs: read_list(&rule["verbs"], read_string),
+            api_groups: read_list(&rule["apiGroups"], read_string),
+            resources: read_list(&rule["resources"], read_string),
+            namespaces: read_list(&rule["namespaces"], read_string),
             cluster_scope: rule["clusterScope"] == true,
         }
     }
@@ -111,7 +111,10 @@ struct NonResourceRule {
 
 impl NonResourceRule {
     fn read(rule: &Value) -> NonResourceRule {
-        NonResourceRule { verbs: each(&rule["verbs"], text), urls: each(&rule["nonResourceURLs"], text) }
+        NonResourceRule {
+            verbs: read_list(&rule["verbs"], read_string),
+            urls: read_list(&rule["nonResourceURLs"], read_string),
+        }
     }
 
     /// As upstream, a URL also matches the paths below it, with or without a final `/*`.
@@ -135,9 +138,9 @@ struct Rule {
 impl Rule {
     fn read(rule: &Value) -> Rule {
         Rule {
-            subjects: each(&rule["subjects"], Subject::read),
-            resources: each(&rule["resourceRules"], ResourceRule::read),
-            non_resources: each(&rule["nonResourceRules"], NonResourceRule::read),
+            subjects: read_list(&rule["subjects"], Subject::read),
+            resources: read_list(&rule["resourceRules"], ResourceRule::read),
+            non_resources: read_list(&rule["nonResourceRules"], NonResourceRule::read),
         }
     }
 
@@ -170,14 +173,14 @@ impl SchemaSpec {
     pub fn read(object: &Value) -> SchemaSpec {
         let spec = &object["spec"];
         SchemaSpec {
-            level: text(&spec["priorityLevelConfiguration"]["name"]),
-            precedence: number(&spec["matchingPrecedence"]).unwrap_or(1000),
+            level: read_string(&spec["priorityLevelConfiguration"]["name"]),
+            precedence: read_u32(&spec["matchingPrecedence"]).unwrap_or(1000),
             distinguisher: match spec["distinguisherMethod"]["type"].as_str() {
                 Some("ByUser") => Distinguisher::ByUser,
                 Some("ByNamespace") => Distinguisher::ByNamespace,
                 _ => Distinguisher::None,
             },
-            rules: each(&spec["rules"], Rule::read),
+            rules: read_list(&spec["rules"], Rule::read),
         }
     }
 
@@ -224,7 +227,7 @@ impl LevelSpec {
     pub fn read(object: &Value) -> LevelSpec {
         let exempt = object["spec"]["type"] == "Exempt";
         let part = &object["spec"][if exempt { "exempt" } else { "limited" }];
-        let positive = |field: &str| number(&part["limitResponse"]["queuing"][field]).unwrap_or(1).max(1);
+        let positive = |field: &str| read_u32(&part["limitResponse"]["queuing"][field]).unwrap_or(1).max(1);
         let response = match part["limitResponse"]["type"].as_str() {
             _ if exempt => LimitResponse::Exempt,
             Some("Queue") => LimitResponse::Queue(Queuing {
@@ -236,9 +239,9 @@ impl LevelSpec {
         };
         LevelSpec {
             response,
-            shares: number(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),
-            lendable_percent: number(&part["lendablePercent"]).unwrap_or(0).min(100),
-            borrowing_limit_percent: number(&part["borrowingLimitPercent"]),
+            shares: read_u32(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),
+            lendable_percent: read_u32(&part["lendablePercent"]).unwrap_or(0).min(100),
+            borrowing_limit_percent: read_u32(&part["borrowingLimitPercent"]),
         }
     }
 }

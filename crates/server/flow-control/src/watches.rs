@@ -17,7 +17,7 @@ pub struct WatchRegistration {
 }
 
 /// The keys of watches of all objects, of the request's namespace, and of its object.
-fn keys(request: &Attributes<'_>) -> [u64; 3] {
+fn scope_keys(request: &Attributes<'_>) -> [u64; 3] {
     let extend = |key: u64, text: &str| if text.is_empty() { key } else { hash(key, text) };
     let resource = hash(extend(0, request.api_group), request.resource);
     let namespace = extend(resource, request.namespace);
@@ -31,14 +31,14 @@ impl WatchTracker {
 
     /// Counts a watch.
     pub fn register(self: &Arc<Self>, watch: &Attributes<'_>) -> WatchRegistration {
-        let [.., key] = keys(watch);
+        let [.., key] = scope_keys(watch);
         *self.lock().entry(key).or_default() += 1;
         WatchRegistration { tracker: self.clone(), key }
     }
 
     /// The number of watches that may get the event of a write.
-    pub fn interested(&self, write: &Attributes<'_>) -> u32 {
-        let keys = keys(write);
+    pub fn count_interested(&self, write: &Attributes<'_>) -> u32 {
+        let keys = scope_keys(write);
         let counts = self.lock();
         keys.chunk_by(u64::eq).filter_map(|same| counts.get(&same[0])).sum()
     }
@@ -64,10 +64,10 @@ mod tests {
         let tracker = Arc::new(WatchTracker::default());
         let scopes = [("", ""), ("", ""), ("a", ""), ("a", "x"), ("a", "y"), ("b", "")];
         let watches = scopes.map(|(namespace, name)| tracker.register(&of("pods", namespace, name)));
-        assert_eq!(tracker.interested(&of("pods", "a", "x")), 4);
-        assert_eq!(tracker.interested(&of("pods", "a", "")), 3);
-        assert_eq!(tracker.interested(&of("pods", "", "")), 2);
-        assert_eq!(tracker.interested(&of("secrets", "a", "x")), 0);
+        assert_eq!(tracker.count_interested(&of("pods", "a", "x")), 4);
+        assert_eq!(tracker.count_interested(&of("pods", "a", "")), 3);
+        assert_eq!(tracker.count_interested(&of("pods", "", "")), 2);
+        assert_eq!(tracker.count_interested(&of("secrets", "a", "x")), 0);
         drop(watches);
         assert!(tracker.lock().is_empty());
     }

@@ -140,7 +140,7 @@ impl Cipher {
         let tag = cipher
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
-                bound_to(*id, key),
+                associated_data(*id, key),
                 &mut out[begin..],
             )
             .map_err(|_| io::Error::other("failed to encrypt a value"))?;
@@ -157,8 +157,10 @@ impl Cipher {
         let (_, cipher) = keys.iter().find(|(known, _)| *known == id).ok_or(OpenError::UnknownKey(id))?;
         let mut value = ciphertext.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let length =
-            cipher.open_in_place(nonce, bound_to(id, key), &mut value).map_err(|_| OpenError::Damaged)?.len();
+        let length = cipher
+            .open_in_place(nonce, associated_data(id, key), &mut value)
+            .map_err(|_| OpenError::Damaged)?
+            .len();
         value.truncate(length);
         value.shrink_to_fit();
         Ok(value)
@@ -166,7 +168,7 @@ impl Cipher {
 }
 
 /// Binds a ciphertext to its store key, so that two Secrets cannot be swapped in the files.
-fn bound_to(id: u32, key: &str) -> Aad<Vec<u8>> {
+fn associated_data(id: u32, key: &str) -> Aad<Vec<u8>> {
     Aad::from([&id.to_le_bytes()[..], key.as_bytes()].concat())
 }
 

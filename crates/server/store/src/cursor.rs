@@ -19,7 +19,7 @@ use crate::revision::Revision;
 const MAX_SCAN_EVENTS: usize = 256;
 
 /// The committed state, and the signal that it changed.
-pub(crate) struct Shared {
+pub(crate) struct SharedIndex {
     index: RwLock<Index>,
     changed: Notify,
     closed: AtomicBool,
@@ -27,9 +27,9 @@ pub(crate) struct Shared {
     positions: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
-impl Shared {
-    pub(crate) fn new(index: Index) -> Shared {
-        Shared {
+impl SharedIndex {
+    pub(crate) fn new(index: Index) -> SharedIndex {
+        SharedIndex {
             index: RwLock::new(index),
             changed: Notify::new(),
             closed: AtomicBool::new(false),
@@ -38,7 +38,7 @@ impl Shared {
     }
 
     /// The revision up to which no watch needs the history.
-    pub(crate) fn read_by_all(&self) -> Revision {
+    pub(crate) fn slowest_watch_revision(&self) -> Revision {
         let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
         positions.retain(|position| position.strong_count() > 0);
         let revisions =
@@ -54,19 +54,19 @@ impl Shared {
         self.index.write().expect("a panic during a change leaves the index unusable")
     }
 
-    pub(crate) fn changed(&self) {
+    pub(crate) fn notify_watchers(&self) {
         self.changed.notify_waiters();
     }
 
     /// Watches end once they have seen everything.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.changed();
+        self.notify_watchers();
     }
 }
 
 struct Cursor {
-    shared: Arc<Shared>,
+    shared: Arc<SharedIndex>,
     prefix: Box<str>,
     after: Revision,
     /// Lags by the last batch, whose reader may still list the store at its revisions.
@@ -74,10 +74,10 @@ struct Cursor {
 }
 
 /// A watch of everything under the prefix after a revision.
-pub(crate) fn watch(shared: &Arc<Shared>, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+pub(crate) fn watch(shared: &Arc<SharedIndex>, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
     let position = Arc::new(AtomicU64::new(after));
     shared.positions.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&position));
-    shared.read().readable(after)?;
+    shared.read().check_readable(after)?;
     let cursor = Cursor { shared: Arc::clone(shared), prefix: prefix.into(), after, position };
     Ok(Watch::new(stream::unfold(cursor, |mut cursor| async move {
         let next = cursor.next().await?;
@@ -93,7 +93,7 @@ impl Cursor {
             let mut changed = pin!(self.shared.changed.notified());
             changed.as_mut().enable();
             let closed = self.shared.closed.load(Ordering::Acquire);
-            match self.look() {
+            match self.read_batch() {
                 Ok(batch) if batch.revision == self.after => {}
                 Ok(batch) => {
                     self.after = batch.revision;
@@ -108,9 +108,9 @@ impl Cursor {
         }
     }
 
-    fn look(&self) -> Result<Batch, StoreError> {
+    fn read_batch(&self) -> Result<Batch, StoreError> {
         let index = self.shared.read();
-        index.readable(self.after)?;
+        index.check_readable(self.after)?;
         Ok(index.events(&self.prefix, self.after, MAX_SCAN_EVENTS))
     }
 }

@@ -137,12 +137,12 @@ impl Disk for FileDisk {
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
         let created = Some(self.path(LOCK)).filter(|path| !path.exists());
-        let mut options = private();
+        let mut options = owner_only_options();
         let mut file =
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(LockError::Held(holder(&mut file))),
+            Err(TryLockError::WouldBlock) => return Err(LockError::Held(describe_lock_holder(&mut file))),
             Err(TryLockError::Error(error)) => return Err(LockError::Io(error)),
         }
         let metadata = file.metadata().map_err(LockError::Io)?;
@@ -168,11 +168,11 @@ impl Disk for FileDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile(private().read(true).write(true).open(self.path(name))?)))
+        Ok(Box::new(RealFile(owner_only_options().read(true).write(true).open(self.path(name))?)))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut options = private();
+        let mut options = owner_only_options();
         let file = options.read(true).write(true).create(true).truncate(true).open(self.path(name))?;
         Ok(Box::new(RealFile(file)))
     }
@@ -191,13 +191,13 @@ impl Disk for FileDisk {
 }
 
 /// Files that only their owner can read: not every value in them is encrypted.
-fn private() -> OpenOptions {
+fn owner_only_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);
     options
 }
 
-fn holder(file: &mut File) -> String {
+fn describe_lock_holder(file: &mut File) -> String {
     let mut text = String::new();
     match file.read_to_string(&mut text) {
         Ok(_) if !text.trim().is_empty() => format!(" (process {})", text.trim()),

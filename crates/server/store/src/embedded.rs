@@ -11,7 +11,7 @@ use async_trait::async_trait;
 
 use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::{Cipher, EncryptionKey};
-use crate::cursor::{self, Shared};
+use crate::cursor::{self, SharedIndex};
 use crate::disk::{self, Disk};
 use crate::error::StoreError;
 use crate::group;
@@ -34,7 +34,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A store with exclusive use of a disk. [`close`](EmbeddedStore::close) releases the disk; dropping does the same but
 /// blocks.
 pub struct EmbeddedStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedIndex>,
     cipher: Arc<Cipher>,
     recovery: Recovery,
     writer: WriterHandle,
@@ -70,7 +70,7 @@ impl EmbeddedStore {
             "opened {}",
             disk.describe("")
         );
-        let shared = Arc::new(Shared::new(index));
+        let shared = Arc::new(SharedIndex::new(index));
         let mode = options.mode;
         let mut writer = Writer::new(shared.clone(), disk, cipher.clone(), options, wal, lock);
         writer.resume(report.snapshot, snapshot_bytes);
@@ -92,7 +92,7 @@ impl EmbeddedStore {
     /// already exceed the quota.
     pub async fn set_limits(&self, limits: Limits) -> Result<(), StoreError> {
         let report = self.space.clone();
-        self.run(Box::new(move |writer| {
+        self.run_on_writer(Box::new(move |writer| {
             writer.set_limits(limits, report);
             Ok(())
         }))
@@ -102,13 +102,13 @@ impl EmbeddedStore {
     /// Rewrites all files with the current values and the first encryption key, while writes wait. On success no file
     /// holds an older value.
     pub async fn checkpoint(&self) -> Result<(), StoreError> {
-        self.run(Box::new(Writer::checkpoint)).await
+        self.run_on_writer(Box::new(Writer::checkpoint)).await
     }
 
-    async fn run(&self, task: Task) -> Result<(), StoreError> {
+    async fn run_on_writer(&self, task: Task) -> Result<(), StoreError> {
         match &self.writer {
             WriterHandle::Thread(thread) => thread.run(task).await,
-            WriterHandle::Inline(writer) => Self::inline(writer, task),
+            WriterHandle::Inline(writer) => Self::run_inline(writer, task),
         }
     }
 
@@ -147,7 +147,7 @@ impl EmbeddedStore {
         }
     }
 
-    fn inline<T>(
+    fn run_inline<T>(
         writer: &Mutex<Option<Writer>>,
         change: impl FnOnce(&mut Writer) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -172,7 +172,7 @@ impl EmbeddedStore {
         while items.len() < limit {
             let page = {
                 let index = self.shared.read();
-                index.readable(revision)?;
+                index.check_readable(revision)?;
                 index.page(prefix, after.as_deref(), revision, limit - items.len(), max_scan_keys)
             };
             items.extend(page.items);
@@ -211,7 +211,7 @@ impl EmbeddedStore {
         let mut total = 0;
         while let Some(last) = after {
             let index = self.shared.read();
-            index.readable(revision)?;
+            index.check_readable(revision)?;
             let (count, next) = index.count(prefix, &last, revision, max_scan_keys);
             total += count;
             after = next;
@@ -260,10 +260,10 @@ impl Store for EmbeddedStore {
     }
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
-        group::check(&txn)?;
+        group::validate_txn(&txn)?;
         match &self.writer {
             WriterHandle::Thread(thread) => thread.commit(txn).await,
-            WriterHandle::Inline(writer) => Self::inline(writer, |writer| {
+            WriterHandle::Inline(writer) => Self::run_inline(writer, |writer| {
                 writer.commit(vec![txn]).pop().expect("one result per transaction")
             }),
         }
@@ -274,7 +274,7 @@ impl Store for EmbeddedStore {
     }
 
     async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
-        self.run(Box::new(move |writer| writer.compact(revision))).await
+        self.run_on_writer(Box::new(move |writer| writer.compact(revision))).await
     }
 
     async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {

@@ -17,7 +17,7 @@ use crate::frame::{self, FileHeader, FileKind, Read, SECTOR};
 use crate::index::Page;
 use crate::record::Reader;
 use crate::revision::{FIRST_REVISION, Revision};
-use crate::snapshot::{self, SnapshotFailure, decode_failed};
+use crate::snapshot::{self, SnapshotFailure, decode_error};
 use crate::wal::ActiveSegment;
 use crate::{layout, recovery, watermark};
 
@@ -47,14 +47,14 @@ pub struct StoreFiles {
 impl StoreFiles {
     /// Opens the files at a revision that includes every write acknowledged before this call. Writes nothing.
     pub fn open(disk: &dyn Disk, encryption: &Encryption) -> Result<StoreFiles, StoreError> {
-        let mut opened = StoreFiles::attempt(disk, encryption);
+        let mut opened = StoreFiles::open_once(disk, encryption);
         for _ in 1..ATTEMPTS {
-            opened = opened.or_else(|_| StoreFiles::attempt(disk, encryption));
+            opened = opened.or_else(|_| StoreFiles::open_once(disk, encryption));
         }
         opened
     }
 
-    fn attempt(disk: &dyn Disk, encryption: &Encryption) -> Result<StoreFiles, StoreError> {
+    fn open_once(disk: &dyn Disk, encryption: &Encryption) -> Result<StoreFiles, StoreError> {
         let expected = watermark::read(disk)?;
         let mut listing = layout::list(disk)?;
         let snapshot = listing.snapshots.pop();
@@ -68,9 +68,9 @@ impl StoreFiles {
         };
         let mut files = StoreFiles {
             cipher: Cipher::new(encryption, system_random())?,
-            snapshot: snapshot.map(|revision| open(revision, layout::snapshot(revision))).transpose()?,
+            snapshot: snapshot.map(|revision| open(revision, layout::snapshot_name(revision))).transpose()?,
             segments: (listing.segments.iter())
-                .map(|first| open(*first, layout::segment(*first)))
+                .map(|first| open(*first, layout::segment_name(*first)))
                 .collect::<Result<_, _>>()?,
             changed: BTreeMap::new(),
             revision: base,
@@ -143,7 +143,7 @@ impl StoreFiles {
                 };
                 let mut entries = Reader::new(frame.payload, &self.cipher);
                 for _ in 0..frame.count {
-                    let ops = entries.txn().map_err(|error| decode_failed(error, path, at as u64))?;
+                    let ops = entries.read_txn().map_err(|error| decode_error(error, path, at as u64))?;
                     ops.into_iter().try_for_each(|op| visit(next, op))?;
                     next += 1;
                 }

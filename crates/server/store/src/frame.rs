@@ -10,7 +10,7 @@ use crate::revision::Revision;
 pub(crate) const SECTOR: usize = 512;
 
 /// The frame header: magic, payload length, first, count, payload checksum, zero, header checksum.
-const HEADER: usize = 32;
+const HEADER_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"SkFr");
 
 /// A frame under construction. Reused, so that a commit allocates nothing once the buffer has grown.
@@ -23,13 +23,13 @@ pub(crate) struct FrameBuffer {
 
 impl FrameBuffer {
     pub(crate) fn new() -> FrameBuffer {
-        FrameBuffer { bytes: vec![0; HEADER], end: None }
+        FrameBuffer { bytes: vec![0; HEADER_BYTES], end: None }
     }
 
     /// Starts a new frame. An oversized buffer is released.
     pub(crate) fn clear(&mut self) {
         const KEEP: usize = 1 << 20;
-        self.bytes.truncate(HEADER);
+        self.bytes.truncate(HEADER_BYTES);
         self.end = None;
         if self.bytes.capacity() > KEEP {
             self.bytes.shrink_to(KEEP);
@@ -44,7 +44,7 @@ impl FrameBuffer {
     }
 
     pub(crate) fn payload_len(&self) -> usize {
-        self.end.unwrap_or(self.bytes.len()) - HEADER
+        self.end.unwrap_or(self.bytes.len()) - HEADER_BYTES
     }
 
     /// The padded frame, to be written at a multiple of [`SECTOR`]. It can be finished again for another file if the
@@ -52,8 +52,8 @@ impl FrameBuffer {
     pub(crate) fn finish(&mut self, salt: u32, first: u64, count: u32) -> &[u8] {
         self.payload();
         let length = u32::try_from(self.payload_len()).expect("groups are bounded far below 4 GiB");
-        let payload = checksum(salt, &self.bytes[HEADER..]);
-        let header = &mut self.bytes[..HEADER];
+        let payload = checksum(salt, &self.bytes[HEADER_BYTES..]);
+        let header = &mut self.bytes[..HEADER_BYTES];
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4..8].copy_from_slice(&length.to_le_bytes());
         header[8..16].copy_from_slice(&first.to_le_bytes());
@@ -104,9 +104,9 @@ pub(crate) fn read(bytes: &[u8], offset: usize, salt: u32) -> Read<'_> {
 }
 
 /// The length of the frame that begins with this sector, from its checksummed header.
-pub(crate) fn extent(sector: &[u8; SECTOR], salt: u32) -> Result<usize, &'static str> {
-    let length = header(sector, salt)?;
-    Ok((HEADER + length).next_multiple_of(SECTOR))
+pub(crate) fn padded_length(sector: &[u8; SECTOR], salt: u32) -> Result<usize, &'static str> {
+    let length = check_header(sector, salt)?;
+    Ok((HEADER_BYTES + length).next_multiple_of(SECTOR))
 }
 
 /// The offset of the first valid frame at or after an offset.
@@ -120,38 +120,38 @@ pub(crate) fn recover_salt(bytes: &[u8]) -> Option<u32> {
     let undo_bit = |state: u32, _| if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
     let undo_byte = |state: u32, byte: &u8| (0..8).fold(state, undo_bit) ^ u32::from(*byte);
     (SECTOR..bytes.len()).step_by(SECTOR).find_map(|offset| {
-        let header = bytes.get(offset..offset + HEADER)?;
-        let salt = !header[..28].iter().rev().fold(!word(header, 28), undo_byte);
+        let header = bytes.get(offset..offset + HEADER_BYTES)?;
+        let salt = !header[..28].iter().rev().fold(!u32_at(header, 28), undo_byte);
         parse(bytes, offset, salt).is_ok().then_some(salt)
     })
 }
 
 fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static str> {
     let rest = bytes.get(offset..).unwrap_or_default();
-    let length = header(rest, salt)?;
-    let header = &rest[..HEADER];
-    let payload = rest.get(HEADER..HEADER + length).ok_or("a record is truncated")?;
-    if word(header, 20) != checksum(salt, payload) {
+    let length = check_header(rest, salt)?;
+    let header = &rest[..HEADER_BYTES];
+    let payload = rest.get(HEADER_BYTES..HEADER_BYTES + length).ok_or("a record is truncated")?;
+    if u32_at(header, 20) != checksum(salt, payload) {
         return Err("the checksum of a record does not match");
     }
-    let first = u64::from(word(header, 8)) | u64::from(word(header, 12)) << 32;
-    let next = offset + (HEADER + length).next_multiple_of(SECTOR);
-    Ok(Frame { first, count: word(header, 16), payload, next })
+    let first = u64::from(u32_at(header, 8)) | u64::from(u32_at(header, 12)) << 32;
+    let next = offset + (HEADER_BYTES + length).next_multiple_of(SECTOR);
+    Ok(Frame { first, count: u32_at(header, 16), payload, next })
 }
 
 /// Checks the header of a frame and returns the length of the payload.
-fn header(bytes: &[u8], salt: u32) -> Result<usize, &'static str> {
-    let header = bytes.get(..HEADER).ok_or("a record header is truncated")?;
-    if word(header, 0) != MAGIC {
+fn check_header(bytes: &[u8], salt: u32) -> Result<usize, &'static str> {
+    let header = bytes.get(..HEADER_BYTES).ok_or("a record header is truncated")?;
+    if u32_at(header, 0) != MAGIC {
         return Err("no record begins here");
     }
-    if word(header, 28) != checksum(salt, &header[..28]) {
+    if u32_at(header, 28) != checksum(salt, &header[..28]) {
         return Err("the checksum of a record header does not match");
     }
-    Ok(word(header, 4) as usize)
+    Ok(u32_at(header, 4) as usize)
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut word = [0; 4];
     word.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(word)
@@ -197,16 +197,16 @@ impl FileHeader {
         if frame.payload.len() != 12 {
             return Err("the file header has the wrong length");
         }
-        if word(frame.payload, 0) != FORMAT {
+        if u32_at(frame.payload, 0) != FORMAT {
             return Err("the file has an unsupported format version");
         }
-        if word(frame.payload, 4) != kind as u32 {
+        if u32_at(frame.payload, 4) != kind as u32 {
             return Err("the file's type does not match its name");
         }
         if frame.first != revision {
             return Err("the file's revision does not match its name");
         }
-        Ok(FileHeader { kind, salt: word(frame.payload, 8), revision })
+        Ok(FileHeader { kind, salt: u32_at(frame.payload, 8), revision })
     }
 }
 
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_of_a_frame_is_noticed() {
         let file = frame(&[9; 100], 5);
-        for position in 0..(HEADER + 100) * 8 {
+        for position in 0..(HEADER_BYTES + 100) * 8 {
             let mut damaged = file.clone();
             damaged[position / 8] ^= 1 << (position % 8);
             assert!(matches!(read(&damaged, 0, 7), Read::Bad(_)), "bit {position}");
@@ -264,8 +264,8 @@ mod tests {
     #[test]
     fn a_payload_that_imitates_a_frame_is_not_found() {
         let imitation = { FrameBuffer::new() }.finish(0, 6, 1).to_vec();
-        let mut file = frame(&[&[0; SECTOR - HEADER][..], &imitation].concat(), 5);
-        file[HEADER] ^= 1;
+        let mut file = frame(&[&[0; SECTOR - HEADER_BYTES][..], &imitation].concat(), 5);
+        file[HEADER_BYTES] ^= 1;
         assert_eq!(find(&file, SECTOR, 7), None);
         let real = file.len();
         file.extend(frame(b"real", 6));

@@ -17,12 +17,12 @@ use crate::revision::Revision;
 pub(crate) const MAX_TXN_BYTES: usize = 32 << 20;
 
 /// Rejects a transaction that is too large or changes a key twice.
-pub(crate) fn check(txn: &Txn) -> Result<(), StoreError> {
+pub(crate) fn validate_txn(txn: &Txn) -> Result<(), StoreError> {
     let mut keys = BTreeSet::new();
     if let Some(twice) = txn.ops.iter().map(Op::key).find(|key| !keys.insert(&***key)) {
         return Err(StoreError::BadTransaction(format!("it changes {twice} twice")));
     }
-    let bytes = size(txn);
+    let bytes = txn_bytes(txn);
     if bytes > MAX_TXN_BYTES {
         return Err(StoreError::BadTransaction(format!(
             "its size of {bytes} bytes exceeds the limit of {MAX_TXN_BYTES}"
@@ -31,7 +31,7 @@ pub(crate) fn check(txn: &Txn) -> Result<(), StoreError> {
     Ok(())
 }
 
-pub(crate) fn size(txn: &Txn) -> usize {
+pub(crate) fn txn_bytes(txn: &Txn) -> usize {
     let of = |op: &Op| match op {
         Op::Put(key, value) => key.len() + value.len(),
         Op::Delete(key) => key.len(),
@@ -141,9 +141,12 @@ mod tests {
 
     #[test]
     fn invalid_transactions_are_rejected() {
-        assert!(check(&Txn::new().put("/a", "1").put("/b", "2")).is_ok());
-        assert!(matches!(check(&Txn::new().put("/a", "1").delete("/a")), Err(StoreError::BadTransaction(_))));
+        assert!(validate_txn(&Txn::new().put("/a", "1").put("/b", "2")).is_ok());
+        assert!(matches!(
+            validate_txn(&Txn::new().put("/a", "1").delete("/a")),
+            Err(StoreError::BadTransaction(_))
+        ));
         let large = Txn::new().put("/a", vec![0; MAX_TXN_BYTES]);
-        assert!(matches!(check(&large), Err(StoreError::BadTransaction(_))));
+        assert!(matches!(validate_txn(&large), Err(StoreError::BadTransaction(_))));
     }
 }

@@ -64,14 +64,14 @@ impl Usage {
 
 /// The items of a snapshot, which are packed as they are read.
 #[derive(Default)]
-pub(crate) struct Restored {
+pub(crate) struct IndexBuilder {
     keys: Vec<(Arc<str>, Versions)>,
     usage: Usage,
     bases: BaseLedger,
     packer: Packer,
 }
 
-impl Restored {
+impl IndexBuilder {
     pub(crate) fn add(&mut self, item: Item) {
         let value = self.packer.pack(&item.key, item.value, None);
         let mut versions = Versions::default();
@@ -83,7 +83,7 @@ impl Restored {
 
     /// Keys in order make a densely packed tree.
     pub(crate) fn into_index(self, revision: Revision) -> Index {
-        let Restored { keys, usage, bases, packer } = self;
+        let IndexBuilder { keys, usage, bases, packer } = self;
         Index { keys: keys.into_iter().collect(), usage, bases, packer, ..Index::new(revision) }
     }
 }
@@ -146,7 +146,7 @@ impl Index {
 
     pub(crate) fn get(&self, key: &str) -> Option<Item> {
         let (key, versions) = self.keys.get_key_value(key)?;
-        item(key, versions, self.revision)
+        item_at(key, versions, self.revision)
     }
 
     /// A key's value at a revision, without expanding it.
@@ -200,7 +200,7 @@ impl Index {
     }
 
     /// Whether the state at this revision can be read, and everything after it be watched.
-    pub(crate) fn readable(&self, revision: Revision) -> Result<(), StoreError> {
+    pub(crate) fn check_readable(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.compacted {
             return Err(StoreError::Compacted { requested: revision, oldest: self.compacted });
         }
@@ -234,7 +234,7 @@ impl Index {
                 return page;
             }
             page.visited += 1;
-            page.items.extend(item(key, versions, at));
+            page.items.extend(item_at(key, versions, at));
             last = Some(key);
         }
         page
@@ -288,14 +288,14 @@ impl Index {
         if spare > 0 {
             self.compact(self.history[spare - 1].revision.min(read));
         }
-        if let Some(excess) = self.excess(retention.max_events, retention.max_bytes) {
+        if let Some(excess) = self.revision_within_limits(retention.max_events, retention.max_bytes) {
             self.compact(excess);
         }
-        self.collect();
+        self.collect_garbage();
     }
 
     /// The revision to compact at in order to stay within both limits.
-    fn excess(&self, max_events: usize, max_bytes: u64) -> Option<Revision> {
+    fn revision_within_limits(&self, max_events: usize, max_bytes: u64) -> Option<Revision> {
         let mut events = self.history.len();
         let mut bytes = self.history_bytes;
         let mut until = None;
@@ -317,7 +317,7 @@ impl Index {
     }
 
     /// Frees what compaction made unreachable, in time proportional to the compacted events.
-    fn collect(&mut self) {
+    fn collect_garbage(&mut self) {
         while self.history.front().is_some_and(|event| event.revision <= self.compacted) {
             if let Some(event) = self.history.pop_front() {
                 self.history_bytes -= event.weight;
@@ -339,7 +339,7 @@ impl Index {
     }
 }
 
-fn item(key: &Arc<str>, versions: &Versions, at: Revision) -> Option<Item> {
+fn item_at(key: &Arc<str>, versions: &Versions, at: Revision) -> Option<Item> {
     let (value, mod_revision) = versions.at(at)?;
     Some(Item { key: Arc::clone(key), value: value.bytes(), mod_revision })
 }
@@ -385,16 +385,16 @@ mod tests {
             let mut index = sample();
             let before: Vec<_> = (compacted..=6).map(|at| state(&index, at)).collect();
             index.compact(compacted);
-            index.collect();
+            index.collect_garbage();
             let after: Vec<_> = (compacted..=6).map(|at| state(&index, at)).collect();
             assert_eq!(before, after, "compacted at {compacted}");
-            assert!(index.readable(compacted - 1).is_err() && index.readable(compacted).is_ok());
+            assert!(index.check_readable(compacted - 1).is_err() && index.check_readable(compacted).is_ok());
             assert!(index.history.iter().all(|event| event.revision > compacted));
         }
         let mut index = sample();
         index.apply(vec![Op::Delete("/a/1".into())]);
         index.compact(7);
-        index.collect();
+        index.collect_garbage();
         assert!(!index.keys.contains_key("/a/1"), "a removed key is gone");
         assert!(index.keys.values().all(|versions| versions.count() == 1));
         assert_eq!(index.history_bytes, 0);
@@ -479,9 +479,9 @@ mod tests {
     #[test]
     fn history_beyond_the_limits_is_compacted() {
         let index = sample();
-        assert_eq!(index.excess(6, u64::MAX), None);
-        assert_eq!(index.excess(5, u64::MAX), Some(2));
-        assert_eq!(index.excess(0, u64::MAX), Some(6));
-        assert_eq!(index.excess(usize::MAX, 0), Some(6));
+        assert_eq!(index.revision_within_limits(6, u64::MAX), None);
+        assert_eq!(index.revision_within_limits(5, u64::MAX), Some(2));
+        assert_eq!(index.revision_within_limits(0, u64::MAX), Some(6));
+        assert_eq!(index.revision_within_limits(usize::MAX, 0), Some(6));
     }
 }

@@ -25,16 +25,22 @@ impl Encryption {
             Ok(metadata) => {
                 let mode = metadata.permissions().mode() & 0o777;
                 if mode & 0o077 != 0 {
-                    return Err(invalid(path, format!("others can read it (mode {mode:o}); run chmod 600")));
+                    return Err(invalid_file_error(
+                        path,
+                        format!("others can read it (mode {mode:o}); run chmod 600"),
+                    ));
                 }
                 if metadata.len() > MAX_KEY_FILE_BYTES {
-                    return Err(invalid(path, format!("it is larger than {MAX_KEY_FILE_BYTES} bytes")));
+                    return Err(invalid_file_error(
+                        path,
+                        format!("it is larger than {MAX_KEY_FILE_BYTES} bytes"),
+                    ));
                 }
-                let text = fs::read_to_string(path).map_err(|error| failed("reading", path, error))?;
-                parse(path, &text)?
+                let text = fs::read_to_string(path).map_err(|error| io_error("reading", path, error))?;
+                parse_key_file(path, &text)?
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => vec![create(path, random)?],
-            Err(error) => return Err(failed("reading", path, error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => vec![create_key_file(path, random)?],
+            Err(error) => return Err(io_error("reading", path, error)),
         };
         Ok(Encryption { prefixes, keys })
     }
@@ -43,29 +49,29 @@ impl Encryption {
 impl EncryptionKey {
     /// The keys in the text of the key file at `path`.
     pub fn parse_all(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreError> {
-        parse(path, text)
+        parse_key_file(path, text)
     }
 
     /// The key's line in a key file.
     pub fn to_line(&self) -> String {
-        format(self)
+        format_line(self)
     }
 }
 
-fn create(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
+fn create_key_file(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
     let mut id = [0; 4];
     let mut secret = [0; 32];
     random(&mut id)
         .and_then(|()| random(&mut secret))
-        .map_err(|error| failed("generating a key for", path, error))?;
+        .map_err(|error| io_error("generating a key for", path, error))?;
     let key = EncryptionKey { id: u32::from_le_bytes(id), secret };
-    write(path, &format(&key)).map_err(|error| failed("creating", path, error))?;
+    write_durably(path, &format_line(&key)).map_err(|error| io_error("creating", path, error))?;
     tracing::info!(file = %path.display(), "created the encryption key file; back it up with the store");
     Ok(key)
 }
 
 /// Complete and durable under its name, or not there: a lost key is lost data.
-fn write(path: &Path, text: &str) -> io::Result<()> {
+fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -81,7 +87,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn format(key: &EncryptionKey) -> String {
+fn format_line(key: &EncryptionKey) -> String {
     let mut text = format!("{} ", key.id);
     for byte in key.secret {
         text.push_str(&format!("{byte:02x}"));
@@ -90,23 +96,25 @@ fn format(key: &EncryptionKey) -> String {
     text
 }
 
-fn parse(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreError> {
+fn parse_key_file(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreError> {
     let mut keys = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let key = line
-            .split_once(' ')
-            .and_then(|(id, hex)| Some(EncryptionKey { id: id.parse().ok()?, secret: secret(hex.trim())? }));
+        let key = line.split_once(' ').and_then(|(id, hex)| {
+            Some(EncryptionKey { id: id.parse().ok()?, secret: parse_secret(hex.trim())? })
+        });
         // The line itself is a secret.
-        keys.push(key.ok_or_else(|| invalid(path, format!("line {} is not `ID HEX`", number + 1)))?);
+        keys.push(
+            key.ok_or_else(|| invalid_file_error(path, format!("line {} is not `ID HEX`", number + 1)))?,
+        );
     }
-    if keys.is_empty() { Err(invalid(path, "it holds no key".to_owned())) } else { Ok(keys) }
+    if keys.is_empty() { Err(invalid_file_error(path, "it holds no key".to_owned())) } else { Ok(keys) }
 }
 
-fn secret(hex: &str) -> Option<[u8; 32]> {
+fn parse_secret(hex: &str) -> Option<[u8; 32]> {
     let mut secret = [0; 32];
     if hex.len() != 64 || !hex.is_ascii() {
         return None;
@@ -117,11 +125,11 @@ fn secret(hex: &str) -> Option<[u8; 32]> {
     Some(secret)
 }
 
-fn invalid(path: &Path, what: String) -> StoreError {
+fn invalid_file_error(path: &Path, what: String) -> StoreError {
     StoreError::InvalidOptions(format!("encryption key file {}: {what}", path.display()))
 }
 
-fn failed(doing: &str, path: &Path, error: io::Error) -> StoreError {
+fn io_error(doing: &str, path: &Path, error: io::Error) -> StoreError {
     StoreError::io(format!("{doing} encryption key file {}", path.display()), error)
 }
 

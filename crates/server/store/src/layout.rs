@@ -6,18 +6,18 @@ use std::io;
 use small_code::StableSort;
 
 use crate::disk::{Disk, DiskFile};
-use crate::error::{StoreError, is_full};
+use crate::error::{StoreError, is_disk_full};
 use crate::revision::Revision;
 
-pub(crate) fn segment(first: Revision) -> String {
+pub(crate) fn segment_name(first: Revision) -> String {
     format!("{first:020}.log")
 }
 
-pub(crate) fn snapshot(revision: Revision) -> String {
+pub(crate) fn snapshot_name(revision: Revision) -> String {
     format!("{revision:020}.snap")
 }
 
-pub(crate) fn temporary(name: &str) -> String {
+pub(crate) fn temporary_name(name: &str) -> String {
     format!("{name}.tmp")
 }
 
@@ -34,15 +34,17 @@ pub(crate) struct Listing {
 
 /// Lists and classifies the store's files.
 pub(crate) fn list(disk: &dyn Disk) -> Result<Listing, StoreError> {
-    disk.list().map(sort).map_err(|error| StoreError::io(format!("listing {}", disk.describe("")), error))
+    disk.list()
+        .map(classify_names)
+        .map_err(|error| StoreError::io(format!("listing {}", disk.describe("")), error))
 }
 
-fn sort(names: Vec<String>) -> Listing {
+fn classify_names(names: Vec<String>) -> Listing {
     let mut listing = Listing::default();
     for name in names {
-        if let Some(first) = name.strip_suffix(".log").and_then(number) {
+        if let Some(first) = name.strip_suffix(".log").and_then(parse_revision) {
             listing.segments.push(first);
-        } else if let Some(revision) = name.strip_suffix(".snap").and_then(number) {
+        } else if let Some(revision) = name.strip_suffix(".snap").and_then(parse_revision) {
             listing.snapshots.push(revision);
         } else if name.ends_with(".tmp") {
             listing.temporary.push(name);
@@ -53,7 +55,7 @@ fn sort(names: Vec<String>) -> Listing {
     listing
 }
 
-fn number(text: &str) -> Option<Revision> {
+fn parse_revision(text: &str) -> Option<Revision> {
     if text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
@@ -63,10 +65,10 @@ pub(crate) fn publish(
     mut file: Box<dyn DiskFile>,
     name: &str,
 ) -> Result<Box<dyn DiskFile>, StoreError> {
-    let temporary = temporary(name);
+    let temporary = temporary_name(name);
     sync(disk, &mut *file, &temporary)?;
     disk.rename(&temporary, name)
-        .map_err(|error| failed(format!("renaming to {}", disk.describe(name)), error))?;
+        .map_err(|error| write_error(format!("renaming to {}", disk.describe(name)), error))?;
     sync_directory(disk)?;
     Ok(file)
 }
@@ -84,8 +86,12 @@ pub(crate) fn sync_directory(disk: &dyn Disk) -> Result<(), StoreError> {
 }
 
 /// Classifies a failed write as a full disk or as a permanent error.
-pub(crate) fn failed(doing: impl Into<String>, error: io::Error) -> StoreError {
-    if is_full(&error) { StoreError::DiskFull(doing.into()) } else { StoreError::io(doing.into(), error) }
+pub(crate) fn write_error(doing: impl Into<String>, error: io::Error) -> StoreError {
+    if is_disk_full(&error) {
+        StoreError::DiskFull(doing.into())
+    } else {
+        StoreError::io(doing.into(), error)
+    }
 }
 
 /// Removes files that are no longer needed. What a crash leaves of this is harmless and removed at the next start.
@@ -93,7 +99,7 @@ pub(crate) fn remove(disk: &dyn Disk, names: &[String]) -> Result<(), StoreError
     for name in names {
         match disk.remove(name) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(failed(format!("removing {}", disk.describe(name)), error));
+                return Err(write_error(format!("removing {}", disk.describe(name)), error));
             }
             _ => {}
         }
@@ -107,11 +113,17 @@ mod tests {
 
     #[test]
     fn file_names_are_classified() {
-        let names =
-            [snapshot(30), segment(7), segment(31), temporary(&snapshot(40)), "LOCK".into(), "7.log".into()];
-        let listing = sort(names.to_vec());
+        let names = [
+            snapshot_name(30),
+            segment_name(7),
+            segment_name(31),
+            temporary_name(&snapshot_name(40)),
+            "LOCK".into(),
+            "7.log".into(),
+        ];
+        let listing = classify_names(names.to_vec());
         assert_eq!(listing.segments, [7, 31]);
         assert_eq!(listing.snapshots, [30]);
-        assert_eq!(listing.temporary, [temporary(&snapshot(40))]);
+        assert_eq!(listing.temporary, [temporary_name(&snapshot_name(40))]);
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn is_deletion(ops: &[Op], is_terminating: fn(&[u8]) -> bool) -> bool
 }
 
 /// Bytes in MiB, for messages.
-pub(crate) fn mib(bytes: u64) -> String {
+pub(crate) fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
@@ -85,8 +85,8 @@ pub(crate) fn mib(bytes: u64) -> String {
 fn quota_message(used: u64, quota: u64) -> String {
     format!(
         "objects use {} of the store's quota of {}; delete some, or raise --store-quota",
-        mib(used),
-        mib(quota)
+        format_mib(used),
+        format_mib(quota)
     )
 }
 
@@ -141,7 +141,7 @@ impl Quota {
     }
 
     /// Records what an admission refused.
-    pub(crate) fn admitted(&mut self, admission: &Admission) {
+    pub(crate) fn record_refusal(&mut self, admission: &Admission) {
         self.refused = admission.refused_by_quota.unwrap_or(self.refused);
     }
 

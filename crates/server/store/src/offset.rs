@@ -43,7 +43,7 @@ pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError>
         items.truncate(fitting.max(1));
         let Some(last) = items.last() else { break };
         let put = |txn: Txn, item: &Item| txn.put(item.key.clone(), item.value.clone());
-        create(to, &last.key, items.iter().fold(Txn::new(), put)).await?;
+        commit_if_absent(to, &last.key, items.iter().fold(Txn::new(), put)).await?;
         for item in &items {
             if to.get(&item.key).await?.is_none_or(|copy| copy.value != item.value) {
                 return Err(StoreError::Unsuitable(format!("the copy of {:?} differs", item.key)));
@@ -52,7 +52,7 @@ pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError>
         copied += items.len();
         after = Some(last.key.clone());
     }
-    create(to, OFFSET_KEY, Txn::new().put(OFFSET_KEY, from.current_revision().to_string())).await?;
+    commit_if_absent(to, OFFSET_KEY, Txn::new().put(OFFSET_KEY, from.current_revision().to_string())).await?;
     Ok(copied)
 }
 
@@ -71,7 +71,7 @@ pub async fn begin_restore(store: &dyn Store) -> Result<(), StoreError> {
     if is_interrupted {
         Ok(())
     } else {
-        create(store, OFFSET_KEY, Txn::new().put(OFFSET_KEY, RESTORING)).await
+        commit_if_absent(store, OFFSET_KEY, Txn::new().put(OFFSET_KEY, RESTORING)).await
     }
 }
 
@@ -89,7 +89,7 @@ pub async fn finish_restore(
         if let Some(key) = txn.ops.last().map(|op| op.key().clone())
             && (!fits || txn.ops.len() == BATCH_KEYS)
         {
-            create(store, &key, std::mem::take(&mut txn)).await?;
+            commit_if_absent(store, &key, std::mem::take(&mut txn)).await?;
             bytes = 0;
         }
         let Some((key, value)) = entry else { break };
@@ -107,7 +107,7 @@ pub async fn finish_restore(
 }
 
 /// Commits a transaction that creates `key`. The condition makes it safe to retry.
-async fn create(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError> {
+async fn commit_if_absent(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError> {
     match store.commit(txn.when(key, Compare::Absent)).await? {
         Outcome::Committed { .. } => Ok(()),
         Outcome::Conflict { key, .. } => Err(StoreError::Unsuitable(format!("{key:?} exists already"))),
@@ -147,16 +147,16 @@ struct Offset(Revision);
 
 impl Offset {
     /// The copy's revision for a read.
-    fn inner(self, requested: Revision) -> Result<Revision, StoreError> {
+    fn to_inner_revision(self, requested: Revision) -> Result<Revision, StoreError> {
         let inner = requested.checked_sub(self.0).filter(|inner| *inner > 0);
         inner.ok_or(StoreError::Compacted { requested, oldest: self.0 + 1 })
     }
 
-    fn item(self, item: Item) -> Item {
+    fn shift_item(self, item: Item) -> Item {
         Item { mod_revision: item.mod_revision + self.0, ..item }
     }
 
-    fn error(self, error: StoreError) -> StoreError {
+    fn shift_error(self, error: StoreError) -> StoreError {
         match error {
             StoreError::Compacted { requested, oldest } => {
                 StoreError::Compacted { requested: requested + self.0, oldest: oldest + self.0 }
@@ -177,14 +177,14 @@ struct OffsetStore {
 #[async_trait]
 impl Store for OffsetStore {
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
-        Ok(self.store.get(key).await?.map(|item| self.offset.item(item)))
+        Ok(self.store.get(key).await?.map(|item| self.offset.shift_item(item)))
     }
 
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         let offset = self.offset;
-        let at = options.at.map(|at| offset.inner(at)).transpose()?;
+        let at = options.at.map(|at| offset.to_inner_revision(at)).transpose()?;
         let listing = self.store.list(prefix, ListOptions { at, ..options }).await;
-        let mut listing = listing.map_err(|error| offset.error(error))?;
+        let mut listing = listing.map_err(|error| offset.shift_error(error))?;
         listing.revision += offset.0;
         for item in &mut listing.items {
             item.mod_revision += offset.0;
@@ -197,23 +197,26 @@ impl Store for OffsetStore {
         for (_, compare) in &mut txn.compares {
             if let Compare::ModRevision(revision) = compare {
                 // A revision of the original matches no key.
-                *revision = offset.inner(*revision).unwrap_or(i64::MAX.unsigned_abs());
+                *revision = offset.to_inner_revision(*revision).unwrap_or(i64::MAX.unsigned_abs());
             }
         }
-        Ok(match self.store.commit(txn).await.map_err(|error| offset.error(error))? {
+        Ok(match self.store.commit(txn).await.map_err(|error| offset.shift_error(error))? {
             Outcome::Committed { revision } => Outcome::Committed { revision: revision + offset.0 },
             Outcome::Conflict { key, current } => {
-                Outcome::Conflict { key, current: current.map(|item| offset.item(item)) }
+                Outcome::Conflict { key, current: current.map(|item| offset.shift_item(item)) }
             }
         })
     }
 
     async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
         let offset = self.offset;
-        let watch =
-            self.store.watch(prefix, offset.inner(after)?).await.map_err(|error| offset.error(error))?;
+        let watch = self
+            .store
+            .watch(prefix, offset.to_inner_revision(after)?)
+            .await
+            .map_err(|error| offset.shift_error(error))?;
         Ok(Watch::new(stream::unfold(watch, move |mut watch| async move {
-            let mut next = watch.next_batch().await?.map_err(|error| offset.error(error));
+            let mut next = watch.next_batch().await?.map_err(|error| offset.shift_error(error));
             if let Ok(batch) = &mut next {
                 batch.revision += offset.0;
                 for event in &mut batch.events {
@@ -225,8 +228,8 @@ impl Store for OffsetStore {
     }
 
     async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
-        let Ok(inner) = self.offset.inner(revision) else { return Ok(()) };
-        self.store.compact(inner).await.map_err(|error| self.offset.error(error))
+        let Ok(inner) = self.offset.to_inner_revision(revision) else { return Ok(()) };
+        self.store.compact(inner).await.map_err(|error| self.offset.shift_error(error))
     }
 
     fn current_revision(&self) -> Revision {
@@ -242,7 +245,7 @@ impl Store for OffsetStore {
     }
 
     fn packed(&self, key: &str, revision: Revision) -> Option<Packed> {
-        self.store.packed(key, self.offset.inner(revision).ok()?)
+        self.store.packed(key, self.offset.to_inner_revision(revision).ok()?)
     }
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {

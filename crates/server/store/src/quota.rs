@@ -115,7 +115,7 @@ impl QuotaStore {
 
     /// The admission for a transaction, or `None` if it certainly fits.
     fn admission(&self, txn: &Txn) -> Option<Admission> {
-        let max_charge = limits::charge(txn.ops.len() as u64, group::size(txn) as u64);
+        let max_charge = limits::charge(txn.ops.len() as u64, group::txn_bytes(txn) as u64);
         let mut state = lock(&self.state);
         // The size is unknown until the watch has started.
         if state.revision == 0 {
@@ -144,7 +144,7 @@ impl QuotaStore {
         let mut state = lock(&self.state);
         let admitted = admission.admit(&txn.ops, &current, &|key| state.shares_base(key));
         if let Some(quota) = &mut state.quota {
-            quota.admitted(&admission);
+            quota.record_refusal(&admission);
         }
         state.publish();
         admitted

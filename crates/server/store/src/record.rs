@@ -53,7 +53,7 @@ fn encode_put(key: &str, value: &[u8], cipher: &Cipher, out: &mut Vec<u8>) -> io
     let length_at = out.len();
     put_length(out, 0);
     cipher.seal(key, value, out)?;
-    let length = length(out.len() - length_at - 4);
+    let length = length_as_u32(out.len() - length_at - 4);
     out[length_at..length_at + 4].copy_from_slice(&length.to_le_bytes());
     Ok(())
 }
@@ -69,10 +69,10 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn put_length(out: &mut Vec<u8>, value: usize) {
-    out.extend_from_slice(&length(value).to_le_bytes());
+    out.extend_from_slice(&length_as_u32(value).to_le_bytes());
 }
 
-fn length(value: usize) -> u32 {
+fn length_as_u32(value: usize) -> u32 {
     u32::try_from(value).expect("keys, values and transactions are bounded far below 4 GiB")
 }
 
@@ -104,14 +104,14 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed("a record has trailing bytes")) }
     }
 
-    pub(crate) fn txn(&mut self) -> Result<Vec<Op>, DecodeError> {
-        let count = self.length()?;
+    pub(crate) fn read_txn(&mut self) -> Result<Vec<Op>, DecodeError> {
+        let count = self.read_length()?;
         let mut ops = Vec::new();
         for _ in 0..count {
             ops.push(match self.take(1)?[0] {
-                DELETE => Op::Delete(self.key()?.into()),
+                DELETE => Op::Delete(self.read_key()?.into()),
                 tag => {
-                    let (key, value) = self.put(tag)?;
+                    let (key, value) = self.read_put(tag)?;
                     Op::Put(key, value)
                 }
             });
@@ -119,17 +119,17 @@ impl<'a> Reader<'a> {
         Ok(ops)
     }
 
-    pub(crate) fn item(&mut self) -> Result<Item, DecodeError> {
+    pub(crate) fn read_item(&mut self) -> Result<Item, DecodeError> {
         let mut revision = [0; 8];
         revision.copy_from_slice(self.take(8)?);
         let tag = self.take(1)?[0];
-        let (key, value) = self.put(tag)?;
+        let (key, value) = self.read_put(tag)?;
         Ok(Item { key, value, mod_revision: u64::from_le_bytes(revision) })
     }
 
-    fn put(&mut self, tag: u8) -> Result<(Arc<str>, Bytes), DecodeError> {
-        let key = self.key()?;
-        let length = self.length()?;
+    fn read_put(&mut self, tag: u8) -> Result<(Arc<str>, Bytes), DecodeError> {
+        let key = self.read_key()?;
+        let length = self.read_length()?;
         let stored = self.take(length)?;
         let value = match tag {
             // Copied: a slice would keep the whole file in memory for one small value.
@@ -143,12 +143,12 @@ impl<'a> Reader<'a> {
         Ok((key.into(), value))
     }
 
-    fn key(&mut self) -> Result<&'a str, DecodeError> {
-        let length = self.length()?;
+    fn read_key(&mut self) -> Result<&'a str, DecodeError> {
+        let length = self.read_length()?;
         std::str::from_utf8(self.take(length)?).map_err(|_| DecodeError::Malformed("a key is not UTF-8"))
     }
 
-    fn length(&mut self) -> Result<usize, DecodeError> {
+    fn read_length(&mut self) -> Result<usize, DecodeError> {
         let mut length = [0; 4];
         length.copy_from_slice(self.take(4)?);
         Ok(u32::from_le_bytes(length) as usize)
@@ -187,8 +187,8 @@ mod tests {
         encode_item(&item, &cipher, &mut bytes).expect("encoded");
         assert!(!bytes.windows(6).any(|window| window == b"secret"));
         let mut reader = Reader::new(&bytes, &cipher);
-        assert_eq!(reader.txn(), Ok(ops));
-        assert_eq!(reader.item(), Ok(item));
+        assert_eq!(reader.read_txn(), Ok(ops));
+        assert_eq!(reader.read_item(), Ok(item));
         assert_eq!(reader.finish(), Ok(()));
     }
 
@@ -199,7 +199,7 @@ mod tests {
         encode_txn(&[Op::Put("/s/c".into(), "v".into()), Op::Delete("/b".into())], &cipher, &mut bytes)
             .expect("encoded");
         for end in 0..bytes.len() {
-            assert!(Reader::new(&bytes[..end], &cipher).txn().is_err(), "cut at {end}");
+            assert!(Reader::new(&bytes[..end], &cipher).read_txn().is_err(), "cut at {end}");
         }
     }
 }

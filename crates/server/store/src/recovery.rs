@@ -15,7 +15,7 @@ use crate::options::Options;
 use crate::record::Reader;
 use crate::retention::Retention;
 use crate::revision::{FIRST_REVISION, Revision};
-use crate::snapshot::{self, decode_failed};
+use crate::snapshot::{self, decode_error};
 use crate::wal::{ActiveSegment, ClosedSegment, Wal};
 use crate::{layout, watermark};
 
@@ -52,7 +52,7 @@ pub(crate) struct Recovered {
 }
 
 /// A store that was read and has passed all checks.
-struct Checked {
+struct CheckedStore {
     index: Index,
     report: Recovery,
     snapshot_bytes: u64,
@@ -64,15 +64,15 @@ struct Checked {
 
 /// Whether the store would open. Writes nothing.
 pub(crate) fn check(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<(), StoreError> {
-    read(disk, cipher, &Retention::default(), used_before).map(drop)
+    read_and_check(disk, cipher, &Retention::default(), used_before).map(drop)
 }
 
-fn read(
+fn read_and_check(
     disk: &dyn Disk,
     cipher: &Cipher,
     retention: &Retention,
     used_before: bool,
-) -> Result<Checked, StoreError> {
+) -> Result<CheckedStore, StoreError> {
     let mut listing = layout::list(disk)?;
     let snapshot = listing.snapshots.pop();
     let (mut index, snapshot_bytes) = match snapshot {
@@ -91,7 +91,7 @@ fn read(
     let mut closed = VecDeque::new();
     let mut last = None;
     for (position, first) in segments.iter().enumerate() {
-        let segment = replay.segment(*first, segments.get(position + 1).copied())?;
+        let segment = replay.replay_segment(*first, segments.get(position + 1).copied())?;
         // The WAL can be as large as the snapshot.
         replay.index.trim(retention, Revision::MAX);
         if position + 1 < segments.len() {
@@ -105,10 +105,10 @@ fn read(
     }
     let Replay { replayed, torn, .. } = replay;
     let mut leftovers = listing.temporary;
-    leftovers.extend(obsolete.into_iter().map(layout::segment));
-    leftovers.extend(listing.snapshots.into_iter().map(layout::snapshot));
+    leftovers.extend(obsolete.into_iter().map(layout::segment_name));
+    leftovers.extend(listing.snapshots.into_iter().map(layout::snapshot_name));
     let report = Recovery { revision: index.revision(), snapshot, replayed, torn };
-    Ok(Checked { index, report, snapshot_bytes, closed, last, leftovers })
+    Ok(CheckedStore { index, report, snapshot_bytes, closed, last, leftovers })
 }
 
 /// Reads the store, makes it durable, and prepares the WAL for the next revision. Writes nothing until all checks have
@@ -119,13 +119,15 @@ pub(crate) fn recover(
     options: &Options,
     used_before: bool,
 ) -> Result<Recovered, StoreError> {
-    let Checked { index, report, snapshot_bytes, closed, last, leftovers } =
-        read(&**disk, cipher, &options.retention, used_before)?;
+    let CheckedStore { index, report, snapshot_bytes, closed, last, leftovers } =
+        read_and_check(&**disk, cipher, &options.retention, used_before)?;
     if let Some(TornTail { file, offset, what }) = &report.torn {
         tracing::warn!(file, offset, what, "truncating an incomplete write at the end of the WAL");
     }
     let active = match last {
-        Some((first, segment)) => settle(&**disk, layout::segment(first), first, segment)?,
+        Some((first, segment)) => {
+            activate_last_segment(&**disk, layout::segment_name(first), first, segment)?
+        }
         None => ActiveSegment::create(&**disk, cipher.random(), FIRST_REVISION + 1)?,
     };
     layout::remove(&**disk, &leftovers)?;
@@ -134,13 +136,13 @@ pub(crate) fn recover(
     let random = cipher.random().clone();
     let mut wal =
         Wal::new(Arc::clone(disk), random, closed, active, options.segment_bytes, options.preallocate_bytes);
-    mark(&mut wal, index.revision())?;
+    write_end_marker(&mut wal, index.revision())?;
     Ok(Recovered { index, wal, report, snapshot_bytes })
 }
 
 /// Writes an empty frame as an end marker, so that damage to the previous frame is not mistaken for a torn tail. Best
 /// effort: a full disk does not prevent opening or closing.
-pub(crate) fn mark(wal: &mut Wal, revision: Revision) -> Result<(), StoreError> {
+pub(crate) fn write_end_marker(wal: &mut Wal, revision: Revision) -> Result<(), StoreError> {
     match wal.append(&mut FrameBuffer::new(), revision + 1, 0) {
         Err(error @ StoreError::DiskFull(_)) => {
             tracing::warn!(%error, "failed to write the WAL's end marker: the disk is full");
@@ -169,10 +171,10 @@ pub(crate) fn check_beginning(
             let what = format!(
                 "the WAL begins at revision {first} and does not continue revision {state}: a snapshot or an earlier segment is missing"
             );
-            Err(StoreError::corrupt(disk.describe(&layout::segment(*first)), 0, what))
+            Err(StoreError::corrupt(disk.describe(&layout::segment_name(*first)), 0, what))
         }
         (None, Some(revision)) => {
-            let file = disk.describe(&layout::snapshot(revision));
+            let file = disk.describe(&layout::snapshot_name(revision));
             Err(StoreError::corrupt(file, 0, "the WAL that belongs to this snapshot is missing"))
         }
         _ => Ok(()),
@@ -181,7 +183,7 @@ pub(crate) fn check_beginning(
 
 /// Truncates the last segment after its last frame and makes it durable before clients see it: after a process crash it
 /// may be only in the page cache.
-fn settle(
+fn activate_last_segment(
     disk: &dyn Disk,
     name: String,
     first: Revision,
@@ -207,11 +209,11 @@ fn settle(
 /// Rewrites a file. Syncing it is not enough after an earlier fsync failure: the kernel still serves the unwritten
 /// pages, and the next fsync succeeds without writing them.
 fn rewrite(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<Box<dyn DiskFile>, StoreError> {
-    let temporary = layout::temporary(name);
+    let temporary = layout::temporary_name(name);
     let doing = || format!("writing {}", disk.describe(&temporary));
-    let mut file = disk.create(&temporary).map_err(|error| layout::failed(doing(), error))?;
+    let mut file = disk.create(&temporary).map_err(|error| layout::write_error(doing(), error))?;
     if let Err(error) = file.write_all_at(bytes, 0) {
-        let error = layout::failed(doing(), error);
+        let error = layout::write_error(doing(), error);
         layout::remove(disk, &[temporary])?;
         return Err(error);
     }
@@ -239,8 +241,12 @@ struct Replay<'a> {
 
 impl Replay<'_> {
     /// Applies a segment. `successor` is where the next one begins; the last segment has none and may be torn.
-    fn segment(&mut self, first: Revision, successor: Option<Revision>) -> Result<Segment, StoreError> {
-        let name = layout::segment(first);
+    fn replay_segment(
+        &mut self,
+        first: Revision,
+        successor: Option<Revision>,
+    ) -> Result<Segment, StoreError> {
+        let name = layout::segment_name(first);
         let path = self.disk.describe(&name);
         let unreadable = |error| StoreError::io(format!("reading {path}"), error);
         let file = self.disk.open(&name).map_err(unreadable)?;
@@ -257,14 +263,14 @@ impl Replay<'_> {
         loop {
             match frame::read(&bytes, at, header.salt) {
                 Read::Frame(frame) => {
-                    self.frame(&frame).map_err(|error| error.locate(&path, at))?;
+                    self.replay_frame(&frame).map_err(|error| error.locate(&path, at))?;
                     maybe_unsynced = frame.count > 0;
                     // An end marker proves that everything before it was synced, but may itself not be.
                     end = if maybe_unsynced { frame.next } else { at };
                     at = frame.next;
                 }
                 Read::End => {
-                    self.complete(
+                    self.check_complete(
                         successor,
                         &path,
                         at,
@@ -274,11 +280,11 @@ impl Replay<'_> {
                 }
                 Read::Bad(what) if successor.is_some() => {
                     // Garbage after the last expected frame is from a failed write. Earlier, it is corruption.
-                    self.complete(successor, &path, at, what)?;
+                    self.check_complete(successor, &path, at, what)?;
                     break;
                 }
                 Read::Bad(what) => {
-                    self.tail(&bytes, at, header.salt, &path, what)?;
+                    self.accept_torn_tail(&bytes, at, header.salt, &path, what)?;
                     maybe_unsynced = false;
                     end = at;
                     break;
@@ -297,7 +303,7 @@ impl Replay<'_> {
         watermark: Option<Revision>,
     ) -> Result<(), StoreError> {
         let found = self.next.saturating_sub(1);
-        let file = self.disk.describe(&layout::segment(first));
+        let file = self.disk.describe(&layout::segment_name(first));
         if found < self.index.revision() {
             let what = format!("the WAL ends at revision {found}, before its snapshot");
             return Err(StoreError::corrupt(file, last.bytes.len() as u64, what));
@@ -323,7 +329,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn complete(
+    fn check_complete(
         &self,
         successor: Option<Revision>,
         path: &str,
@@ -340,7 +346,14 @@ impl Replay<'_> {
     }
 
     /// Each frame is synced before the next is written, so only the last one can be torn.
-    fn tail(&mut self, bytes: &[u8], at: usize, salt: u32, path: &str, what: &str) -> Result<(), StoreError> {
+    fn accept_torn_tail(
+        &mut self,
+        bytes: &[u8],
+        at: usize,
+        salt: u32,
+        path: &str,
+        what: &str,
+    ) -> Result<(), StoreError> {
         if let Some(valid) = frame::find(bytes, at + SECTOR, salt) {
             let what = format!("{what}, and a valid record follows at offset {valid}");
             return Err(StoreError::corrupt(path, at as u64, what));
@@ -349,14 +362,14 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn frame(&mut self, frame: &frame::Frame<'_>) -> Result<(), DecodeFailure> {
+    fn replay_frame(&mut self, frame: &frame::Frame<'_>) -> Result<(), DecodeFailure> {
         if frame.first != self.next {
             let what = format!("found revision {} instead of {}", frame.first, self.next);
             return Err(DecodeFailure::Order(what));
         }
         let mut entries = Reader::new(frame.payload, self.cipher);
         for _ in 0..frame.count {
-            let ops = entries.txn().map_err(DecodeFailure::Decode)?;
+            let ops = entries.read_txn().map_err(DecodeFailure::Decode)?;
             if self.next > self.index.revision() {
                 self.index.apply(ops);
                 self.replayed += 1;
@@ -376,7 +389,7 @@ impl DecodeFailure {
     fn locate(self, path: &str, at: usize) -> StoreError {
         match self {
             DecodeFailure::Order(what) => StoreError::corrupt(path, at as u64, what),
-            DecodeFailure::Decode(error) => decode_failed(error, path, at as u64),
+            DecodeFailure::Decode(error) => decode_error(error, path, at as u64),
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, Frame, Read, SECTOR};
 use crate::record::{self, DecodeError, Reader};
 use crate::revision::{FIRST_REVISION, Revision};
-use crate::snapshot::decode_failed;
+use crate::snapshot::decode_error;
 use crate::{files, layout, recovery, watermark};
 
 /// What a repair loses.
@@ -60,17 +60,17 @@ impl Repair {
         let mut salvage =
             Salvage { disk, cipher: &cipher, next: FIRST_REVISION + 1, state: State::default() };
         if let Some(revision) = listing.snapshots.last() {
-            salvage.snapshot(*revision)?;
+            salvage.salvage_snapshot(*revision)?;
         }
         for first in &listing.segments {
-            salvage.segment(*first)?;
+            salvage.salvage_segment(*first)?;
         }
-        let revision = salvage.end();
+        let revision = salvage.finish();
         let State { items, suspects, mut loss, .. } = salvage.state;
         let kept = |key: &str| items.get(key).map(|item| item.mod_revision);
         loss.keys = suspects.into_iter().map(|key| (key.clone(), kept(&key))).collect();
-        let mut files: Vec<String> = listing.snapshots.into_iter().map(layout::snapshot).collect();
-        files.extend(listing.segments.into_iter().map(layout::segment));
+        let mut files: Vec<String> = listing.snapshots.into_iter().map(layout::snapshot_name).collect();
+        files.extend(listing.segments.into_iter().map(layout::segment_name));
         if disk.open(watermark::NAME).is_ok() {
             files.push(watermark::NAME.to_owned());
         }
@@ -137,7 +137,7 @@ impl<'a> Salvage<'a> {
     }
 
     /// Applies the intact frames of a file, and notes the bytes between them.
-    fn frames(
+    fn apply_intact_frames(
         &mut self,
         name: &str,
         kind: FileKind,
@@ -164,7 +164,7 @@ impl<'a> Salvage<'a> {
         while at < bytes.len() {
             if let Read::Frame(frame) = frame::read(&bytes, at, salt) {
                 // The checksum holds, so a failure here means a wrong key or another format.
-                apply(self, &frame).map_err(|error| decode_failed(error, &path, at as u64))?;
+                apply(self, &frame).map_err(|error| decode_error(error, &path, at as u64))?;
                 at = frame.next;
                 continue;
             }
@@ -181,16 +181,16 @@ impl<'a> Salvage<'a> {
         Ok(())
     }
 
-    fn snapshot(&mut self, revision: Revision) -> Result<(), StoreError> {
-        let name = layout::snapshot(revision);
+    fn salvage_snapshot(&mut self, revision: Revision) -> Result<(), StoreError> {
+        let name = layout::snapshot_name(revision);
         let mut total = None;
-        self.frames(&name, FileKind::Snapshot, revision, &mut |salvage, frame| {
+        self.apply_intact_frames(&name, FileKind::Snapshot, revision, &mut |salvage, frame| {
             if frame.count == 0 {
                 total = frame.payload.try_into().ok().map(u64::from_le_bytes);
             }
             let mut entries = Reader::new(frame.payload, salvage.cipher);
             for _ in 0..frame.count {
-                let item = entries.item()?;
+                let item = entries.read_item()?;
                 salvage.state.items.insert(item.key.clone(), item);
             }
             Ok(())
@@ -214,13 +214,13 @@ impl<'a> Salvage<'a> {
         Ok(())
     }
 
-    fn segment(&mut self, first: Revision) -> Result<(), StoreError> {
+    fn salvage_segment(&mut self, first: Revision) -> Result<(), StoreError> {
         self.continue_at(first);
-        self.frames(&layout::segment(first), FileKind::Wal, first, &mut |salvage, frame| {
+        self.apply_intact_frames(&layout::segment_name(first), FileKind::Wal, first, &mut |salvage, frame| {
             salvage.continue_at(frame.first);
             let mut entries = Reader::new(frame.payload, salvage.cipher);
             for revision in (frame.first..).take(frame.count as usize) {
-                let ops = entries.txn()?;
+                let ops = entries.read_txn()?;
                 if revision == salvage.next {
                     for op in ops {
                         salvage.state.apply(revision, op);
@@ -245,7 +245,7 @@ impl<'a> Salvage<'a> {
     }
 
     /// Accounts for a lost end of the WAL. Returns the last revision.
-    fn end(&mut self) -> Revision {
+    fn finish(&mut self) -> Revision {
         // Damaged bytes at the end may hold writes that the watermark does not know of.
         self.state.suspects.extend(self.state.pending.iter().cloned());
         match watermark::read(self.disk) {

@@ -50,7 +50,7 @@ pub(crate) struct RevisionSamples(VecDeque<(Duration, Revision)>);
 
 impl RevisionSamples {
     /// Samples the current revision, coarsely enough to keep only a few dozen samples.
-    pub(crate) fn note(&mut self, now: Duration, revision: Revision, keep_for: Duration) {
+    pub(crate) fn record(&mut self, now: Duration, revision: Revision, keep_for: Duration) {
         let due = self.0.back().is_none_or(|(last, _)| now.saturating_sub(*last) >= keep_for / 16);
         if due && keep_for != Duration::MAX {
             self.0.push_back((now, revision));
@@ -58,7 +58,7 @@ impl RevisionSamples {
     }
 
     /// The newest revision that is older than `keep_for`, if it has changed.
-    pub(crate) fn expired(&mut self, now: Duration, keep_for: Duration) -> Option<Revision> {
+    pub(crate) fn take_expired(&mut self, now: Duration, keep_for: Duration) -> Option<Revision> {
         let mut expired = None;
         while let Some((time, revision)) = self.0.front()
             && now.saturating_sub(*time) >= keep_for
@@ -81,8 +81,8 @@ mod tests {
         let mut compacted = 0;
         for second in 0..2000_u64 {
             let now = Duration::from_secs(second);
-            marks.note(now, second + 1, KEEP);
-            compacted = marks.expired(now, KEEP).unwrap_or(compacted);
+            marks.record(now, second + 1, KEEP);
+            compacted = marks.take_expired(now, KEEP).unwrap_or(compacted);
             // Revision r was current until second r.
             assert!(compacted <= (second + 1).saturating_sub(160), "too soon at {second}");
             assert!(second < 180 || compacted + 180 >= second, "too late at {second}");
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn manual_retention_marks_nothing() {
         let mut marks = RevisionSamples::default();
-        marks.note(Duration::ZERO, 1, Duration::MAX);
+        marks.record(Duration::ZERO, 1, Duration::MAX);
         assert!(marks.0.is_empty());
     }
 }

@@ -107,7 +107,7 @@ impl SimDisk {
         let mut files = BTreeMap::new();
         for (name, id) in names {
             let State { files: all, rng, .. } = &mut *state;
-            files.insert(name, all[&id].survive(rng));
+            files.insert(name, all[&id].after_power_loss(rng));
         }
         SimDisk { state: Arc::new(Mutex::new(state.successor(files))) }
     }
@@ -202,18 +202,18 @@ impl State {
         self.names.values().map(|id| self.files[id].current.len() as u64).sum()
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.is_powered_off { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
     /// Counts an operation, and fails it if a fault is due.
-    fn step(&mut self, operation: Operation) -> io::Result<()> {
-        self.alive()?;
+    fn begin_operation(&mut self, operation: Operation) -> io::Result<()> {
+        self.check_power()?;
         self.operations += 1;
         if let Some(left) = &mut self.operations_left {
             if *left == 0 {
                 self.is_powered_off = true;
-                return self.alive();
+                return self.check_power();
             }
             *left -= 1;
         }
@@ -237,7 +237,7 @@ impl State {
     }
 
     fn write(&mut self, id: u64, bytes: &[u8], offset: usize) -> io::Result<()> {
-        if let Err(error) = self.step(Operation::Write) {
+        if let Err(error) = self.begin_operation(Operation::Write) {
             let written = usize::try_from(self.rng.below(bytes.len() as u64 + 1)).unwrap_or(0);
             self.contents(id).write(&bytes[..written], offset);
             return Err(error);
@@ -279,16 +279,16 @@ impl Contents {
             self.resize(end);
         }
         self.current[offset..end].copy_from_slice(bytes);
-        self.touch(offset / SECTOR..(end - 1) / SECTOR + 1);
+        self.mark_dirty(offset / SECTOR..(end - 1) / SECTOR + 1);
     }
 
     fn resize(&mut self, length: usize) {
         let touched = self.current.len().min(length)..self.current.len().max(length);
         self.current.resize(length, 0);
-        self.touch(touched.start / SECTOR..touched.end.div_ceil(SECTOR));
+        self.mark_dirty(touched.start / SECTOR..touched.end.div_ceil(SECTOR));
     }
 
-    fn touch(&mut self, sectors: std::ops::Range<usize>) {
+    fn mark_dirty(&mut self, sectors: std::ops::Range<usize>) {
         for sector in sectors {
             self.forgotten.remove(&sector);
             self.dirty.insert(sector);
@@ -308,7 +308,7 @@ impl Contents {
     }
 
     /// The contents that survive a power loss.
-    fn survive(&self, rng: &mut SplitMix64) -> Vec<u8> {
+    fn after_power_loss(&self, rng: &mut SplitMix64) -> Vec<u8> {
         let lengths = [self.durable.len(), self.current.len()];
         let mut bytes = self.durable.clone();
         bytes.resize(lengths[usize::from(rng.below(2) == 0)], 0);
@@ -351,7 +351,7 @@ impl Disk for SimDisk {
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
         let mut state = self.state();
-        state.alive().map_err(LockError::Io)?;
+        state.check_power().map_err(LockError::Io)?;
         if std::mem::replace(&mut state.locked, true) {
             return Err(LockError::Held(String::new()));
         }
@@ -360,19 +360,19 @@ impl Disk for SimDisk {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let state = self.state();
-        state.alive()?;
+        state.check_power()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let state = self.state();
-        state.alive()?;
+        state.check_power()?;
         Ok(Box::new(SimFile { disk: self.clone(), id: state.file(name)? }))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state();
-        state.step(Operation::Create)?;
+        state.begin_operation(Operation::Create)?;
         let id = match state.names.get(name) {
             Some(id) => *id,
             None => {
@@ -387,7 +387,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.step(Operation::Rename)?;
+        state.begin_operation(Operation::Rename)?;
         let file = state.file(from)?;
         state.change_name(NameChange::Move { from: from.to_owned(), to: to.to_owned(), file });
         Ok(())
@@ -395,7 +395,7 @@ impl Disk for SimDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.step(Operation::Remove)?;
+        state.begin_operation(Operation::Remove)?;
         state.file(name)?;
         state.change_name(NameChange::Remove(name.to_owned()));
         Ok(())
@@ -403,7 +403,7 @@ impl Disk for SimDisk {
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.step(Operation::SyncDirectory)?;
+        state.begin_operation(Operation::SyncDirectory)?;
         state.durable_names = state.names.clone();
         state.pending.clear();
         // Unlinked files are dropped; an open handle to one sees it as empty.
@@ -434,13 +434,13 @@ struct SimFile {
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
         let mut state = self.disk.state();
-        state.alive()?;
+        state.check_power()?;
         Ok(state.contents(self.id).current.len() as u64)
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.alive()?;
+        state.check_power()?;
         let begin = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = state
             .contents(self.id)
@@ -459,14 +459,14 @@ impl DiskFile for SimFile {
     fn set_len(&mut self, length: u64) -> io::Result<()> {
         let length = usize::try_from(length).map_err(io::Error::other)?;
         let mut state = self.disk.state();
-        state.step(Operation::SetLength)?;
+        state.begin_operation(Operation::SetLength)?;
         state.contents(self.id).resize(length);
         Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
         let mut state = self.disk.state();
-        let stepped = state.step(Operation::Sync);
+        let stepped = state.begin_operation(Operation::Sync);
         let contents = state.contents(self.id);
         if stepped.is_ok() {
             contents.sync()

@@ -11,7 +11,7 @@ use crate::cipher::Cipher;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
-use crate::index::{Index, Page, Restored};
+use crate::index::{Index, IndexBuilder, Page};
 use crate::layout;
 use crate::record::{self, DecodeError, Reader};
 use crate::revision::Revision;
@@ -44,8 +44,8 @@ pub(crate) fn write(
     cancelled: &AtomicBool,
     next_page: &mut dyn FnMut(Option<&str>) -> Result<Page, StoreError>,
 ) -> Result<u64, SnapshotFailure> {
-    let name = layout::snapshot(revision);
-    let temporary = layout::temporary(&name);
+    let name = layout::snapshot_name(revision);
+    let temporary = layout::temporary_name(&name);
     let written = Writer::begin(disk, cipher, &temporary, revision)
         .map_err(SnapshotFailure::Error)
         .and_then(|writer| writer.write(cancelled, next_page));
@@ -87,8 +87,8 @@ impl<'a> Writer<'a> {
         let salt = random_salt(cipher.random())?;
         let header = FileHeader { kind: FileKind::Snapshot, salt, revision }.encode();
         let doing = || format!("writing snapshot {}", disk.describe(name));
-        let mut file = disk.create(name).map_err(|error| layout::failed(doing(), error))?;
-        file.write_all_at(header.as_ref(), 0).map_err(|error| layout::failed(doing(), error))?;
+        let mut file = disk.create(name).map_err(|error| layout::write_error(doing(), error))?;
+        file.write_all_at(header.as_ref(), 0).map_err(|error| layout::write_error(doing(), error))?;
         let end = SECTOR as u64;
         let block = FrameBuffer::new();
         Ok(Writer { disk, cipher, name, file, salt, end, block, block_number: 0, block_items: 0, items: 0 })
@@ -132,7 +132,7 @@ impl<'a> Writer<'a> {
         let bytes = self.block.finish(self.salt, self.block_number, self.block_items);
         let end = self.end + bytes.len() as u64;
         self.file.write_all_at(bytes, self.end).map_err(|error| {
-            layout::failed(format!("writing snapshot {}", self.disk.describe(self.name)), error)
+            layout::write_error(format!("writing snapshot {}", self.disk.describe(self.name)), error)
         })?;
         if end / SYNC_BYTES > self.end / SYNC_BYTES {
             layout::sync(self.disk, &mut *self.file, self.name)?;
@@ -148,10 +148,10 @@ impl<'a> Writer<'a> {
 
 /// Reads the snapshot of a revision. Any damage is an error: it was synced before it got its name.
 pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Result<(Index, u64), StoreError> {
-    let name = layout::snapshot(revision);
+    let name = layout::snapshot_name(revision);
     let path = disk.describe(&name);
     let file = disk.open(&name).map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
-    let mut restored = Restored::default();
+    let mut restored = IndexBuilder::default();
     let length = scan(file, &path, cipher, revision, &mut |item| {
         restored.add(item);
         Ok(())
@@ -168,15 +168,15 @@ pub(crate) fn scan(
     visit: &mut dyn FnMut(Item) -> Result<(), StoreError>,
 ) -> Result<u64, StoreError> {
     let length = file.len().map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
-    let mut reader = Blocks { file, path, length, at: 0 };
-    let sector = reader.sector()?;
+    let mut reader = BlockReader { file, path, length, at: 0 };
+    let sector = reader.peek_sector()?;
     let header = FileHeader::decode(&sector, FileKind::Snapshot, revision)
         .map_err(|what| StoreError::corrupt(path, 0, what))?;
     reader.at = SECTOR as u64;
     let mut items = 0_u64;
     for number in 0.. {
         let at = reader.at;
-        let block = reader.block(header.salt)?;
+        let block = reader.read_block(header.salt)?;
         let frame = match frame::read(&block, 0, header.salt) {
             Read::Frame(frame) if frame.first == number => frame,
             Read::Frame(_) => {
@@ -197,15 +197,15 @@ pub(crate) fn scan(
         }
         let mut entries = Reader::new(frame.payload, cipher);
         for _ in 0..frame.count {
-            visit(entries.item().map_err(|error| decode_failed(error, path, at))?)?;
+            visit(entries.read_item().map_err(|error| decode_error(error, path, at))?)?;
             items += 1;
         }
-        entries.finish().map_err(|error| decode_failed(error, path, at))?;
+        entries.finish().map_err(|error| decode_error(error, path, at))?;
     }
     unreachable!("the loop only ends by returning")
 }
 
-pub(crate) fn decode_failed(error: DecodeError, path: &str, offset: u64) -> StoreError {
+pub(crate) fn decode_error(error: DecodeError, path: &str, offset: u64) -> StoreError {
     match error {
         DecodeError::Malformed(what) => StoreError::corrupt(path, offset, what),
         DecodeError::Undecipherable { key } => {
@@ -218,24 +218,24 @@ pub(crate) fn decode_failed(error: DecodeError, path: &str, offset: u64) -> Stor
 }
 
 /// Reads a file block by block, so that a large snapshot is never in memory twice.
-struct Blocks<'a> {
+struct BlockReader<'a> {
     file: Box<dyn DiskFile>,
     path: &'a str,
     length: u64,
     at: u64,
 }
 
-impl Blocks<'_> {
-    fn sector(&self) -> Result<[u8; SECTOR], StoreError> {
+impl BlockReader<'_> {
+    fn peek_sector(&self) -> Result<[u8; SECTOR], StoreError> {
         let mut sector = [0; SECTOR];
         self.read(&mut sector)?;
         Ok(sector)
     }
 
-    fn block(&mut self, salt: u32) -> Result<Vec<u8>, StoreError> {
-        let extent = frame::extent(&self.sector()?, salt)
+    fn read_block(&mut self, salt: u32) -> Result<Vec<u8>, StoreError> {
+        let extent = frame::padded_length(&self.peek_sector()?, salt)
             .map_err(|what| StoreError::corrupt(self.path, self.at, what))?;
-        self.fits(extent)?;
+        self.check_remaining(extent)?;
         let mut block = vec![0; extent];
         self.read(&mut block)?;
         self.at += extent as u64;
@@ -243,13 +243,13 @@ impl Blocks<'_> {
     }
 
     fn read(&self, buffer: &mut [u8]) -> Result<(), StoreError> {
-        self.fits(buffer.len())?;
+        self.check_remaining(buffer.len())?;
         self.file
             .read_exact_at(buffer, self.at)
             .map_err(|error| StoreError::io(format!("reading snapshot {}", self.path), error))
     }
 
-    fn fits(&self, length: usize) -> Result<(), StoreError> {
+    fn check_remaining(&self, length: usize) -> Result<(), StoreError> {
         if self.at + length as u64 <= self.length {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use crate::cipher::Random;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::index::Usage;
-use crate::limits::{self, Admission, Limits, Quota, mib};
+use crate::limits::{self, Admission, Limits, Quota, format_mib};
 use crate::reserve::Reserve;
 
 /// What a key takes in a snapshot besides its name and value, at most.
@@ -47,18 +47,18 @@ pub(crate) struct Size {
 
 impl Size {
     /// The size of a snapshot of the current state.
-    fn compacted(self) -> u64 {
+    fn compacted_bytes(self) -> u64 {
         self.usage.bytes + self.usage.keys * RECORD_OVERHEAD
     }
 
     /// The free space that is needed to write `incoming` bytes and then compact.
-    fn wanted(self, incoming: u64) -> u64 {
-        self.compacted() + 2 * incoming + DISK_MARGIN
+    fn required_free_bytes(self, incoming: u64) -> u64 {
+        self.compacted_bytes() + 2 * incoming + DISK_MARGIN
     }
 
     /// What a compaction would free.
-    fn garbage(self) -> u64 {
-        self.files.saturating_sub(self.compacted())
+    fn garbage_bytes(self) -> u64 {
+        self.files.saturating_sub(self.compacted_bytes())
     }
 }
 
@@ -154,17 +154,20 @@ impl SpaceTracker {
 
     /// Whether writing `incoming` bytes would take the space that a compaction needs.
     pub(crate) fn is_short(&self, size: Size, incoming: u64) -> bool {
-        self.available < size.wanted(incoming) || self.write_failed
+        self.available < size.required_free_bytes(incoming) || self.write_failed
     }
 
     /// Whether the WAL must be compacted before `incoming` bytes are written. If so, frees the space for that.
     pub(crate) fn begin_compaction(&mut self, size: Size, incoming: u64, now: Duration) -> bool {
-        if now >= self.measure_at || self.available < 2 * size.wanted(incoming) || self.write_failed {
+        if now >= self.measure_at
+            || self.available < 2 * size.required_free_bytes(incoming)
+            || self.write_failed
+        {
             self.measure(now);
         }
-        let missing = (size.compacted() + BLOCK_SLACK).saturating_sub(self.available);
+        let missing = (size.compacted_bytes() + BLOCK_SLACK).saturating_sub(self.available);
         let is_due = self.is_short(size, incoming)
-            && size.garbage() >= (size.compacted() / 8).max(MIN_AVAILABLE)
+            && size.garbage_bytes() >= (size.compacted_bytes() / 8).max(MIN_AVAILABLE)
             && missing <= self.reserve.held()
             && now >= self.compact_at;
         if is_due {
@@ -179,7 +182,7 @@ impl SpaceTracker {
     }
 
     /// Takes back as much of the reserve as the disk has free.
-    pub(crate) fn refill(&mut self, now: Duration) {
+    pub(crate) fn refill_reserve(&mut self, now: Duration) {
         let spare = self.available.saturating_sub(MIN_AVAILABLE);
         let size = self.limits.reserve_bytes.min(self.reserve.held() + spare);
         if size > self.reserve.held() && now >= self.refill_at && !self.write_failed {
@@ -192,17 +195,17 @@ impl SpaceTracker {
 
     /// How much the data may grow. A quarter of its size stays free for the WAL, so that compactions are rare.
     fn disk_budget(&self, size: Size) -> u64 {
-        let needed = size.compacted() + size.compacted() / 4 + DISK_MARGIN;
+        let needed = size.compacted_bytes() + size.compacted_bytes() / 4 + DISK_MARGIN;
         // A new byte takes 9/4 of disk space: itself, its copy in a compaction, and the quarter for the WAL.
-        (self.available + size.garbage()).saturating_sub(needed) * 4 / 9
+        (self.available + size.garbage_bytes()).saturating_sub(needed) * 4 / 9
     }
 
     fn disk_message(&self, size: Size) -> String {
         format!(
             "the disk of {} has {} free, and new data must leave {} for compaction; free disk space or delete objects",
             self.disk.describe(""),
-            mib(self.available),
-            mib(size.compacted() + size.compacted() / 4 + DISK_MARGIN),
+            format_mib(self.available),
+            format_mib(size.compacted_bytes() + size.compacted_bytes() / 4 + DISK_MARGIN),
         )
     }
 
@@ -224,8 +227,8 @@ impl SpaceTracker {
     }
 
     /// Records what an admission refused.
-    pub(crate) fn admitted(&mut self, admission: &Admission) {
-        self.quota.admitted(admission);
+    pub(crate) fn record_refusals(&mut self, admission: &Admission) {
+        self.quota.record_refusal(admission);
         self.refused_by_disk = admission.refused_by_disk.unwrap_or(self.refused_by_disk);
     }
 
@@ -236,7 +239,7 @@ impl SpaceTracker {
     }
 
     /// Records the result of writing a frame.
-    pub(crate) fn written(&mut self, frame_bytes: u64, found_space: bool) {
+    pub(crate) fn record_write(&mut self, frame_bytes: u64, found_space: bool) {
         if found_space {
             self.available = self.available.saturating_sub(frame_bytes);
         }
@@ -254,7 +257,7 @@ impl SpaceTracker {
         }
         let space = match self.quota.assess(self.quota.used(size.usage)) {
             _ if is_disk_full => Space::Exhausted(self.disk_message(size)),
-            Space::Ample if budget < size.compacted() / 4 => Space::Low(self.disk_message(size)),
+            Space::Ample if budget < size.compacted_bytes() / 4 => Space::Low(self.disk_message(size)),
             space => space,
         };
         self.report.set(space, is_disk_full);

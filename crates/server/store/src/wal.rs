@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::cipher::Random;
 use crate::disk::{Disk, DiskFile};
-use crate::error::{StoreError, is_full};
+use crate::error::{StoreError, is_disk_full};
 use crate::frame::{FileHeader, FileKind, FrameBuffer, SECTOR};
 use crate::layout;
 use crate::revision::Revision;
@@ -37,13 +37,13 @@ impl ActiveSegment {
         random: &Random,
         first: Revision,
     ) -> Result<ActiveSegment, StoreError> {
-        let name = layout::segment(first);
-        let temporary = layout::temporary(&name);
+        let name = layout::segment_name(first);
+        let temporary = layout::temporary_name(&name);
         let doing = || format!("creating WAL segment {}", disk.describe(&name));
         let salt = random_salt(random)?;
         let header = FileHeader { kind: FileKind::Wal, salt, revision: first }.encode();
-        let mut file = disk.create(&temporary).map_err(|error| layout::failed(doing(), error))?;
-        file.write_all_at(header.as_ref(), 0).map_err(|error| layout::failed(doing(), error))?;
+        let mut file = disk.create(&temporary).map_err(|error| layout::write_error(doing(), error))?;
+        file.write_all_at(header.as_ref(), 0).map_err(|error| layout::write_error(doing(), error))?;
         let file = layout::publish(disk, file, &name)?;
         let end = SECTOR as u64;
         Ok(ActiveSegment { name, first, salt, file, end, allocated: end })
@@ -107,11 +107,11 @@ impl Wal {
             self.rotate(first)?;
         }
         let bytes = frame.finish(self.active.salt, first, count);
-        self.reserve(bytes.len() as u64)?;
+        self.preallocate(bytes.len() as u64)?;
         let Wal { disk, active, .. } = self;
         match active.file.write_all_at(bytes, active.end) {
             Ok(()) => {}
-            Err(error) if is_full(&error) => return Err(self.erase()),
+            Err(error) if is_disk_full(&error) => return Err(self.erase_failed_frame()),
             Err(error) => {
                 return Err(StoreError::stopped(format!(
                     "writing {} failed: {error}",
@@ -132,7 +132,7 @@ impl Wal {
 
     /// Preallocates zeros for the frame. On most file systems, overwriting them cannot run out of space and needs no
     /// journal commit.
-    fn reserve(&mut self, length: u64) -> Result<(), StoreError> {
+    fn preallocate(&mut self, length: u64) -> Result<(), StoreError> {
         let needed = self.active.end + length;
         if needed <= self.active.allocated {
             return Ok(());
@@ -152,7 +152,7 @@ impl Wal {
             let length = ZEROS.len().min(usize::try_from(until - at).unwrap_or(usize::MAX));
             active.file.write_all_at(&ZEROS[..length], at).map_err(|error| {
                 let doing = format!("extending {}", disk.describe(&active.name));
-                if is_full(&error) {
+                if is_disk_full(&error) {
                     StoreError::DiskFull(doing)
                 } else {
                     StoreError::stopped(format!("{doing} failed: {error}"))
@@ -166,7 +166,7 @@ impl Wal {
 
     /// Erases a frame that ran out of space despite preallocation (on a copy-on-write file system). Its commit was
     /// reported as failed, so recovery must not find it.
-    fn erase(&mut self) -> StoreError {
+    fn erase_failed_frame(&mut self) -> StoreError {
         let Wal { disk, active, .. } = self;
         let path = disk.describe(&active.name);
         if let Err(error) = active.file.write_all_at(&[0; SECTOR], active.end) {
@@ -218,8 +218,8 @@ impl Wal {
     }
 
     /// The WAL bytes that a snapshot at this revision would make obsolete.
-    pub(crate) fn reclaimable(&self, revision: Revision) -> u64 {
-        self.closed.iter().take(self.obsolete(revision)).map(|segment| segment.bytes).sum()
+    pub(crate) fn reclaimable_bytes(&self, revision: Revision) -> u64 {
+        self.closed.iter().take(self.count_obsolete(revision)).map(|segment| segment.bytes).sum()
     }
 
     /// Removes the segments that hold nothing newer than a durable snapshot, and the older snapshot.
@@ -228,14 +228,14 @@ impl Wal {
         revision: Revision,
         old_snapshot: Option<Revision>,
     ) -> Result<(), StoreError> {
-        let obsolete = self.closed.drain(..self.obsolete(revision));
-        let mut names: Vec<String> = obsolete.map(|segment| layout::segment(segment.first)).collect();
-        names.extend(old_snapshot.filter(|old| *old != revision).map(layout::snapshot));
+        let obsolete = self.closed.drain(..self.count_obsolete(revision));
+        let mut names: Vec<String> = obsolete.map(|segment| layout::segment_name(segment.first)).collect();
+        names.extend(old_snapshot.filter(|old| *old != revision).map(layout::snapshot_name));
         layout::remove(&*self.disk, &names)
     }
 
     /// How many closed segments end at or before this revision.
-    fn obsolete(&self, revision: Revision) -> usize {
+    fn count_obsolete(&self, revision: Revision) -> usize {
         let ends = self.closed.iter().skip(1).map(|segment| segment.first).chain([self.active.first]);
         ends.take_while(|next| *next <= revision + 1).count().min(self.closed.len())
     }

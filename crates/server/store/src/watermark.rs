@@ -82,7 +82,7 @@ fn open_or_create(disk: &dyn Disk) -> io::Result<Box<dyn DiskFile>> {
     }
     let mut bytes = FileHeader { kind: FileKind::Watermark, salt: 0, revision: 0 }.encode().as_ref().to_vec();
     bytes.resize(LENGTH, 0);
-    let mut file = disk.create(&layout::temporary(NAME))?;
+    let mut file = disk.create(&layout::temporary_name(NAME))?;
     file.write_all_at(&bytes, 0)?;
     layout::publish(disk, file, NAME).map_err(io::Error::other)
 }

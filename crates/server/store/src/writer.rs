@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::api::{Outcome, Txn};
 use crate::cipher::Cipher;
-use crate::cursor::Shared;
+use crate::cursor::SharedIndex;
 use crate::disk::{Disk, DiskLock};
 use crate::error::StoreError;
 use crate::frame::FrameBuffer;
@@ -40,7 +40,7 @@ pub(crate) enum WriterRequest {
 
 /// The writer's state.
 pub(crate) struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedIndex>,
     disk: Arc<dyn Disk>,
     cipher: Arc<Cipher>,
     wal: Wal,
@@ -71,7 +71,7 @@ struct RunningSnapshot {
 
 impl Writer {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedIndex>,
         disk: Arc<dyn Disk>,
         cipher: Arc<Cipher>,
         options: Options,
@@ -140,7 +140,7 @@ impl Writer {
         }
         let incoming = Usage {
             keys: group.iter().map(|txn| txn.ops.len() as u64).sum(),
-            bytes: group.iter().map(|txn| group::size(txn) as u64).sum(),
+            bytes: group.iter().map(|txn| group::txn_bytes(txn) as u64).sum(),
             ..Usage::default()
         };
         let now = (self.options.clock)();
@@ -157,7 +157,7 @@ impl Writer {
             space.end_compaction(compacted.is_ok(), now);
             size = self.size();
         }
-        space.refill(now);
+        space.refill_reserve(now);
         space.admission(size, incoming)
     }
 
@@ -173,7 +173,9 @@ impl Writer {
                 write_snapshot(&*self.disk, &self.cipher, &self.shared, revision, &AtomicBool::new(false));
             self.reclaim(revision, written)
         });
-        done.map_err(|error| if matches!(error, StoreError::Stopped(_)) { self.failed(error) } else { error })
+        done.map_err(
+            |error| if matches!(error, StoreError::Stopped(_)) { self.record_failure(error) } else { error },
+        )
     }
 
     fn commit_within(
@@ -193,7 +195,7 @@ impl Writer {
         evaluated.admission = admission;
         let responses = group.into_iter().map(|txn| evaluated.add(txn, self.frame.payload())).collect();
         if let Some((space, admission)) = space.as_mut().zip(evaluated.admission.as_ref()) {
-            space.admitted(admission);
+            space.record_refusals(admission);
         }
         let effects = evaluated.into_effects();
         drop(index);
@@ -212,7 +214,7 @@ impl Writer {
             if is_full(&appended) && space.release_for(&effects, bytes) {
                 appended = self.wal.append(&mut self.frame, first, count);
             }
-            space.written(bytes, !is_full(&appended));
+            space.record_write(bytes, !is_full(&appended));
         }
         match appended {
             Ok(()) => {
@@ -221,18 +223,18 @@ impl Writer {
                     index.apply(ops);
                 }
                 drop(index);
-                self.shared.changed();
+                self.shared.notify_watchers();
                 responses
             }
             Err(error) => {
-                let error = self.failed(error);
+                let error = self.record_failure(error);
                 vec![Err(error); txn_count]
             }
         }
     }
 
     /// Records an error. Any but a full disk stops all writes.
-    fn failed(&mut self, error: StoreError) -> StoreError {
+    fn record_failure(&mut self, error: StoreError) -> StoreError {
         let stopped = match error {
             StoreError::DiskFull(_) => return error,
             StoreError::Stopped(_) => error,
@@ -249,23 +251,23 @@ impl Writer {
         }
         index.compact(revision);
         drop(index);
-        self.shared.changed();
+        self.shared.notify_watchers();
         Ok(())
     }
 
     /// Runs after every change: compacts by the retention limits, and starts a snapshot if one is due.
     pub(crate) fn maintain(&mut self) {
-        self.snapshot_ended();
+        self.poll_snapshot();
         let retention = self.options.retention;
         let now = (self.options.clock)();
         let mut index = self.shared.write();
-        self.revision_samples.note(now, index.revision(), retention.keep_for);
-        if let Some(expired) = self.revision_samples.expired(now, retention.keep_for) {
+        self.revision_samples.record(now, index.revision(), retention.keep_for);
+        if let Some(expired) = self.revision_samples.take_expired(now, retention.keep_for) {
             index.compact(expired);
         }
         // A snapshot that is being written needs the versions of its revision.
         if self.running_snapshot.is_none() {
-            index.trim(&retention, self.shared.read_by_all());
+            index.trim(&retention, self.shared.slowest_watch_revision());
         }
         let compacted = index.compacted();
         drop(index);
@@ -281,7 +283,8 @@ impl Writer {
             .max(self.last_snapshot_bytes)
             .max(self.snapshot_retry_bytes)
             .max(1);
-        self.last_snapshot.is_none_or(|last| last < compacted) && self.wal.reclaimable(compacted) >= threshold
+        self.last_snapshot.is_none_or(|last| last < compacted)
+            && self.wal.reclaimable_bytes(compacted) >= threshold
     }
 
     fn begin_snapshot(&mut self, revision: Revision) {
@@ -319,13 +322,13 @@ impl Writer {
     }
 
     /// Collects the result of the running snapshot, if it has finished.
-    pub(crate) fn snapshot_ended(&mut self) {
+    pub(crate) fn poll_snapshot(&mut self) {
         // A thread that panicked has no result, but has ended.
         let has_ended = |running_snapshot: &mut RunningSnapshot| {
             running_snapshot.done.load(Ordering::Acquire) || running_snapshot.thread.is_finished()
         };
         if let Some(RunningSnapshot { revision, thread, .. }) = self.running_snapshot.take_if(has_ended) {
-            self.end_snapshot(revision, joined(thread));
+            self.end_snapshot(revision, join_snapshot(thread));
         }
     }
 
@@ -335,7 +338,7 @@ impl Writer {
             return false;
         };
         cancelled.store(true, Ordering::Relaxed);
-        let result = match joined(thread) {
+        let result = match join_snapshot(thread) {
             // Treated as a full disk, so that the next snapshot is delayed.
             Err(SnapshotFailure::Cancelled) => Err(StoreError::DiskFull(
                 "writing a snapshot, which was cancelled to free space for the WAL".to_owned(),
@@ -364,7 +367,7 @@ impl Writer {
             Err(SnapshotFailure::Cancelled) => Ok(()),
             Err(SnapshotFailure::Error(error)) => {
                 self.snapshot_retry_bytes =
-                    self.wal.reclaimable(revision) + (self.options.snapshot_after_bytes / 4).max(1);
+                    self.wal.reclaimable_bytes(revision) + (self.options.snapshot_after_bytes / 4).max(1);
                 Err(error)
             }
         }
@@ -374,7 +377,7 @@ impl Writer {
         match self.reclaim(revision, result) {
             Ok(()) => {}
             Err(error @ StoreError::Stopped(_)) => {
-                self.failed(error);
+                self.record_failure(error);
             }
             // No data is lost: the WAL is still there.
             Err(error) => {
@@ -387,11 +390,11 @@ impl Writer {
     pub(crate) fn close(mut self) {
         if let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running_snapshot.take() {
             cancelled.store(true, Ordering::Relaxed);
-            self.end_snapshot(revision, joined(thread));
+            self.end_snapshot(revision, join_snapshot(thread));
         }
         if self.stopped.is_none() {
             let revision = self.shared.read().revision();
-            if let Err(error) = recovery::mark(&mut self.wal, revision) {
+            if let Err(error) = recovery::write_end_marker(&mut self.wal, revision) {
                 tracing::warn!(%error, "failed to close the store cleanly");
             }
         }
@@ -402,7 +405,7 @@ impl Writer {
 fn write_snapshot(
     disk: &dyn Disk,
     cipher: &Cipher,
-    shared: &Shared,
+    shared: &SharedIndex,
     revision: Revision,
     cancelled: &AtomicBool,
 ) -> Result<u64, SnapshotFailure> {
@@ -411,6 +414,6 @@ fn write_snapshot(
     })
 }
 
-fn joined(thread: JoinHandle<Result<u64, SnapshotFailure>>) -> Result<u64, SnapshotFailure> {
+fn join_snapshot(thread: JoinHandle<Result<u64, SnapshotFailure>>) -> Result<u64, SnapshotFailure> {
     thread.join().unwrap_or_else(|_| Err(StoreError::stopped("writing a snapshot panicked").into()))
 }

@@ -73,11 +73,11 @@ fn run(mut writer: Writer, mut queue: mpsc::Receiver<WriterRequest>) {
                 WriterRequest::Commit(txn, reply) => group.add(txn, reply),
                 WriterRequest::Run(task, reply) => {
                     group.commit(&mut writer);
-                    replied(reply.send(task(&mut writer)));
+                    log_if_caller_gone(reply.send(task(&mut writer)));
                 }
                 WriterRequest::SnapshotEnded => {
                     group.commit(&mut writer);
-                    writer.snapshot_ended();
+                    writer.poll_snapshot();
                 }
             }
             next = if group.is_full() { None } else { queue.try_recv().ok() };
@@ -99,7 +99,7 @@ struct PendingGroup {
 
 impl PendingGroup {
     fn add(&mut self, txn: Txn, reply: oneshot::Sender<Result<Outcome, StoreError>>) {
-        self.bytes += group::size(&txn);
+        self.bytes += group::txn_bytes(&txn);
         self.txns.push(txn);
         self.replies.push(reply);
     }
@@ -114,12 +114,12 @@ impl PendingGroup {
             return;
         }
         for (reply, result) in replies.into_iter().zip(writer.commit(txns)) {
-            replied(reply.send(result));
+            log_if_caller_gone(reply.send(result));
         }
     }
 }
 
-fn replied<T>(sent: Result<(), T>) {
+fn log_if_caller_gone<T>(sent: Result<(), T>) {
     if sent.is_err() {
         tracing::trace!("the caller has gone; the change stays committed");
     }

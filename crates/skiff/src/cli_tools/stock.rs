@@ -27,7 +27,7 @@ pub struct StockFlags {
 /// Runs kubectl with the admin kubeconfig, unless `KUBECONFIG` or `--kubeconfig` selects another. It never falls back
 /// to `~/.kube/config`, which may be another cluster's.
 pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let program = find("kubectl", "install kubectl, for example Debian's kubernetes-client")?;
+    let program = find_program("kubectl", "install kubectl, for example Debian's kubernetes-client")?;
     let mut env = Vec::new();
     if var_os("KUBECONFIG").is_none_or(|value| value.is_empty()) && !names_kubeconfig(&flags.arguments) {
         let path = flags.data_dir.map_or_else(data_dir, Ok)?.join(ADMIN_KUBECONFIG);
@@ -43,7 +43,7 @@ pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<(
 
 /// Runs ctr on Skiff's containerd, in the namespace of Kubernetes' containers, unless the user selects others.
 pub fn ctr(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let program = find("ctr", "install containerd")?;
+    let program = find_program("ctr", "install containerd")?;
     let directory = std::path::absolute(flags.data_dir.map_or_else(data_dir, Ok)?).context("--data-dir")?;
     let socket = Layout::under(&directory).socket;
     let mut env = vec![("CONTAINERD_ADDRESS", socket.into()), ("CONTAINERD_NAMESPACE", "k8s.io".into())];
@@ -56,14 +56,14 @@ fn names_kubeconfig(arguments: &[OsString]) -> bool {
     own.any(|word| word == "--kubeconfig" || word.as_encoded_bytes().starts_with(b"--kubeconfig="))
 }
 
-fn find(name: &str, remedy: &str) -> Result<PathBuf> {
+fn find_program(name: &str, remedy: &str) -> Result<PathBuf> {
     let own = std::fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
-    search(name, &var_os("PATH").unwrap_or_default(), &own)
+    search_path(name, &var_os("PATH").unwrap_or_default(), &own)
         .with_context(|| format!("{name} was not found in PATH; {remedy}"))
 }
 
 /// Skips this executable: users of k3s link `kubectl` to it.
-fn search(name: &str, path: &OsStr, own: &Metadata) -> Option<PathBuf> {
+fn search_path(name: &str, path: &OsStr, own: &Metadata) -> Option<PathBuf> {
     let is_other_program = |file: &Path| {
         file.metadata().is_ok_and(|found| {
             found.is_file()
@@ -92,8 +92,8 @@ mod tests {
         std::os::unix::fs::symlink("skiff", link.join("kubectl")).expect("a link");
         let own = link.join("skiff").metadata().expect("a file");
         let path = std::env::join_paths([&link, &text, &real]).expect("a path");
-        assert_eq!(search("kubectl", &path, &own), Some(real.join("kubectl")));
-        assert_eq!(search("ctr", &path, &own), None);
+        assert_eq!(search_path("kubectl", &path, &own), Some(real.join("kubectl")));
+        assert_eq!(search_path("ctr", &path, &own), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_client::options::{Embedded, parse_args};
-use api_client::service_account::Accounts;
+use api_client::service_account::ServiceAccountClients;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
@@ -156,7 +156,7 @@ impl ComponentSettings {
     pub fn controllers(&self, server: &Arc<ApiServer>) -> (controllers::Config, Embedded) {
         let (config, embedded) = self.controllers.clone();
         let server = server.clone();
-        let accounts = Accounts::in_process(move |name| server.client(gate::controller(name)));
+        let accounts = ServiceAccountClients::in_process(move |name| server.client(gate::controller(name)));
         (
             controllers::Config { accounts: self.service_account_credentials.then_some(accounts), ..config },
             embedded,

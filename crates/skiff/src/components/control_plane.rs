@@ -9,7 +9,7 @@ use api_client::Context;
 use api_client::health::HealthError;
 use api_client::kubeconfig::Kubeconfig;
 use api_client::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
-use api_client::service_account::Accounts;
+use api_client::service_account::ServiceAccountClients;
 use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
 use instrumentation::Component;
@@ -45,7 +45,8 @@ pub async fn kube_controller_manager(
     config.api_servers.url = Some(kubeconfig.server);
     config.api_servers.ca = Some(kubeconfig.authority);
     if flags.settings.use_service_account_credentials {
-        let accounts = Accounts::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
+        let accounts =
+            ServiceAccountClients::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
         config.accounts = Some(accounts);
     }
     let run = |context| controllers::run(context, config);

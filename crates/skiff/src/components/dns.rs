@@ -27,7 +27,7 @@ pub struct DnsFlags {
 
 pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
-    flags.network.hold().await?;
+    flags.network.install_routes().await?;
     let config = dns::NodeConfig {
         addresses: flags.network.cluster_dns.clone(),
         domain: flags.cluster_domain,

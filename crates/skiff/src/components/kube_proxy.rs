@@ -20,7 +20,7 @@ use crate::tasks::drain;
 pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<()> {
     let settings = flags.merge()?;
     if flags.cleanup {
-        return kube_proxy::cleanup::all().await.context("--cleanup");
+        return kube_proxy::cleanup::remove_all_modes().await.context("--cleanup");
     }
     let kubeconfig = flags.kubeconfig.as_ref();
     let kubeconfig =
@@ -28,7 +28,7 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
     let context =
         BaseContext::new(&shutdown).connect_as(instrumentation::Component::KubeProxy, kubeconfig)?;
     let name = node_name(flags.hostname_override.as_deref())?;
-    let ranges = ranges(&flags, &context.client).await?;
+    let ranges = prepare_ranges(&flags, &context.client).await?;
     let mut config = kube_proxy::Config::new(name, ranges, flags.cluster_dns.clone());
     settings.start(&mut config, &[], &context).await?;
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
@@ -39,7 +39,7 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
 }
 
 /// The cluster's CIDRs. With `--service-cluster-ip-range`, also installs their routes.
-async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges> {
+async fn prepare_ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges> {
     let pods =
         flags.cluster_cidr.clone().context("--cluster-cidr: required without clusterCIDR in --config")?;
     let services = match &flags.service_cluster_ip_range {
@@ -49,7 +49,7 @@ async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges>
                 service_cluster_ip_range: services.clone(),
                 cluster_dns: flags.cluster_dns.clone(),
             };
-            network.hold().await?;
+            network.install_routes().await?;
             services.clone()
         }
         None => service_range(client).await?,

@@ -21,7 +21,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };
-    let config = wired(flags.to_config(&file, serving)?);
+    let config = with_external_hooks(flags.to_config(&file, serving)?);
     if let Some(address) = flags.healthz_address(&file) {
         Server::bind(address, None).await?.with_component(Component::Kubelet).start(&context, None);
     }
@@ -32,7 +32,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
 }
 
 /// Adds what other crates provide: API defaulting and validation of static pods, and the NetworkPolicy gate.
-fn wired(mut config: kubelet::Config) -> kubelet::Config {
+fn with_external_hooks(mut config: kubelet::Config) -> kubelet::Config {
     config.default_pod = apiserver::default_pod;
     config.validate_pod = apiserver::validate_pod;
     config.network_gate = Some(standalone_gate());
@@ -57,9 +57,12 @@ async fn connect(
         return Ok(None);
     };
     if file.rotate_certificates.unwrap_or(true) {
-        node.renew(base);
+        node.start_client_rotation(base);
     }
-    let serving = file.server_tls_bootstrap.then(|| node.serving(flags.addresses(), base)).transpose()?;
+    let serving = file
+        .server_tls_bootstrap
+        .then(|| node.start_serving_rotation(flags.addresses(), base))
+        .transpose()?;
     Ok(Some((base.context(node.client), serving)))
 }
 
@@ -68,7 +71,7 @@ mod tests {
     #[test]
     fn static_pods_get_the_defaults_of_the_api() {
         let mut pod = serde_json::json!({"spec": {"containers": [{"resources": {"limits": {"cpu": "1"}}}]}});
-        (super::wired(kubelet::Config::new("n", "/d")).default_pod)(&mut pod);
+        (super::with_external_hooks(kubelet::Config::new("n", "/d")).default_pod)(&mut pod);
         assert_eq!(pod["spec"]["containers"][0]["resources"]["requests"]["cpu"], "1");
     }
 }

@@ -25,7 +25,7 @@ pub struct NodeNetwork {
 
 impl NodeNetwork {
     /// Installs the routes that keep untranslated pod and Service packets on this node.
-    pub async fn hold(&self) -> Result<()> {
+    pub async fn install_routes(&self) -> Result<()> {
         for pods in self.cluster_cidr.split(',') {
             let pods: Range = pods.parse().context("--cluster-cidr")?;
             for services in self.service_cluster_ip_range.split(',') {
@@ -38,6 +38,8 @@ impl NodeNetwork {
             services: self.service_cluster_ip_range.clone(),
             local: self.cluster_dns.clone(),
         };
-        host::network::hold(&ranges).await.context("cannot install the routes for the pod and Service CIDRs")
+        host::network::prepare_node(&ranges)
+            .await
+            .context("cannot install the routes for the pod and Service CIDRs")
     }
 }

@@ -218,8 +218,8 @@ impl Decode for () {
 type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
-fn shared<K: Object, const PACKED: bool>(json: &str) -> serde_json::Result<Received> {
-    undecodable::classify(json, pool::shared(json, (TypeId::of::<K>(), PACKED), decode_compact::<K>))
+fn decode_shared<K: Object, const PACKED: bool>(json: &str) -> serde_json::Result<Received> {
+    undecodable::classify(json, pool::get_or_decode(json, (TypeId::of::<K>(), PACKED), decode_compact::<K>))
 }
 
 pub(crate) fn decode_compact<K: Object>(json: &str) -> serde_json::Result<Arc<dyn Untyped>> {
@@ -245,7 +245,7 @@ pub fn decode_pod_strictly(json: &str) -> serde_json::Result<k8s_openapi::api::c
     serde_json::from_str(json)
 }
 
-pub(crate) fn built(
+pub(crate) fn map_build_error(
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<http::Request<Vec<u8>>> {
     request.map_err(Error::BuildRequest)
@@ -270,11 +270,11 @@ struct RawList<'a> {
 
 impl<K: Decode> Decode for List<K> {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        list(json, K::decode)
+        decode_list(json, K::decode)
     }
 }
 
-fn list<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<List<K>> {
+fn decode_list<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<List<K>> {
     let RawList { metadata, items } = serde_json::from_str(json)?;
     let items = items.unwrap_or_default().into_iter().map(|item| decode(item.get()));
     Ok(List { metadata, items: items.collect::<serde_json::Result<_>>()? })
@@ -298,7 +298,7 @@ struct RawEvent<'a> {
 }
 
 /// The decoders are those of objects that exist, and of deleted ones.
-fn event<K>(json: &str, [decode, deleted]: [Decoder<K>; 2]) -> serde_json::Result<WatchEvent<K>> {
+fn decode_event<K>(json: &str, [decode, deleted]: [Decoder<K>; 2]) -> serde_json::Result<WatchEvent<K>> {
     let of = |kind, object: &str| {
         Ok(match kind {
             EventType::Added => WatchEvent::Added(decode(object)?),
@@ -356,7 +356,7 @@ impl<K: Object> Api<K> {
 
     /// Gets an object.
     pub async fn get(&self, name: &str) -> Result<K> {
-        self.send(built(self.request.get(name, &GetParams::default()))?).await
+        self.send(map_build_error(self.request.get(name, &GetParams::default()))?).await
     }
 
     /// One object, if there is one of that name.
@@ -370,7 +370,7 @@ impl<K: Object> Api<K> {
 
     /// A page of objects.
     pub async fn list(&self, parameters: &ListParams) -> Result<List<K>> {
-        self.send(built(self.request.list(parameters))?).await
+        self.send(map_build_error(self.request.list(parameters))?).await
     }
 
     /// Watches from the resourceVersion `from`. Later errors are stream items, and end the stream.
@@ -379,17 +379,22 @@ impl<K: Object> Api<K> {
         parameters: &WatchParams,
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
-        events(&self.client, built(self.request.watch(parameters, from))?, [K::decode as Decoder<K>; 2]).await
+        stream_events(
+            &self.client,
+            map_build_error(self.request.watch(parameters, from))?,
+            [K::decode as Decoder<K>; 2],
+        )
+        .await
     }
 
     /// Creates an object without decoding the response.
     pub async fn post(&self, object: &impl Serialize) -> Result<()> {
-        self.send(built(self.request.create(&PostParams::default(), encode(object)?))?).await
+        self.send(map_build_error(self.request.create(&PostParams::default(), encode(object)?))?).await
     }
 
     /// Creates an object from its JSON, which many objects with a `generateName` may share.
     pub async fn post_encoded(&self, json: Vec<u8>) -> Result<Written> {
-        self.send(built(self.request.create(&PostParams::default(), json))?).await
+        self.send(map_build_error(self.request.create(&PostParams::default(), json))?).await
     }
 
     /// As [`Api::replace`], without decoding the stored object.
@@ -397,7 +402,7 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(built(self.request.replace(name, &PostParams::default(), encode(object)?))?).await
+        self.send(map_build_error(self.request.replace(name, &PostParams::default(), encode(object)?))?).await
     }
 
     /// As [`Api::replace_status`], without decoding the stored object.
@@ -407,12 +412,13 @@ impl<K: Object> Api<K> {
     {
         let request =
             self.request.replace_subresource("status", name, &PostParams::default(), encode(object)?);
-        self.send(built(request)?).await
+        self.send(map_build_error(request)?).await
     }
 
     /// Sends a merge patch without decoding the stored object.
     pub async fn merge(&self, name: &str, patch: serde_json::Value) -> Result<Written> {
-        self.send(built(self.request.patch(name, &PatchParams::default(), &Patch::Merge(patch)))?).await
+        self.send(map_build_error(self.request.patch(name, &PatchParams::default(), &Patch::Merge(patch)))?)
+            .await
     }
 
     /// Creates an object; returns it as it is stored.
@@ -420,7 +426,7 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(built(self.request.create(parameters, encode(object)?))?).await
+        self.send(map_build_error(self.request.create(parameters, encode(object)?))?).await
     }
 
     /// Writes a whole object; returns it as it is stored.
@@ -428,7 +434,7 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(built(self.request.replace(name, parameters, encode(object)?))?).await
+        self.send(map_build_error(self.request.replace(name, parameters, encode(object)?))?).await
     }
 
     /// Writes the subresource of an object, which it is sent with; returns the object as it is stored.
@@ -443,7 +449,8 @@ impl<K: Object> Api<K> {
         K: Serialize,
     {
         let body = encode(object)?;
-        self.send(built(self.request.replace_subresource(subresource, name, parameters, body))?).await
+        self.send(map_build_error(self.request.replace_subresource(subresource, name, parameters, body))?)
+            .await
     }
 
     /// Writes the status of an object, which it is sent with; returns the object as it is stored.
@@ -463,7 +470,8 @@ impl<K: Object> Api<K> {
         body: &S,
     ) -> Result<T> {
         let body = encode(body)?;
-        self.send(built(self.request.create_subresource(subresource, name, parameters, body))?).await
+        self.send(map_build_error(self.request.create_subresource(subresource, name, parameters, body))?)
+            .await
     }
 
     /// Changes an object; returns it as it is stored.
@@ -473,7 +481,7 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(built(self.request.patch(name, parameters, patch))?).await
+        self.send(map_build_error(self.request.patch(name, parameters, patch))?).await
     }
 
     /// Changes the status of an object; returns the object as it is stored.
@@ -483,12 +491,12 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(built(self.request.patch_subresource("status", name, parameters, patch))?).await
+        self.send(map_build_error(self.request.patch_subresource("status", name, parameters, patch))?).await
     }
 
     /// Deletes an object, or starts its graceful deletion.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        self.client.request_text(built(self.request.delete(name, parameters))?).await.map(drop)
+        self.client.request_text(map_build_error(self.request.delete(name, parameters))?).await.map(drop)
     }
 }
 
@@ -503,19 +511,26 @@ pub(crate) struct ListWatch {
 impl ListWatch {
     pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
-        let decode = shared::<PartialObjectMeta<DynamicObject>, true>;
+        let decode = decode_shared::<PartialObjectMeta<DynamicObject>, true>;
         Self { client: api.into_client(), request, only_metadata: true, decode }
     }
 
     pub(crate) fn whole<K: Object, const PACKED: bool>(api: Api<K>) -> Self {
-        Self { client: api.client, request: api.request, only_metadata: false, decode: shared::<K, PACKED> }
+        Self {
+            client: api.client,
+            request: api.request,
+            only_metadata: false,
+            decode: decode_shared::<K, PACKED>,
+        }
     }
 
     pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received>> {
         let request = if self.only_metadata { Request::list_metadata } else { Request::list };
-        let text =
-            self.client.request_text(accept_placeholders(built(request(&self.request, parameters))?)).await?;
-        list(&text, self.decode).map_err(Error::SerdeError)
+        let text = self
+            .client
+            .request_text(accept_placeholders(map_build_error(request(&self.request, parameters))?))
+            .await?;
+        decode_list(&text, self.decode).map_err(Error::SerdeError)
     }
 
     pub(crate) async fn watch(
@@ -524,10 +539,10 @@ impl ListWatch {
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<Received>>>> {
         let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
-        events(
+        stream_events(
             &self.client,
-            accept_placeholders(built(request(&self.request, parameters, from))?),
-            [self.decode, undecodable::deleted],
+            accept_placeholders(map_build_error(request(&self.request, parameters, from))?),
+            [self.decode, undecodable::decode_deleted],
         )
         .await
     }
@@ -539,17 +554,17 @@ fn accept_placeholders(mut request: http::Request<Vec<u8>>) -> http::Request<Vec
     request
 }
 
-async fn events<K: Send + 'static>(
+async fn stream_events<K: Send + 'static>(
     client: &Client,
     request: http::Request<Vec<u8>>,
     decode: [Decoder<K>; 2],
 ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
-    let lines = lines(client, request).await?;
-    Ok(lines.map(move |line| event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
+    let lines = stream_lines(client, request).await?;
+    Ok(lines.map(move |line| decode_event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
 }
 
 /// Streams the lines of a response.
-async fn lines(
+async fn stream_lines(
     client: &Client,
     request: http::Request<Vec<u8>>,
 ) -> Result<BoxStream<'static, Result<String>>> {
@@ -596,7 +611,7 @@ mod tests {
     #[test]
     fn watch_events_decode_by_type() {
         let event = |kind: &str, object: &str| {
-            event(
+            decode_event(
                 &format!(r#"{{"type":"{kind}","object":{object}}}"#),
                 [ConfigMap::decode as Decoder<ConfigMap>; 2],
             )

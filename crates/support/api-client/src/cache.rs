@@ -21,17 +21,17 @@ impl Slot {
 
 /// One allocation of a key serves the cache and all its indices.
 type Objects = BTreeMap<Arc<ObjectKey>, Arc<Slot>>;
-pub(crate) type Values = Box<dyn Fn(&dyn Untyped) -> Vec<String> + Send + Sync>;
+pub(crate) type IndexFunction = Box<dyn Fn(&dyn Untyped) -> Vec<String> + Send + Sync>;
 
 /// One index: objects by their index values.
-struct Entries {
-    values: Values,
+struct IndexEntries {
+    values: IndexFunction,
     /// Only looked up, never iterated.
     objects: HashMap<Box<str>, Objects>,
 }
 
-impl Entries {
-    fn change(
+impl IndexEntries {
+    fn update(
         &mut self,
         key: &Arc<ObjectKey>,
         slot: &Arc<Slot>,
@@ -60,7 +60,7 @@ impl Entries {
 #[derive(Default)]
 pub(crate) struct Cache {
     objects: Objects,
-    indices: Vec<Entries>,
+    indices: Vec<IndexEntries>,
 }
 
 impl Cache {
@@ -94,7 +94,7 @@ impl Cache {
             }
         };
         for index in &mut self.indices {
-            index.change(&key, &slot, old.as_deref(), Some(&*new));
+            index.update(&key, &slot, old.as_deref(), Some(&*new));
         }
         old
     }
@@ -104,17 +104,17 @@ impl Cache {
         let (key, slot) = self.objects.remove_entry(key)?;
         let old = slot.current().get();
         for index in &mut self.indices {
-            index.change(&key, &slot, Some(&*old), None);
+            index.update(&key, &slot, Some(&*old), None);
         }
         Some(old)
     }
 
     /// Adds an index and returns its number.
-    pub(crate) fn index(&mut self, values: Values) -> usize {
-        let mut entries = Entries { values, objects: HashMap::new() };
+    pub(crate) fn add_index(&mut self, values: IndexFunction) -> usize {
+        let mut entries = IndexEntries { values, objects: HashMap::new() };
         for (key, slot) in &self.objects {
             let object = slot.current().get();
-            entries.change(key, slot, None, Some(&*object));
+            entries.update(key, slot, None, Some(&*object));
         }
         self.indices.push(entries);
         self.indices.len() - 1
@@ -156,7 +156,7 @@ mod tests {
         let b = ObjectKey::new("x", "b");
         cache.insert(&b, stored("b1", &["n1"]));
         let index =
-            cache.index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));
+            cache.add_index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));
         assert_eq!(found(&cache, index, "n1"), ["b1"], "what was there before the index");
         cache.insert(&a, stored("a1", &["n1", "n2"]));
         assert_eq!(found(&cache, index, "n1"), ["a1", "b1"], "in the order of keys");

@@ -23,7 +23,7 @@ const AUTHENTICATED: &str = "system:authenticated";
 
 /// The CAs that are trusted for client certificates.
 #[derive(Clone, Debug, Default)]
-pub struct Clients {
+pub struct ClientAuthenticator {
     users: Option<Arc<dyn ClientCertVerifier>>,
     front_proxies: Option<Arc<dyn ClientCertVerifier>>,
     /// The common names that a front proxy may have; any if empty.
@@ -34,7 +34,7 @@ pub struct Clients {
 
 /// The identity that a client's certificate proves.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub enum Client {
+pub enum ClientIdentity {
     /// None.
     #[default]
     Unknown,
@@ -44,30 +44,30 @@ pub enum Client {
     FrontProxy,
 }
 
-impl Clients {
+impl ClientAuthenticator {
     /// Trusts these PEM CA bundles.
     ///
     /// # Errors
     /// A bundle has no CA certificate.
-    pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<Clients> {
+    pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<ClientAuthenticator> {
         let certificates = |pem: Option<&[u8]>| {
             CertificateDer::pem_slice_iter(pem.unwrap_or_default()).collect::<Result<Vec<_>, _>>()
         };
         let user_cas = certificates(users)?;
         let front_proxy_cas = certificates(front_proxies)?;
         let all = [user_cas.clone(), front_proxy_cas.clone()].concat();
-        Ok(Clients {
-            users: users.map(|_| verifier(user_cas)).transpose()?,
-            front_proxies: front_proxies.map(|_| verifier(front_proxy_cas)).transpose()?,
+        Ok(ClientAuthenticator {
+            users: users.map(|_| build_verifier(user_cas)).transpose()?,
+            front_proxies: front_proxies.map(|_| build_verifier(front_proxy_cas)).transpose()?,
             proxy_names: Vec::new(),
-            all: users.or(front_proxies).map(|_| verifier(all)).transpose()?,
+            all: users.or(front_proxies).map(|_| build_verifier(all)).transpose()?,
         })
     }
 
     /// Accepts only front proxies with one of these common names, unless there are none.
     #[must_use]
-    pub fn with_proxy_names(self, proxy_names: Vec<String>) -> Clients {
-        Clients { proxy_names, ..self }
+    pub fn with_proxy_names(self, proxy_names: Vec<String>) -> ClientAuthenticator {
+        ClientAuthenticator { proxy_names, ..self }
     }
 
     /// The verifier for handshakes. Without CAs it requests no certificate.
@@ -76,26 +76,26 @@ impl Clients {
     }
 
     /// Authenticates a certificate chain.
-    pub(crate) fn of(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Client {
-        let Some((leaf, intermediates)) = chain.split_first() else { return Client::Unknown };
+    pub(crate) fn authenticate(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> ClientIdentity {
+        let Some((leaf, intermediates)) = chain.split_first() else { return ClientIdentity::Unknown };
         let is_signed_by = |by: &Option<Arc<dyn ClientCertVerifier>>| {
             by.as_ref().is_some_and(|by| by.verify_client_cert(leaf, intermediates, now).is_ok())
         };
         let is_named = || {
             self.proxy_names.is_empty()
-                || holder(leaf).username.is_some_and(|name| self.proxy_names.contains(&name))
+                || certificate_user(leaf).username.is_some_and(|name| self.proxy_names.contains(&name))
         };
         if is_signed_by(&self.front_proxies) && is_named() {
-            Client::FrontProxy
+            ClientIdentity::FrontProxy
         } else if is_signed_by(&self.users) {
-            Client::User(holder(leaf))
+            ClientIdentity::User(certificate_user(leaf))
         } else {
-            Client::Unknown
+            ClientIdentity::Unknown
         }
     }
 }
 
-fn verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>> {
+fn build_verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
         roots.add(authority)?;
@@ -106,18 +106,18 @@ fn verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientC
     Ok(builder.allow_unauthenticated().build()?)
 }
 
-impl Client {
+impl ClientIdentity {
     /// The user of a request with these headers, if a certificate establishes one.
     pub(crate) fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
         match self {
-            Client::Unknown => None,
-            Client::User(user) => Some(user.clone()),
-            Client::FrontProxy => vouched_for(headers),
+            ClientIdentity::Unknown => None,
+            ClientIdentity::User(user) => Some(user.clone()),
+            ClientIdentity::FrontProxy => user_from_proxy_headers(headers),
         }
     }
 }
 
-fn vouched_for(headers: &HeaderMap) -> Option<UserInfo> {
+fn user_from_proxy_headers(headers: &HeaderMap) -> Option<UserInfo> {
     let text = |name: &str| headers.get(name)?.to_str().ok().filter(|text| !text.is_empty());
     let mut groups: Vec<String> =
         headers.get_all(GROUP).iter().filter_map(|group| group.to_str().ok().map(str::to_owned)).collect();
@@ -140,7 +140,7 @@ fn vouched_for(headers: &HeaderMap) -> Option<UserInfo> {
 }
 
 /// The user of a verified certificate: the common name, with the organizations as groups.
-pub fn holder(certificate: &CertificateDer<'_>) -> UserInfo {
+pub fn certificate_user(certificate: &CertificateDer<'_>) -> UserInfo {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return UserInfo::default();
     };
@@ -178,11 +178,16 @@ mod tests {
         let (users, ann) = authority("ann");
         let (proxies, proxy) = authority("proxy");
         let (_, stranger) = authority("stranger");
-        let clients = Clients::new(Some(users.as_bytes()), Some(proxies.as_bytes())).expect("authorities");
+        let clients =
+            ClientAuthenticator::new(Some(users.as_bytes()), Some(proxies.as_bytes())).expect("authorities");
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));
-        let of = |certificate: &CertificateDer<'static>| clients.of(std::slice::from_ref(certificate), now);
+        let of = |certificate: &CertificateDer<'static>| {
+            clients.authenticate(std::slice::from_ref(certificate), now)
+        };
         let mut headers = HeaderMap::new();
-        let name = |client: &Client, headers: &HeaderMap| client.user(headers).and_then(|user| user.username);
+        let name = |client: &ClientIdentity, headers: &HeaderMap| {
+            client.user(headers).and_then(|user| user.username)
+        };
         assert_eq!(name(&of(&proxy), &headers), None, "it names no user");
         for (key, value) in [(USER, "bob"), (GROUP, "a"), (GROUP, "b"), ("x-remote-extra-acme.com%2fx", "1")]
         {
@@ -198,12 +203,15 @@ mod tests {
         let bob = of(&proxy).user(&headers).expect("somebody");
         assert_eq!((bob.username.as_deref(), bob.groups.map(|groups| groups.len())), (Some("bob"), Some(3)));
         assert!(bob.extra.expect("more").contains_key("acme.com/x"));
-        assert_eq!(of(&stranger), Client::Unknown);
+        assert_eq!(of(&stranger), ClientIdentity::Unknown);
         let named = |name: &str| {
-            clients.clone().with_proxy_names(vec![name.to_owned()]).of(std::slice::from_ref(&proxy), now)
+            clients
+                .clone()
+                .with_proxy_names(vec![name.to_owned()])
+                .authenticate(std::slice::from_ref(&proxy), now)
         };
-        assert_eq!((named("proxy"), named("other")), (Client::FrontProxy, Client::Unknown));
-        assert_eq!(Clients::default().of(&[ann], now), Client::Unknown);
-        assert!(Clients::new(Some(b""), None).is_err(), "there is no authority in it");
+        assert_eq!((named("proxy"), named("other")), (ClientIdentity::FrontProxy, ClientIdentity::Unknown));
+        assert_eq!(ClientAuthenticator::default().authenticate(&[ann], now), ClientIdentity::Unknown);
+        assert!(ClientAuthenticator::new(Some(b""), None).is_err(), "there is no authority in it");
     }
 }

@@ -65,7 +65,7 @@ fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
     reconcile: Reconcile<T>,
 ) {
     for _ in 0..workers {
-        tasks.spawn_boxed(work(name, queue.clone(), reconcile.clone()));
+        tasks.spawn_boxed(run_worker(name, queue.clone(), reconcile.clone()));
     }
     tasks.spawn_boxed(async move {
         shutdown.cancelled().await;
@@ -75,7 +75,11 @@ fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
 
 type Reconcile<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<Next, String>> + Send + Sync>;
 
-async fn work<T: Ord + Clone + Display>(name: &'static str, queue: WorkQueue<T>, reconcile: Reconcile<T>) {
+async fn run_worker<T: Ord + Clone + Display>(
+    name: &'static str,
+    queue: WorkQueue<T>,
+    reconcile: Reconcile<T>,
+) {
     while let Some(key) = queue.get().await {
         match reconcile(key.clone()).await {
             Ok(next) => {

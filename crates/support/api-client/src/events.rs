@@ -69,7 +69,7 @@ fn digest(texts: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(texts)
 }
 
-fn shortened(mut note: String) -> String {
+fn truncate_message(mut note: String) -> String {
     if note.len() > MAX_MESSAGE_LEN {
         note.truncate(note.floor_char_boundary(MAX_MESSAGE_LEN - 3));
         note.push_str("...");
@@ -108,7 +108,7 @@ impl Recorder {
 
     /// Records that something happened to an object.
     pub fn event(&self, object: &ObjectReference, kind: EventType, reason: &str, note: impl Into<String>) {
-        let note = shortened(note.into());
+        let note = truncate_message(note.into());
         let at = self.clock.now();
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
         if let Err(error) = self.records.try_send(record) {
@@ -170,7 +170,7 @@ struct Correlator {
 }
 
 impl Correlator {
-    fn count(&mut self, record: &Record, entropy: &Entropy) -> Series {
+    fn correlate(&mut self, record: &Record, entropy: &Entropy) -> Series {
         self.forget_oldest();
         let all = self.topics.entry(record.topic()).or_default();
         let mut note = Some(digest(&record.note));
@@ -222,7 +222,7 @@ impl Writer {
             let last_written_stamp = correlator.stamp;
             let mut due = BTreeMap::new();
             for record in batch.drain(..) {
-                let series = correlator.count(&record, &self.entropy);
+                let series = correlator.correlate(&record, &self.entropy);
                 due.insert(series.stamp, (series, record));
             }
             let writes = due
@@ -238,7 +238,8 @@ impl Writer {
     async fn write(&self, series: Series, record: Record, was_written: bool) -> kube::Result<()> {
         self.limiter.acquire().await;
         let Record { object, kind, reason, note, .. } = record;
-        let note = if series.note.is_some() { note } else { shortened(format!("{COMBINED_PREFIX}{note}")) };
+        let note =
+            if series.note.is_some() { note } else { truncate_message(format!("{COMBINED_PREFIX}{note}")) };
         let api: Api<Event> =
             Api::namespaced(self.client.clone(), object.namespace.as_deref().unwrap_or("default"));
         let name = event_name(object.name.as_deref().unwrap_or("object"), series.stamp);
@@ -289,7 +290,7 @@ mod tests {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
             let object = ObjectReference::default();
             let reason = reason.to_owned();
-            correlator.count(
+            correlator.correlate(
                 &Record { object, kind: EventType::Normal, reason, note: note.to_string(), at },
                 &entropy,
             )

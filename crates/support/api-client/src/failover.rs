@@ -79,7 +79,7 @@ impl Failover {
     }
 
     /// Records a new connection, and its server as the current one.
-    pub(crate) fn connected(&self, target: Target, socket: &Arc<TcpStream>) {
+    pub(crate) fn record_connection(&self, target: Target, socket: &Arc<TcpStream>) {
         let mut state = self.state();
         state.switch(target);
         state.sockets.retain(|socket| socket.strong_count() > 0);

@@ -22,7 +22,7 @@ impl<T: Ord> Freshness<T> {
     }
 
     /// Records the resourceVersion in the response to a write.
-    pub fn note(&self, key: T, version: Option<&str>) {
+    pub fn record_write(&self, key: T, version: Option<&str>) {
         let Some(revision) = version.and_then(|version| version.parse::<u64>().ok()) else { return };
         let mut written = self.written();
         let last = written.entry(key).or_default();
@@ -30,7 +30,7 @@ impl<T: Ord> Freshness<T> {
     }
 
     /// Whether a cache that has seen `revision` shows all writes for the key.
-    pub fn ready(&self, key: &T, revision: u64) -> bool {
+    pub fn has_caught_up(&self, key: &T, revision: u64) -> bool {
         let mut written = self.written();
         match written.get(key) {
             Some(last) if *last > revision => false,
@@ -55,10 +55,10 @@ mod tests {
     #[test]
     fn a_key_waits_for_its_newest_write_and_others_do_not() {
         let freshness = Freshness::default();
-        freshness.note("a", Some("7"));
-        freshness.note("a", Some("5"));
-        assert!(!freshness.ready(&"a", 6));
-        assert!(freshness.ready(&"b", 0));
-        assert!(freshness.ready(&"a", 7));
+        freshness.record_write("a", Some("7"));
+        freshness.record_write("a", Some("5"));
+        assert!(!freshness.has_caught_up(&"a", 6));
+        assert!(freshness.has_caught_up(&"b", 0));
+        assert!(freshness.has_caught_up(&"a", 7));
     }
 }

@@ -24,10 +24,10 @@ use transport::stream::Stream;
 use transport::tls::TlsOptions;
 
 use crate::Context;
-use crate::clients::{Client, Clients};
+use crate::clients::{ClientAuthenticator, ClientIdentity};
 use crate::http_connection::{self, Handler};
 use crate::reload::Reloading;
-use crate::reviews::{self, Wanted};
+use crate::reviews::{self, RequestAttributes};
 
 /// Beyond this, the address with the most connections loses its oldest.
 const MAX_CONNECTIONS: usize = 64;
@@ -60,32 +60,32 @@ pub struct Tls<'a> {
     /// The private key, in PEM.
     pub key: &'a [u8],
     /// The client CAs.
-    pub clients: &'a Clients,
+    pub clients: &'a ClientAuthenticator,
 }
 
 impl Tls<'_> {
     /// Parses the certificate and the key, and checks that they match.
-    pub fn build(self) -> Result<Secured, HealthError> {
+    pub fn build(self) -> Result<ServingTls, HealthError> {
         self.build_with(&TlsOptions::default(), false)
     }
 
     /// Like [`Tls::build`], with a choice of TLS versions, cipher suites and HTTP versions.
-    pub fn build_with(self, options: &TlsOptions, only_http1: bool) -> Result<Secured, HealthError> {
-        secured(self, options, only_http1).map_err(|error| HealthError::Tls(error.to_string()))
+    pub fn build_with(self, options: &TlsOptions, only_http1: bool) -> Result<ServingTls, HealthError> {
+        build_serving_tls(self, options, only_http1).map_err(|error| HealthError::Tls(error.to_string()))
     }
 }
 
 /// A validated TLS configuration.
 #[derive(Clone)]
-pub struct Secured {
+pub struct ServingTls {
     acceptor: TlsAcceptor,
-    clients: Clients,
+    clients: ClientAuthenticator,
 }
 
 /// A server whose address is bound.
 pub struct Server {
     listener: TcpListener,
-    tls: Option<Reloading<Secured>>,
+    tls: Option<Reloading<ServingTls>>,
     public_paths: Vec<String>,
     component: Option<Component>,
 }
@@ -135,7 +135,10 @@ type TextResponse = Response<Full<Bytes>>;
 
 impl Server {
     /// Binds the address.
-    pub async fn bind(address: SocketAddr, tls: Option<Reloading<Secured>>) -> Result<Server, HealthError> {
+    pub async fn bind(
+        address: SocketAddr,
+        tls: Option<Reloading<ServingTls>>,
+    ) -> Result<Server, HealthError> {
         let listener =
             TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
         Ok(Server { listener, tls, public_paths: HEALTH_PATHS.map(str::to_owned).into(), component: None })
@@ -173,32 +176,32 @@ impl Server {
         loop {
             let (stream, _, slot) = limit.accept(&self.listener).await;
             let tls = self.tls.as_ref().map(Reloading::get);
-            let serving = connection(stream, tls, context.clone(), routes.clone());
+            let serving = serve_connection(stream, tls, context.clone(), routes.clone());
             let shutdown = context.shutdown.clone();
             context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
     }
 }
 
-fn secured(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<Secured> {
+fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<ServingTls> {
     let chain = CertificateDer::pem_slice_iter(tls.chain).collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(tls.key)?;
     let mut config =
         options.builder()?.with_client_cert_verifier(tls.clients.verifier()).with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
-    Ok(Secured { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
+    Ok(ServingTls { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
 }
 
-async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, routes: Arc<Routes>) {
+async fn serve_connection(stream: TcpStream, tls: Option<ServingTls>, context: Context, routes: Arc<Routes>) {
     let seconds = u64::try_from(context.clock.now().as_second()).unwrap_or(0);
     let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-    let (stream, peer): (Stream, Client) = match tls {
-        None => (Box::new(stream), Client::Unknown),
+    let (stream, peer): (Stream, ClientIdentity) = match tls {
+        None => (Box::new(stream), ClientIdentity::Unknown),
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.acceptor.accept(stream)).await {
             Ok(Ok(stream)) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let peer = tls.clients.of(chain, now);
+                let peer = tls.clients.authenticate(chain, now);
                 (Box::new(stream), peer)
             }
             Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
@@ -219,17 +222,19 @@ async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, r
 
 async fn respond<B>(
     request: &Request<B>,
-    peer: &Client,
+    peer: &ClientIdentity,
     client: &kube::Client,
     routes: &Routes,
 ) -> TextResponse {
     let path = request.uri().path();
-    let Some(render) = routes.find(path) else { return text(StatusCode::NOT_FOUND, "404 page not found\n") };
+    let Some(render) = routes.find(path) else {
+        return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
+    };
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
+        return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
     }
     let content = || {
-        let mut response = text(StatusCode::OK, render());
+        let mut response = text_response(StatusCode::OK, render());
         if path.starts_with("/metrics") {
             let format = http::HeaderValue::from_static(instrumentation::CONTENT_TYPE);
             response.headers_mut().insert(http::header::CONTENT_TYPE, format);
@@ -242,17 +247,17 @@ async fn respond<B>(
         return content();
     }
     let known = peer.user(request.headers());
-    match tokio::time::timeout(REVIEW_TIMEOUT, may_read(client, path, known, request.headers())).await {
+    match tokio::time::timeout(REVIEW_TIMEOUT, authorize_get(client, path, known, request.headers())).await {
         Ok(Ok(Decision::Allowed)) => content(),
-        Ok(Ok(Decision::Unauthenticated)) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
+        Ok(Ok(Decision::Unauthenticated)) => text_response(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
         Ok(Ok(Decision::Forbidden { user })) => {
-            text(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path={path})\n"))
+            text_response(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path={path})\n"))
         }
         Ok(Err(error)) => {
             tracing::warn!(%error, "failed to authorize a metrics request");
-            text(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n")
+            text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n")
         }
-        Err(_) => text(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n"),
+        Err(_) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n"),
     }
 }
 
@@ -263,7 +268,7 @@ enum Decision {
 }
 
 /// Authorizes a GET of `path` for the user of the client certificate, or else of the bearer token.
-async fn may_read(
+async fn authorize_get(
     client: &kube::Client,
     path: &str,
     known: Option<UserInfo>,
@@ -272,12 +277,12 @@ async fn may_read(
     let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
     let user = match (known, header.and_then(|header| header.strip_prefix("Bearer "))) {
         (Some(user), _) => Some(user),
-        (None, Some(token)) => reviews::whose(client, token).await?,
+        (None, Some(token)) => reviews::authenticate_token(client, token).await?,
         (None, None) => None,
     };
     let Some(user) = user else { return Ok(Decision::Unauthenticated) };
     let wanted = NonResourceAttributes { path: Some(path.to_owned()), verb: Some("get".to_owned()) };
-    let allowed = reviews::may(client, &user, Wanted::Path(wanted)).await?;
+    let allowed = reviews::is_authorized(client, &user, RequestAttributes::Path(wanted)).await?;
     Ok(if allowed {
         Decision::Allowed
     } else {
@@ -285,7 +290,7 @@ async fn may_read(
     })
 }
 
-fn text(status: StatusCode, body: impl Into<Bytes>) -> TextResponse {
+fn text_response(status: StatusCode, body: impl Into<Bytes>) -> TextResponse {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let plain = http::HeaderValue::from_static("text/plain; charset=utf-8");

@@ -22,7 +22,7 @@ use crate::ObjectKey;
 use crate::api::{Api, ListWatch, Object, Pack, decode_compact};
 use crate::packing::Packing;
 pub use crate::reflector::Selection;
-use crate::reflector::{self, Shared};
+use crate::reflector::{self, SharedCache};
 use crate::untyped::{Untyped, typed};
 
 /// One object's change. `old` is absent when it is new, `new` when it is gone.
@@ -46,7 +46,7 @@ pub const UNREADABLE_RECHECK: Duration = Duration::from_secs(10);
 
 /// A shared, cheaply cloned handle of the cache.
 pub struct Informer<K> {
-    shared: Arc<Shared>,
+    shared: Arc<SharedCache>,
     kind: PhantomData<fn() -> K>,
 }
 
@@ -58,7 +58,7 @@ impl<K> Clone for Informer<K> {
 
 /// An index of an informer's objects, such as pods by node. Cheaply cloned.
 pub struct Index<K> {
-    shared: Arc<Shared>,
+    shared: Arc<SharedCache>,
     kind: PhantomData<fn() -> K>,
     number: usize,
 }

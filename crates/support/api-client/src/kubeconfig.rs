@@ -122,7 +122,7 @@ impl std::fmt::Debug for Kubeconfig {
 impl Kubeconfig {
     /// Reads a kubeconfig, and the CA file that it may name.
     pub fn read(path: &Path) -> Result<Self, KubeconfigError> {
-        let bytes = read(path)?;
+        let bytes = read_file(path)?;
         Self::parse(&decode::yaml::text(&bytes).map_err(|error| KubeconfigError::new(path, error))?, path)
     }
 
@@ -131,11 +131,11 @@ impl Kubeconfig {
         let invalid = |problem: String| KubeconfigError::new(path, problem);
         let file = decode::yaml(text.as_bytes(), None).map_err(|error| invalid(error.to_string()))?.value;
         let context = file["current-context"].as_str().filter(|name| !name.is_empty()).map(|name| {
-            entry(&file, "context", Some(name))
+            find_entry(&file, "context", Some(name))
                 .ok_or_else(|| invalid(format!("current context {name:?} not found")))
         });
         let context = context.transpose()?;
-        let select = |kind| entry(&file, kind, context.map(|context| context[kind].str_or_empty()));
+        let select = |kind| find_entry(&file, kind, context.map(|context| context[kind].str_or_empty()));
         let cluster = select("cluster").ok_or_else(|| invalid("no cluster found".to_owned()))?;
         let user = select("user").unwrap_or(&Value::Null);
         let ignored =
@@ -158,7 +158,7 @@ impl Kubeconfig {
         if let Some(exec) = &mut user.exec {
             // As in client-go, a bare command is looked up in PATH.
             if let Some(command) = exec.command.as_mut().filter(|command| command.contains('/')) {
-                *command = resolve(path, command).to_string_lossy().into_owned();
+                *command = resolve_path(path, command).to_string_lossy().into_owned();
             }
             let mut extensions = extensions.array_or_empty().iter();
             let config =
@@ -197,7 +197,7 @@ impl Kubeconfig {
         let has_certificate = user.client_certificate.is_some() || user.client_certificate_data.is_some();
         match (self.token(), &user.token_file, &user.exec) {
             (Some(token), ..) => Ok(Credentials::Token(token.to_owned())),
-            (_, Some(file), _) => Ok(Credentials::TokenFile(resolve(&self.path, file))),
+            (_, Some(file), _) => Ok(Credentials::TokenFile(resolve_path(&self.path, file))),
             (.., Some(exec)) if !has_certificate => Ok(Credentials::Exec(Exec(Box::new(exec.clone())))),
             _ => self.certificate().map(|(certificate, key)| Credentials::Certificate { certificate, key }),
         }
@@ -205,7 +205,7 @@ impl Kubeconfig {
 }
 
 /// The cluster, user or context of this name, or the first one.
-fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
+fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
     let mut entries = file[format!("{kind}s")].as_array()?.iter();
     let found = entries.find(|entry| name.is_none_or(|name| entry["name"].str_or_empty() == name));
     Some(&found?[kind])
@@ -228,11 +228,11 @@ fn decode_entry<T: serde::de::DeserializeOwned>(entry: &Value) -> serde_json::Re
     serde_json::from_value(fields.into())
 }
 
-fn resolve(kubeconfig: &Path, file: &str) -> PathBuf {
+fn resolve_path(kubeconfig: &Path, file: &str) -> PathBuf {
     kubeconfig.parent().unwrap_or(Path::new("")).join(file)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
+fn read_file(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
     std::fs::read(path).map_err(|error| KubeconfigError::Unreadable { path: path.to_owned(), error })
 }
 
@@ -247,7 +247,7 @@ fn data_or_file(
         (Some(data), _) => STANDARD
             .decode(data.trim())
             .map_err(|error| KubeconfigError::new(path, format!("{field}: {error}"))),
-        (None, Some(file)) => read(&resolve(path, file)),
+        (None, Some(file)) => read_file(&resolve_path(path, file)),
         (None, None) => Err(KubeconfigError::new(path, format!("has no {field}"))),
     }
 }

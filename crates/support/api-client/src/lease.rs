@@ -57,7 +57,7 @@ pub enum TimingError {
 
 impl Timing {
     /// Validates the timing.
-    pub fn checked(self) -> Result<Timing, TimingError> {
+    pub fn validate(self) -> Result<Timing, TimingError> {
         if self.duration.as_secs() == 0 || self.renew_deadline.is_zero() || self.retry.is_zero() {
             return Err(TimingError::Zero);
         }
@@ -119,7 +119,7 @@ impl Candidate {
         tracing::info!(lease, identity = self.identity, "waiting to acquire the leader lease");
         // An attempt is never cancelled: it may have acquired the Lease, which must then be released.
         while self.attempt().await != Attempt::Held {
-            shutdown.run_until_cancelled(tokio::time::sleep(self.jittered())).await?;
+            shutdown.run_until_cancelled(tokio::time::sleep(self.jittered_retry_period())).await?;
         }
         tracing::info!(lease, identity = self.identity, "leading");
         let leading = shutdown.child_token();
@@ -169,13 +169,13 @@ impl Candidate {
     }
 
     /// The retry period plus up to a fifth, so that candidates do not run in lockstep.
-    pub fn jittered(&self) -> Duration {
+    pub fn jittered_retry_period(&self) -> Duration {
         self.timing.retry.mul_f64(1.0 + JITTER * self.context.entropy.unit_f64())
     }
 
     /// One attempt to acquire or renew. Most callers want [`Candidate::lead`].
     pub async fn attempt(&mut self) -> Attempt {
-        match tokio::time::timeout(self.timing.renew_deadline, self.try_hold()).await {
+        match tokio::time::timeout(self.timing.renew_deadline, self.try_acquire_or_renew()).await {
             Ok(Ok(attempt)) => {
                 self.failing = false;
                 attempt
@@ -222,11 +222,11 @@ impl Candidate {
         }
     }
 
-    async fn try_hold(&mut self) -> kube::Result<Attempt> {
+    async fn try_acquire_or_renew(&mut self) -> kube::Result<Attempt> {
         let Some(mut lease) = self.api.get_opt(&self.name).await? else {
             let lease = Lease {
                 metadata: ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() },
-                spec: Some(self.held(None)),
+                spec: Some(self.spec_as_holder(None)),
             };
             self.written = Some(self.api.create(&PostParams::default(), &lease).await?);
             return Ok(Attempt::Held);
@@ -241,13 +241,13 @@ impl Candidate {
             self.written = None;
             return Ok(Attempt::Others(seen + self.timing.duration));
         }
-        lease.spec = Some(self.held(Some(&spec)));
+        lease.spec = Some(self.spec_as_holder(Some(&spec)));
         // The resourceVersion of what was read makes this a compare-and-swap.
         self.written = Some(self.api.replace(&self.name, &PostParams::default(), &lease).await?);
         Ok(Attempt::Held)
     }
 
-    fn held(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
+    fn spec_as_holder(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = MicroTime(self.context.clock.now());
         let is_renewal =
             before.is_some_and(|before| before.holder_identity.as_deref() == Some(&self.identity));
@@ -347,9 +347,9 @@ mod tests {
         let of = |duration, renew_deadline, retry| {
             let [duration, renew_deadline, retry] =
                 [duration, renew_deadline, retry].map(Duration::from_secs);
-            Timing { duration, renew_deadline, retry }.checked()
+            Timing { duration, renew_deadline, retry }.validate()
         };
-        assert_eq!(Timing::default().checked(), Ok(Timing::default()));
+        assert_eq!(Timing::default().validate(), Ok(Timing::default()));
         assert_eq!(of(10, 10, 2), Err(TimingError::Duration));
         assert_eq!(of(15, 10, 9), Err(TimingError::Deadline));
         assert_eq!(of(15, 10, 0), Err(TimingError::Zero));

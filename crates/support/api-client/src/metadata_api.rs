@@ -7,7 +7,7 @@ use kube::core::{DynamicObject, PartialObjectMeta, Request};
 use kube::{Client, Error, Result};
 use serde_json::Value;
 
-use crate::api::{Decode, List, built};
+use crate::api::{Decode, List, map_build_error};
 
 type Metadata = PartialObjectMeta<DynamicObject>;
 
@@ -30,7 +30,7 @@ impl MetadataApi {
 
     /// Gets the metadata of an object.
     pub async fn get_metadata(&self, name: &str) -> Result<Metadata> {
-        self.send(built(self.request.get_metadata(name, &GetParams::default()))?).await
+        self.send(map_build_error(self.request.get_metadata(name, &GetParams::default()))?).await
     }
 
     /// Gets the metadata of an object; `None` if it does not exist.
@@ -43,7 +43,7 @@ impl MetadataApi {
 
     /// Lists the metadata of one page of objects.
     pub async fn list_metadata(&self, parameters: &ListParams) -> Result<List<Metadata>> {
-        self.send(built(self.request.list_metadata(parameters))?).await
+        self.send(map_build_error(self.request.list_metadata(parameters))?).await
     }
 
     /// Patches an object and returns its metadata.
@@ -53,17 +53,17 @@ impl MetadataApi {
         parameters: &PatchParams,
         patch: &Patch<Value>,
     ) -> Result<Metadata> {
-        self.send(built(self.request.patch_metadata(name, parameters, patch))?).await
+        self.send(map_build_error(self.request.patch_metadata(name, parameters, patch))?).await
     }
 
     /// Deletes an object.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        self.send(built(self.request.delete(name, parameters))?).await
+        self.send(map_build_error(self.request.delete(name, parameters))?).await
     }
 
     /// Deletes the selected objects. The response, which lists them all, is discarded as it arrives.
     pub async fn delete_collection(&self, parameters: &DeleteParams, selection: &ListParams) -> Result<()> {
-        let request = built(self.request.delete_collection(parameters, selection))?;
+        let request = map_build_error(self.request.delete_collection(parameters, selection))?;
         let response = self.client.request_stream(request).await?;
         futures::io::copy_buf(response, &mut futures::io::sink()).await.map(drop).map_err(Error::ReadEvents)
     }

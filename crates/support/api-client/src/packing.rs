@@ -134,7 +134,7 @@ impl Packer {
     fn pack(&self, stored: &Stored) {
         let mut forms = lock(&stored.0);
         if forms.packed.is_none() {
-            forms.packed = forms.decoded.as_deref().and_then(|object| self.packed(object));
+            forms.packed = forms.decoded.as_deref().and_then(|object| self.compress(object));
         }
         if forms.packed.is_some() {
             forms.decoded = None;
@@ -142,7 +142,7 @@ impl Packer {
     }
 
     /// `None` for an object that does not survive the round trip, such as one with a time before the year 0.
-    fn packed(&self, object: &dyn Untyped) -> Option<Packed> {
+    fn compress(&self, object: &dyn Untyped) -> Option<Packed> {
         let packing = self.packing.as_ref()?;
         let text = (packing.encode)(object).ok()?;
         let dictionary = match &mut *lock(&self.dictionary) {

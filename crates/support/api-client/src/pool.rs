@@ -56,7 +56,7 @@ fn pool() -> MutexGuard<'static, Pool> {
 }
 
 /// Decodes a text, or returns the result of an earlier call that is still in use.
-pub(crate) fn shared(
+pub(crate) fn get_or_decode(
     text: &str,
     representation: Representation,
     decode: fn(&str) -> serde_json::Result<Arc<dyn Untyped>>,
@@ -83,7 +83,9 @@ mod tests {
 
     fn named(name: &str, packed: bool) -> serde_json::Result<Arc<Stored>> {
         let text = format!(r#"{{"metadata":{{"name":"{name}"}}}}"#);
-        shared(&text, (TypeId::of::<ConfigMap>(), packed), |text| Ok(Arc::new(ConfigMap::decode(text)?)))
+        get_or_decode(&text, (TypeId::of::<ConfigMap>(), packed), |text| {
+            Ok(Arc::new(ConfigMap::decode(text)?))
+        })
     }
 
     #[test]

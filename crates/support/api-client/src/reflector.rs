@@ -16,7 +16,7 @@ use transport::retry::Backoff;
 
 use crate::ObjectKey;
 use crate::api::ListWatch;
-use crate::cache::{Cache, Values};
+use crate::cache::{Cache, IndexFunction};
 use crate::packing::{Packer, Packing, Stored};
 use crate::undecodable::{Received, Undecodable};
 use crate::untyped::Untyped;
@@ -40,7 +40,7 @@ pub struct Selection {
 type Handler = Box<dyn Fn(Option<&Arc<dyn Untyped>>, Option<&Arc<dyn Untyped>>) + Send + Sync>;
 
 /// The cache of an informer, which its reflector writes and its handles read.
-pub(crate) struct Shared {
+pub(crate) struct SharedCache {
     /// The objects' Rust type, for logs.
     kind: &'static str,
     cache: RwLock<Cache>,
@@ -70,8 +70,8 @@ pub(crate) fn start(
     selection: Selection,
     kind: &'static str,
     packing: Option<Packing>,
-) -> Arc<Shared> {
-    let shared = Arc::new(Shared {
+) -> Arc<SharedCache> {
+    let shared = Arc::new(SharedCache {
         kind,
         cache: RwLock::default(),
         packer: Packer::new(packing),
@@ -87,7 +87,7 @@ pub(crate) fn start(
     shared
 }
 
-impl Shared {
+impl SharedCache {
     pub(crate) fn cache(&self) -> RwLockReadGuard<'_, Cache> {
         self.cache.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -128,8 +128,8 @@ impl Shared {
     }
 
     /// Adds an index and returns its number.
-    pub(crate) fn add_index(&self, values: Values) -> usize {
-        self.cache_mut().index(values)
+    pub(crate) fn add_index(&self, values: IndexFunction) -> usize {
+        self.cache_mut().add_index(values)
     }
 
     /// Calls `handler` for every cached object, as new, and then for every change.
@@ -155,12 +155,12 @@ impl Shared {
         let handlers = self.handlers();
         let [old, new] = self.store(key, new);
         self.unreadable.send_if_modified(|keys| keys.remove(key));
-        self.see(revision);
-        deliver(&handlers, old.as_ref(), new.as_ref());
+        self.advance_revision(revision);
+        call_handlers(&handlers, old.as_ref(), new.as_ref());
     }
 
     /// Logs an object that does not decode, and remembers that it exists.
-    fn isolate(&self, Undecodable { key, reason, .. }: &Undecodable) {
+    fn record_undecodable(&self, Undecodable { key, reason, .. }: &Undecodable) {
         tracing::error!(
             kind = self.kind,
             object = key.to_string(),
@@ -173,12 +173,12 @@ impl Shared {
     }
 
     /// Compares one page of a list with the cache.
-    fn compare(&self, listing: &mut Listing, page: Vec<Received>) {
+    fn compare_page(&self, listing: &mut Listing, page: Vec<Received>) {
         for item in page {
             let stored = match item {
                 Ok(stored) => stored,
                 Err(object) => {
-                    self.isolate(&object);
+                    self.record_undecodable(&object);
                     listing.seen.insert(object.key.clone());
                     listing.undecodable.insert(object.key);
                     continue;
@@ -215,16 +215,16 @@ impl Shared {
             changes.push([old, new]);
         }
         self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
-        self.see(revision);
+        self.advance_revision(revision);
         for change in changes {
             let [old, new] = change.map(|stored| stored.map(|stored| stored.get()));
-            deliver(&handlers, old.as_ref(), new.as_ref());
+            call_handlers(&handlers, old.as_ref(), new.as_ref());
         }
     }
 
     /// Records a revision. Call it after storing the change, so that a reader who sees the revision sees the change,
     /// and before delivering it, so that a woken reconciler sees the revision.
-    fn see(&self, revision: u64) {
+    fn advance_revision(&self, revision: u64) {
         self.revision.send_if_modified(|seen| {
             let newer = revision > *seen;
             *seen = revision.max(*seen);
@@ -233,7 +233,7 @@ impl Shared {
     }
 }
 
-fn deliver(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Arc<dyn Untyped>>) {
+fn call_handlers(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Arc<dyn Untyped>>) {
     if old.is_none() && new.is_none() {
         return;
     }
@@ -243,12 +243,12 @@ fn deliver(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Ar
 }
 
 /// A resourceVersion as a number. Skiff's are numbers; another server's may only be compared for equality.
-fn revision(version: Option<&str>) -> u64 {
+fn parse_revision(version: Option<&str>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
 struct Reflector {
-    shared: Arc<Shared>,
+    shared: Arc<SharedCache>,
     source: ListWatch,
     selection: Selection,
 }
@@ -318,12 +318,12 @@ impl Reflector {
         let mut listing = Listing::default();
         loop {
             let page = self.source.list(&parameters).await?;
-            self.shared.compare(&mut listing, page.items);
+            self.shared.compare_page(&mut listing, page.items);
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => parameters.continue_token = Some(token),
                 None => {
                     let version = page.metadata.resource_version.unwrap_or_default();
-                    self.shared.replace(listing, revision(Some(&version)));
+                    self.shared.replace(listing, parse_revision(Some(&version)));
                     return Ok(version);
                 }
             }
@@ -343,12 +343,13 @@ impl Reflector {
             match events.try_next().await {
                 Ok(Some(WatchEvent::Added(Ok(stored)) | WatchEvent::Modified(Ok(stored)))) => {
                     let object = stored.get();
-                    let seen = advance(version, object.object_meta().resource_version.as_deref());
+                    let seen = advance_version(version, object.object_meta().resource_version.as_deref());
                     self.shared.apply(&object.key(), Some(stored), seen);
                 }
                 Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
-                    self.shared.isolate(&object);
-                    self.shared.see(advance(version, object.resource_version.as_deref()));
+                    self.shared.record_undecodable(&object);
+                    self.shared
+                        .advance_revision(advance_version(version, object.resource_version.as_deref()));
                 }
                 Ok(Some(WatchEvent::Deleted(object))) => {
                     let (key, last) = match object {
@@ -357,11 +358,11 @@ impl Reflector {
                         }
                         Err(object) => (object.key, object.resource_version),
                     };
-                    self.shared.apply(&key, None, advance(version, last.as_deref()));
+                    self.shared.apply(&key, None, advance_version(version, last.as_deref()));
                 }
                 Ok(Some(WatchEvent::Bookmark(bookmark))) => {
-                    let seen = advance(version, Some(&bookmark.metadata.resource_version));
-                    self.shared.see(seen);
+                    let seen = advance_version(version, Some(&bookmark.metadata.resource_version));
+                    self.shared.advance_revision(seen);
                 }
                 Ok(Some(WatchEvent::Error(status))) => return watch_end(kube::Error::Api(status)),
                 Ok(None) => return WatchEnd::Ended,
@@ -372,11 +373,11 @@ impl Reflector {
 }
 
 /// Advances the version to watch from, and returns it as a number.
-fn advance(version: &mut String, to: Option<&str>) -> u64 {
+fn advance_version(version: &mut String, to: Option<&str>) -> u64 {
     if let Some(to) = to.filter(|to| !to.is_empty()) {
         to.clone_into(version);
     }
-    revision(Some(version))
+    parse_revision(Some(version))
 }
 
 fn watch_end(error: kube::Error) -> WatchEnd {

@@ -12,7 +12,7 @@ use crate::Api;
 
 /// The attributes of a request to authorize.
 #[derive(Clone, Debug)]
-pub enum Wanted {
+pub enum RequestAttributes {
     /// A non-resource URL.
     Path(NonResourceAttributes),
     /// A resource.
@@ -20,7 +20,7 @@ pub enum Wanted {
 }
 
 /// Authenticates a bearer token; `None` if it is invalid.
-pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<UserInfo>> {
+pub async fn authenticate_token(client: &kube::Client, token: &str) -> kube::Result<Option<UserInfo>> {
     let review = TokenReview {
         metadata: ObjectMeta::default(),
         spec: TokenReviewSpec { token: token.to_owned(), ..TokenReviewSpec::default() },
@@ -32,10 +32,14 @@ pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<Us
 }
 
 /// Whether a user is authorized.
-pub async fn may(client: &kube::Client, user: &UserInfo, wanted: Wanted) -> kube::Result<bool> {
+pub async fn is_authorized(
+    client: &kube::Client,
+    user: &UserInfo,
+    wanted: RequestAttributes,
+) -> kube::Result<bool> {
     let (path, resource) = match wanted {
-        Wanted::Path(path) => (Some(path), None),
-        Wanted::Resource(resource) => (None, Some(*resource)),
+        RequestAttributes::Path(path) => (Some(path), None),
+        RequestAttributes::Resource(resource) => (None, Some(*resource)),
     };
     let review = SubjectAccessReview {
         metadata: ObjectMeta::default(),

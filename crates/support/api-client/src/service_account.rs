@@ -27,17 +27,17 @@ const RENEW_AFTER: Duration = LIFETIME.saturating_mul(4).checked_div(5).expect("
 
 /// Creates service account clients that share connections.
 #[derive(Clone)]
-pub struct Accounts(Arc<Connect>);
+pub struct ServiceAccountClients(Arc<Connect>);
 
 type Connect = dyn Fn(&str) -> kube::Client + Send + Sync;
 
-impl std::fmt::Debug for Accounts {
+impl std::fmt::Debug for ServiceAccountClients {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Accounts").finish_non_exhaustive()
     }
 }
 
-impl Accounts {
+impl ServiceAccountClients {
     /// Requests tokens with `client`, from the server that its kubeconfig names.
     ///
     /// # Errors
@@ -83,10 +83,10 @@ impl Account {
             return Ok(header.clone());
         }
         let started_at = Instant::now();
-        let token = match self.token().await {
+        let token = match self.request_token().await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
-                self.make().await?;
-                self.token().await?
+                self.create().await?;
+                self.request_token().await?
             }
             token => token?,
         };
@@ -97,7 +97,7 @@ impl Account {
         Ok(header)
     }
 
-    async fn token(&self) -> kube::Result<String> {
+    async fn request_token(&self) -> kube::Result<String> {
         let request = TokenRequest {
             metadata: ObjectMeta::default(),
             spec: Some(TokenRequestSpec {
@@ -114,7 +114,7 @@ impl Account {
     }
 
     /// Creates the service account. A concurrent creation is a success.
-    async fn make(&self) -> kube::Result<()> {
+    async fn create(&self) -> kube::Result<()> {
         let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
         let account = ServiceAccount { metadata, ..ServiceAccount::default() };
         match self.accounts.create(&PostParams::default(), &account).await {

@@ -27,9 +27,10 @@ where
     F: Future<Output = Result<Response<B>, E>>,
 {
     for _ in 1..MAX_ATTEMPTS {
-        let copy = if request.extensions().get::<NoRetry>().is_some() { None } else { copy(&request) };
+        let copy =
+            if request.extensions().get::<NoRetry>().is_some() { None } else { try_clone_request(&request) };
         let response = send(request).await?;
-        match (pause(&response), copy) {
+        match (retry_after(&response), copy) {
             (Some(pause), Some(copy)) => {
                 tokio::time::sleep(pause).await;
                 request = copy;
@@ -41,7 +42,7 @@ where
 }
 
 /// Clones a request, unless its body is a stream.
-fn copy(request: &Request<Body>) -> Option<Request<Body>> {
+fn try_clone_request(request: &Request<Body>) -> Option<Request<Body>> {
     let mut copy = Request::new(request.body().try_clone()?);
     *copy.method_mut() = request.method().clone();
     *copy.uri_mut() = request.uri().clone();
@@ -51,7 +52,7 @@ fn copy(request: &Request<Body>) -> Option<Request<Body>> {
 }
 
 /// The `Retry-After` of a throttled response.
-fn pause<B>(response: &Response<B>) -> Option<Duration> {
+fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     let busy = response.status() == StatusCode::TOO_MANY_REQUESTS;
     let seconds = response.headers().get(RETRY_AFTER).filter(|_| busy)?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))

@@ -39,17 +39,17 @@ struct Identity {
 /// Classifies the result of decoding `json`. Fails only if the text does not even name an object.
 pub(crate) fn classify(json: &str, decoded: serde_json::Result<Arc<Stored>>) -> serde_json::Result<Received> {
     let reason = match decoded {
-        Ok(object) if object.get().object_meta().uid.is_some() || !identity(json)?.unreadable => {
+        Ok(object) if object.get().object_meta().uid.is_some() || !decode_identity(json)?.unreadable => {
             return Ok(Ok(object));
         }
         Ok(_) => "the API server cannot read it from its storage".to_owned(),
         Err(error) => error.to_string(),
     };
-    identified(json, reason)
+    undecodable_with_reason(json, reason)
 }
 
-fn identified(json: &str, reason: String) -> serde_json::Result<Received> {
-    let Identity { name, namespace, resource_version, .. } = identity(json)?;
+fn undecodable_with_reason(json: &str, reason: String) -> serde_json::Result<Received> {
+    let Identity { name, namespace, resource_version, .. } = decode_identity(json)?;
     Ok(Err(Undecodable {
         key: ObjectKey::new(namespace.unwrap_or_default(), name),
         resource_version,
@@ -58,11 +58,11 @@ fn identified(json: &str, reason: String) -> serde_json::Result<Received> {
 }
 
 /// Only the key and version of a deleted object: its last state is in the cache.
-pub(crate) fn deleted(json: &str) -> serde_json::Result<Received> {
-    identified(json, String::new())
+pub(crate) fn decode_deleted(json: &str) -> serde_json::Result<Received> {
+    undecodable_with_reason(json, String::new())
 }
 
-fn identity(json: &str) -> serde_json::Result<Identity> {
+fn decode_identity(json: &str) -> serde_json::Result<Identity> {
     serde_json::from_str(json).map(|Envelope { metadata }| metadata).map_err(without_values)
 }
 
@@ -71,12 +71,12 @@ pub(crate) fn decode_leniently<K>(
     json: &str,
     decode: fn(&str) -> serde_json::Result<K>,
 ) -> serde_json::Result<K> {
-    decode(json).or_else(|error| decode(&adapted(json).ok_or(error)?)).map_err(without_values)
+    decode(json).or_else(|error| decode(&adapt_for_decoding(json).ok_or(error)?)).map_err(without_values)
 }
 
 /// The object with missing condition times set, and without the `apiVersion` and `kind` of PVC templates, which Go
 /// ignores. `None` if that changes nothing.
-fn adapted(json: &str) -> Option<String> {
+fn adapt_for_decoding(json: &str) -> Option<String> {
     let mut object: Value = serde_json::from_str(json).ok()?;
     let mut changed = false;
     for condition in items_mut(&mut object, "/status/conditions") {

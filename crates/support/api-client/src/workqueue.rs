@@ -118,7 +118,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
     }
 
     /// Holds a key back for a time: if it is added meanwhile, it is queued when the time is over.
-    pub fn rest(&self, key: &T, time: Duration) {
+    pub fn hold_back(&self, key: &T, time: Duration) {
         let mut state = self.state();
         let now = Instant::now();
         state.held_back.retain(|_, until| *until > now);
@@ -178,7 +178,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
             let changed = self.shared.changed.notified();
             let next_due = {
                 let mut state = self.state();
-                state.promote(Instant::now());
+                state.queue_due_keys(Instant::now());
                 if state.closed {
                     return None;
                 }
@@ -266,7 +266,7 @@ impl<T: Ord + Clone> State<T> {
         self.delayed.first().is_some_and(|(first, _)| *first == due)
     }
 
-    fn promote(&mut self, now: Instant) {
+    fn queue_due_keys(&mut self, now: Instant) {
         while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
             if let Some((_, key)) = self.delayed.pop_first() {
                 self.due.remove(&key);
@@ -357,7 +357,7 @@ mod tests {
     async fn a_resting_key_waits_and_holds_up_no_other() {
         let queue = WorkQueue::new();
         let start = Instant::now();
-        queue.rest(&"large", Duration::from_secs(2));
+        queue.hold_back(&"large", Duration::from_secs(2));
         queue.add_after("large", Duration::from_secs(1));
         ["large", "small", "large"].into_iter().for_each(|key| queue.add(key));
         assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("small"), 0));

@@ -25,7 +25,7 @@ const NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 
 const VALUE: &[u8] = b"\x01u";
 
 /// Wraps a stream so that its requests have a valid authority.
-pub(crate) fn localized(stream: UnixStream) -> impl AsyncRead + AsyncWrite + Unpin {
+pub(crate) fn with_valid_authority(stream: UnixStream) -> impl AsyncRead + AsyncWrite + Unpin {
     let (read, write) = stream.into_split();
     tokio::io::join(StreamReader::new(FramedRead::new(read, Frames::default())), write)
 }
@@ -57,20 +57,20 @@ impl Decoder for Frames {
             return Ok(None);
         }
         let frame = bytes.split_to(FRAME_HEADER_BYTES + length).freeze();
-        let changed = if kind == HEADERS { renamed(&frame, flags) } else { None };
+        let changed = if kind == HEADERS { replace_authority(&frame, flags) } else { None };
         Ok(Some(changed.unwrap_or(frame)))
     }
 }
 
 /// The HEADERS frame with the authority replaced; `None` if it has none or is malformed, which the server reports.
-fn renamed(frame: &[u8], flags: u8) -> Option<Bytes> {
+fn replace_authority(frame: &[u8], flags: u8) -> Option<Bytes> {
     let (head, mut rest) = frame.split_at_checked(FRAME_HEADER_BYTES)?;
     if flags & PADDED != 0 {
         let (padding, payload) = rest.split_first()?;
         rest = payload.get(..payload.len().checked_sub(usize::from(*padding))?)?;
     }
     let (priority, block) = rest.split_at_checked(if flags & PRIORITY == 0 { 0 } else { 5 })?;
-    let (begin, end) = value(block)?;
+    let (begin, end) = find_authority_value(block)?;
     let mut changed = Vec::with_capacity(frame.len());
     changed.extend_from_slice(head);
     changed[4] &= !PADDED;
@@ -81,7 +81,7 @@ fn renamed(frame: &[u8], flags: u8) -> Option<Bytes> {
 }
 
 /// Where in a header block the authority's value is, length included.
-fn value(block: &[u8]) -> Option<(usize, usize)> {
+fn find_authority_value(block: &[u8]) -> Option<(usize, usize)> {
     let mut rest = block;
     while let Some(&first) = rest.first() {
         let (bits, has_value) = match first {
@@ -90,13 +90,13 @@ fn value(block: &[u8]) -> Option<(usize, usize)> {
             0x20.. => (5, false),
             _ => (4, true),
         };
-        let index = number(&mut rest, bits)?;
+        let index = read_hpack_integer(&mut rest, bits)?;
         if !has_value {
             continue;
         }
-        let is_named = index == 0 && NAMES.contains(&text(&mut rest)?);
+        let is_named = index == 0 && NAMES.contains(&read_hpack_string(&mut rest)?);
         let begin = block.len() - rest.len();
-        let old = text(&mut rest)?;
+        let old = read_hpack_string(&mut rest)?;
         if is_named || index == AUTHORITY {
             // The replacement would be longer than an empty value.
             return (!old.is_empty()).then(|| (begin, block.len() - rest.len()));
@@ -106,7 +106,7 @@ fn value(block: &[u8]) -> Option<(usize, usize)> {
 }
 
 /// Reads an HPACK integer with a prefix of `bits` bits.
-fn number(rest: &mut &[u8], bits: u32) -> Option<usize> {
+fn read_hpack_integer(rest: &mut &[u8], bits: u32) -> Option<usize> {
     let prefix_max = (1_usize << bits) - 1;
     let mut value = usize::from(rest.try_get_u8().ok()?) & prefix_max;
     if value < prefix_max {
@@ -123,8 +123,8 @@ fn number(rest: &mut &[u8], bits: u32) -> Option<usize> {
 }
 
 /// Reads an HPACK string without decoding it.
-fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = number(rest, 7)?;
+fn read_hpack_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = read_hpack_integer(rest, 7)?;
     let (text, after) = rest.split_at_checked(length)?;
     *rest = after;
     Some(text)
@@ -159,11 +159,14 @@ mod tests {
         ];
         for (given, expected) in cases {
             let wanted = frame(4, &[before, expected, after]);
-            assert_eq!(renamed(&frame(4, &[before, given, after]), 4).as_deref(), Some(&wanted[..]));
+            assert_eq!(
+                replace_authority(&frame(4, &[before, given, after]), 4).as_deref(),
+                Some(&wanted[..])
+            );
         }
         let padded = frame(0x2c, &[b"\x02", b"\0\0\0\0\x10", before, b"\x41\x01/", after, b"\0\0"]);
         let wanted = frame(0x24, &[b"\0\0\0\0\x10", before, b"\x41\x01u", after]);
-        assert_eq!(renamed(&padded, 0x2c).as_deref(), Some(&wanted[..]));
+        assert_eq!(replace_authority(&padded, 0x2c).as_deref(), Some(&wanted[..]));
     }
 
     #[test]
@@ -171,9 +174,9 @@ mod tests {
         let cases: [&[u8]; 7] =
             [b"", b"\x41\0", b"\x83\xbe", b"\x41\x7f\xff\xff\xff\xff", b"\x41\x05/a", b"\x41", b"\x3f"];
         for block in cases {
-            assert_eq!(renamed(&frame(4, &[block]), 4), None, "{block:?}");
+            assert_eq!(replace_authority(&frame(4, &[block]), 4), None, "{block:?}");
         }
-        assert_eq!(renamed(&frame(8, &[b"\x09\x41\x01/"]), 8), None, "more padding than there is");
+        assert_eq!(replace_authority(&frame(8, &[b"\x09\x41\x01/"]), 8), None, "more padding than there is");
     }
 
     #[test]

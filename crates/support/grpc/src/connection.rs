@@ -87,7 +87,7 @@ impl Connection {
 
     async fn ready(&self) -> Result<Grpc<Channel>, Error> {
         let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        grpc.ready().await.map_err(|error| Error::Unavailable(chain(&error)))?;
+        grpc.ready().await.map_err(|error| Error::Unavailable(message_with_causes(&error)))?;
         Ok(grpc)
     }
 
@@ -152,7 +152,7 @@ impl Connection {
     }
 
     /// A server-streaming call whose few responses are collected.
-    pub async fn gather<Q, A>(
+    pub async fn collect_stream<Q, A>(
         &self,
         path: &'static str,
         request: Q,
@@ -185,7 +185,7 @@ async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioI
 }
 
 /// An error with its causes, since tonic itself only says "transport error".
-fn chain(error: &dyn std::error::Error) -> String {
+fn message_with_causes(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

@@ -20,7 +20,7 @@ use tonic::body::Body;
 use tonic::server::Grpc;
 use transport::accept::ConnectionLimit;
 
-use crate::authority::localized;
+use crate::authority::with_valid_authority;
 use crate::codec::{self, BytesCodec};
 
 /// Limit on a request, the same as in grpc-go.
@@ -84,7 +84,7 @@ impl Service {
         self
     }
 
-    async fn reply(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
         let mut grpc = Grpc::new(BytesCodec).max_decoding_message_size(MAX_REQUEST_BYTES);
         match self.methods.get(request.uri().path()) {
             Some(Method::Unary(method)) => {
@@ -113,7 +113,7 @@ pub async fn serve(listener: UnixListener, service: Service) {
     loop {
         tokio::select! {
             (stream, _, permit) = limit.accept(&listener) => {
-                connections.spawn_boxed(connection(stream, service.clone()).map(|()| drop(permit)));
+                connections.spawn_boxed(serve_connection(stream, service.clone()).map(|()| drop(permit)));
             }
             Some(ended) = connections.join_next() => if let Err(error) = ended {
                 tracing::error!(%error, "gRPC connection task failed");
@@ -122,14 +122,14 @@ pub async fn serve(listener: UnixListener, service: Service) {
     }
 }
 
-async fn connection(stream: UnixStream, service: Arc<Service>) {
+async fn serve_connection(stream: UnixStream, service: Arc<Service>) {
     let service = service_fn(move |request| {
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.reply(request).await) }
+        async move { Ok::<_, Infallible>(service.respond(request).await) }
     });
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new());
-    if let Err(error) = builder.serve_connection(TokioIo::new(localized(stream)), service).await {
+    if let Err(error) = builder.serve_connection(TokioIo::new(with_valid_authority(stream)), service).await {
         tracing::debug!(%error, "gRPC connection failed");
     }
 }

@@ -156,7 +156,7 @@ impl PacketSocket {
         let socket = net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
         let index = net::netdevice::name_to_index(&socket, link)?;
         net::bind(&socket, &link_address(index))?;
-        Ok(Self { socket: crate::process::watch_for(socket, RECEIVE_INTEREST)? })
+        Ok(Self { socket: crate::process::register_with_interest(socket, RECEIVE_INTEREST)? })
     }
 }
 
@@ -176,7 +176,7 @@ fn link_address(index: u32) -> SocketAddrAny {
     }
 }
 
-fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
+fn mac_of_socket_address(address: &SocketAddrAny) -> Option<MacAddress> {
     let length = usize::try_from(address.addr_len()).ok()?;
     // SAFETY: rustix guarantees that this many bytes are valid, and they live as long as the borrowed address.
     #[expect(unsafe_code, reason = "rustix has no type for addresses of links")]
@@ -190,7 +190,7 @@ fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
 impl ArpSocket for PacketSocket {
     fn hardware_address(&self) -> io::Result<MacAddress> {
         let address = net::getsockname(self.socket.get_ref())?;
-        hardware(&address).ok_or_else(|| {
+        mac_of_socket_address(&address).ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, "the network interface was deleted or is not Ethernet")
         })
     }
@@ -280,6 +280,6 @@ mod tests {
 
     #[test]
     fn a_link_address_gives_the_mac_address() {
-        assert_eq!(hardware(&link_address(7)), None, "a link that is gone has none");
+        assert_eq!(mac_of_socket_address(&link_address(7)), None, "a link that is gone has none");
     }
 }

@@ -68,12 +68,12 @@ impl Hierarchy {
         match self {
             Self::V1(controllers) => {
                 for root in controllers.values() {
-                    std::fs::create_dir_all(inside(root, group)?)?;
+                    std::fs::create_dir_all(cgroup_directory(root, group)?)?;
                 }
             }
-            Self::V2(root) => create_v2(root, &inside(root, group)?)?,
+            Self::V2(root) => create_v2(root, &cgroup_directory(root, group)?)?,
         }
-        self.limit(group, limits)
+        self.set_limits(group, limits)
     }
 
     /// Moves this process to a cgroup, which is created if needed.
@@ -84,7 +84,10 @@ impl Hierarchy {
             Self::V2(root) => vec![root],
         };
         roots.into_iter().try_for_each(|root| {
-            std::fs::write(inside(root, group)?.join("cgroup.procs"), std::process::id().to_string())
+            std::fs::write(
+                cgroup_directory(root, group)?.join("cgroup.procs"),
+                std::process::id().to_string(),
+            )
         })
     }
 
@@ -95,24 +98,24 @@ impl Hierarchy {
                 .get("memory")
                 .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").exists()),
             // The root cgroup has no limits.
-            Self::V2(root) => below(root)
+            Self::V2(root) => child_cgroups(root)
                 .is_ok_and(|groups| groups.iter().any(|group| group.join("memory.swap.max").exists())),
         }
     }
 
     /// Sets the limits of a cgroup that exists.
-    pub fn limit(&self, group: &str, limits: &Limits) -> io::Result<()> {
+    pub fn set_limits(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
-            Self::V1(controllers) => controllers
-                .iter()
-                .try_for_each(|(controller, root)| set_v1(controller, &inside(root, group)?, limits)),
-            Self::V2(root) => set_v2(&inside(root, group)?, limits),
+            Self::V1(controllers) => controllers.iter().try_for_each(|(controller, root)| {
+                set_v1(controller, &cgroup_directory(root, group)?, limits)
+            }),
+            Self::V2(root) => set_v2(&cgroup_directory(root, group)?, limits),
         }
     }
 
     fn has_processes(&self, group: &str) -> io::Result<bool> {
         for root in self.roots()? {
-            if !processes(&inside(&root, group)?)?.is_empty() {
+            if !list_processes(&cgroup_directory(&root, group)?)?.is_empty() {
                 return Ok(true);
             }
         }
@@ -121,12 +124,12 @@ impl Hierarchy {
 
     /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
     pub fn remove(&self, group: &str) -> io::Result<()> {
-        self.roots()?.iter().try_for_each(|root| remove_tree(&inside(root, group)?))
+        self.roots()?.iter().try_for_each(|root| remove_tree(&cgroup_directory(root, group)?))
     }
 
     /// Kills the processes of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self, group: &str) -> io::Result<()> {
-        self.roots()?.iter().try_for_each(|root| kill_tree(&inside(root, group)?))
+        self.roots()?.iter().try_for_each(|root| kill_tree(&cgroup_directory(root, group)?))
     }
 
     /// All hierarchy roots. The runtime also creates cgroups under controllers that Skiff does not use.
@@ -142,7 +145,7 @@ impl Hierarchy {
 }
 
 /// A path under `root`; a group name cannot lead out of the hierarchy.
-fn inside(root: &Path, group: &str) -> io::Result<PathBuf> {
+fn cgroup_directory(root: &Path, group: &str) -> io::Result<PathBuf> {
     let relative = group.trim_start_matches('/');
     if relative.is_empty() || relative.split('/').any(|part| part.is_empty() || part == "." || part == "..") {
         return Err(io::Error::other(format!("invalid cgroup name: {group}")));
@@ -198,7 +201,7 @@ fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
 fn set_v2(directory: &Path, limits: &Limits) -> io::Result<()> {
     let set = |file: &str, value: String| std::fs::write(directory.join(file), value);
     if let Some(shares) = limits.cpu_shares {
-        set("cpu.weight", weight(shares).to_string())?;
+        set("cpu.weight", shares_to_weight(shares).to_string())?;
     }
     if let Some(quota) = limits.cpu_quota {
         let quota = if quota < 0 { "max".to_owned() } else { quota.to_string() };
@@ -212,13 +215,13 @@ fn set_v2(directory: &Path, limits: &Limits) -> io::Result<()> {
 }
 
 /// Shares (2 to 262144) on version 2's scale (1 to 10000).
-fn weight(shares: u64) -> u64 {
+fn shares_to_weight(shares: u64) -> u64 {
     1 + ((shares.clamp(2, 262_144) - 2) * 9999) / 262_142
 }
 
 /// Removes cgroups, leaves first; the kernel removes their files.
 fn remove_tree(directory: &Path) -> io::Result<()> {
-    below(directory)?.iter().try_for_each(|group| remove_tree(group))?;
+    child_cgroups(directory)?.iter().try_for_each(|group| remove_tree(group))?;
     match std::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -226,24 +229,24 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
 }
 
 fn kill_tree(directory: &Path) -> io::Result<()> {
-    processes(directory)?.into_iter().filter_map(Identity::of).try_for_each(|process| process.kill())
+    list_processes(directory)?.into_iter().filter_map(Identity::of).try_for_each(|process| process.kill())
 }
 
 /// The processes of a cgroup and its descendants; empty if it does not exist.
-fn processes(directory: &Path) -> io::Result<Vec<i32>> {
+fn list_processes(directory: &Path) -> io::Result<Vec<i32>> {
     let listed = match std::fs::read_to_string(directory.join("cgroup.procs")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed?,
     };
     let mut found: Vec<i32> = listed.lines().filter_map(|line| line.parse().ok()).collect();
-    for group in below(directory)? {
-        found.extend(processes(&group)?);
+    for group in child_cgroups(directory)? {
+        found.extend(list_processes(&group)?);
     }
     Ok(found)
 }
 
 /// The children of a cgroup; empty if it does not exist.
-fn below(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn child_cgroups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -284,15 +287,18 @@ mod tests {
     #[test]
     fn names_stay_inside_the_hierarchy() {
         let root = Path::new("/sys/fs/cgroup");
-        assert_eq!(inside(root, "/kubepods/pod1").expect("fine"), root.join("kubepods/pod1"));
+        assert_eq!(cgroup_directory(root, "/kubepods/pod1").expect("fine"), root.join("kubepods/pod1"));
         for bad in ["/", "", "/kubepods/../..", "/a//b"] {
-            assert!(inside(root, bad).is_err(), "{bad}");
+            assert!(cgroup_directory(root, bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn weights_span_the_scale() {
-        assert_eq!((weight(0), weight(2), weight(1024), weight(262_144)), (1, 1, 39, 10000));
+        assert_eq!(
+            (shares_to_weight(0), shares_to_weight(2), shares_to_weight(1024), shares_to_weight(262_144)),
+            (1, 1, 39, 10000)
+        );
     }
 
     #[test]
@@ -337,7 +343,7 @@ mod tests {
                 Hierarchy::V1(controllers) => &controllers[controller],
                 Hierarchy::V2(root) => root,
             };
-            inside(root, &self.group).expect("a name").join(file)
+            cgroup_directory(root, &self.group).expect("a name").join(file)
         }
 
         /// Reads a file by its v1 or v2 name.

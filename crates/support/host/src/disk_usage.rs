@@ -42,7 +42,7 @@ pub fn taken(root: &Path) -> io::Result<DiskUsage> {
         Err(error) => return Err(error.into()),
     };
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mut space = DiskUsage { bytes: blocks(&rustix::fs::fstat(&base)?), inodes: 1 };
+    let mut space = DiskUsage { bytes: allocated_bytes(&rustix::fs::fstat(&base)?), inodes: 1 };
     let mut linked = BTreeSet::new();
     let mut waiting = vec![PathBuf::from(".")];
     while let Some(directory) = waiting.pop() {
@@ -67,7 +67,7 @@ pub fn taken(root: &Path) -> io::Result<DiskUsage> {
             if !is_directory && found.st_nlink > 1 && !linked.insert(found.st_ino) {
                 continue;
             }
-            space = space + DiskUsage { bytes: blocks(&found), inodes: 1 };
+            space = space + DiskUsage { bytes: allocated_bytes(&found), inodes: 1 };
             if is_directory {
                 waiting.push(directory.join(OsStr::from_bytes(name.to_bytes())));
             }
@@ -77,7 +77,7 @@ pub fn taken(root: &Path) -> io::Result<DiskUsage> {
 }
 
 /// `st_blocks` counts 512 bytes, whatever the file system's block size.
-fn blocks(found: &rustix::fs::Stat) -> u64 {
+fn allocated_bytes(found: &rustix::fs::Stat) -> u64 {
     u64::try_from(found.st_blocks).unwrap_or(0) * 512
 }
 

@@ -31,25 +31,25 @@ pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Creates a directory and its parents; the last one gets exactly this mode.
-pub fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Like [`make_dir`], but an existing directory keeps its mode, and missing parents get 0755.
-pub fn make_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
+/// Like [`create_dir`], but an existing directory keeps its mode, and missing parents get 0755.
+pub fn create_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
     if let Some(parent) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
     }
-    make_dir(path, mode)
+    create_dir(path, mode)
 }
 
 /// One file of a projected directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Projected {
+pub struct ProjectedFile {
     /// Contents.
     pub bytes: Vec<u8>,
     /// Permissions.
@@ -62,13 +62,17 @@ pub struct Projected {
 /// in a generation directory, `..data` links to it, and the visible names link through `..data`. Returns whether
 /// anything changed. `generation` must be an unused name. If `directory` has the set-group-ID bit, everything in it
 /// inherits its group. A path that escapes the directory is an error.
-pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation: &str) -> io::Result<bool> {
+pub fn project(
+    directory: &Path,
+    files: &BTreeMap<String, ProjectedFile>,
+    generation: &str,
+) -> io::Result<bool> {
     for path in files.keys() {
         check_relative(path)?;
     }
     let old = fs::read_link(directory.join(CURRENT)).ok();
     if let Some(old) = &old
-        && shows(&directory.join(old), files)?
+        && has_exactly(&directory.join(old), files)?
     {
         link_visible(directory, files)?;
         return Ok(false);
@@ -76,19 +80,19 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
     let name = format!("..{generation}");
     let fresh = directory.join(&name);
     let mode = 0o755 | (fs::metadata(directory)?.mode() & 0o2000);
-    make_dir(&fresh, mode)?;
+    create_dir(&fresh, mode)?;
     for (path, file) in files {
         for parent in Path::new(path).ancestors().skip(1) {
-            make_dir(&fresh.join(parent), mode)?;
+            create_dir(&fresh.join(parent), mode)?;
         }
         write_projected(&fresh.join(path), file)?;
     }
     let next = directory.join(NEXT);
-    remove_if_there(&next)?;
+    remove_if_exists(&next)?;
     std::os::unix::fs::symlink(&name, &next)?;
     fs::rename(&next, directory.join(CURRENT))?;
     link_visible(directory, files)?;
-    drop_stale(directory, files)?;
+    remove_stale_links(directory, files)?;
     match old {
         Some(old) if old != Path::new(&name) => crate::remove::remove_tree(&directory.join(old))?,
         _ => {}
@@ -96,7 +100,7 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
     Ok(true)
 }
 
-fn write_projected(path: &Path, file: &Projected) -> io::Result<()> {
+fn write_projected(path: &Path, file: &ProjectedFile) -> io::Result<()> {
     // Containers can already see the new generation, so the file stays private until it has its owner and mode.
     OpenOptions::new()
         .create(true)
@@ -112,9 +116,9 @@ fn write_projected(path: &Path, file: &Projected) -> io::Result<()> {
 }
 
 /// Whether a generation holds exactly these files.
-fn shows(generation: &Path, files: &BTreeMap<String, Projected>) -> io::Result<bool> {
+fn has_exactly(generation: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<bool> {
     let mut found = Vec::new();
-    collect(generation, Path::new(""), &mut found)?;
+    collect_file_paths(generation, Path::new(""), &mut found)?;
     found.stable_sort();
     if !found.iter().map(String::as_str).eq(files.keys().map(String::as_str)) {
         return Ok(false);
@@ -130,7 +134,7 @@ fn shows(generation: &Path, files: &BTreeMap<String, Projected>) -> io::Result<b
     Ok(true)
 }
 
-fn collect(root: &Path, relative: &Path, found: &mut Vec<String>) -> io::Result<()> {
+fn collect_file_paths(root: &Path, relative: &Path, found: &mut Vec<String>) -> io::Result<()> {
     let entries = match fs::read_dir(root.join(relative)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other?,
@@ -139,7 +143,7 @@ fn collect(root: &Path, relative: &Path, found: &mut Vec<String>) -> io::Result<
         let entry = entry?;
         let path = relative.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            collect(root, &path, found)?;
+            collect_file_paths(root, &path, found)?;
         } else {
             found.push(path.to_string_lossy().into_owned());
         }
@@ -147,12 +151,12 @@ fn collect(root: &Path, relative: &Path, found: &mut Vec<String>) -> io::Result<
     Ok(())
 }
 
-fn top(path: &str) -> &str {
+fn first_component(path: &str) -> &str {
     path.split_once('/').map_or(path, |(first, _)| first)
 }
 
-fn link_visible(directory: &Path, files: &BTreeMap<String, Projected>) -> io::Result<()> {
-    for name in files.keys().map(|path| top(path)) {
+fn link_visible(directory: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<()> {
+    for name in files.keys().map(|path| first_component(path)) {
         let visible = directory.join(name);
         if fs::symlink_metadata(&visible).is_err() {
             match std::os::unix::fs::symlink(Path::new(CURRENT).join(name), &visible) {
@@ -164,11 +168,11 @@ fn link_visible(directory: &Path, files: &BTreeMap<String, Projected>) -> io::Re
     Ok(())
 }
 
-fn drop_stale(directory: &Path, files: &BTreeMap<String, Projected>) -> io::Result<()> {
+fn remove_stale_links(directory: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let wanted = name.starts_with("..") || files.keys().any(|path| top(path) == name);
+        let wanted = name.starts_with("..") || files.keys().any(|path| first_component(path) == name);
         if !wanted && entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         }
@@ -176,7 +180,7 @@ fn drop_stale(directory: &Path, files: &BTreeMap<String, Projected>) -> io::Resu
     Ok(())
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -253,7 +257,7 @@ pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
 }
 
 /// The sorted names in an open directory. Names of directories end with a slash.
-pub fn names(directory: &File) -> io::Result<Vec<String>> {
+pub fn list_names(directory: &File) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
         let entry = entry?;
@@ -275,7 +279,7 @@ pub(crate) fn descriptor_path(file: &rustix::fd::OwnedFd) -> PathBuf {
 
 /// Creates a mount point for `file`: a directory for a directory, otherwise an empty file. One of the wrong kind is
 /// replaced.
-pub(crate) fn make_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Result<()> {
+pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Result<()> {
     let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(file)?.st_mode);
     let wants_dir = kind == rustix::fs::FileType::Directory;
     match fs::symlink_metadata(at) {
@@ -300,7 +304,7 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Whether a named pipe has a reader; also true if that cannot be determined.
-pub fn is_read(pipe: &Path) -> bool {
+pub fn pipe_has_reader(pipe: &Path) -> bool {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     !matches!(rustix::fs::open(pipe, flags, Mode::empty()), Err(Errno::NXIO))
 }
@@ -309,8 +313,8 @@ pub fn is_read(pipe: &Path) -> bool {
 mod tests {
     use super::*;
 
-    fn files(entries: &[(&str, &str)]) -> BTreeMap<String, Projected> {
-        let file = |text: &str| Projected { bytes: text.as_bytes().to_vec(), mode: 0o644, user: None };
+    fn files(entries: &[(&str, &str)]) -> BTreeMap<String, ProjectedFile> {
+        let file = |text: &str| ProjectedFile { bytes: text.as_bytes().to_vec(), mode: 0o644, user: None };
         entries.iter().map(|(path, text)| ((*path).to_owned(), file(text))).collect()
     }
 
@@ -319,13 +323,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let pipe = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, Mode::RUSR | Mode::WUSR).expect("a pipe");
-        assert!(!is_read(&pipe));
+        assert!(!pipe_has_reader(&pipe));
         let flags = OFlags::RDONLY | OFlags::NONBLOCK;
         let reader = rustix::fs::open(&pipe, flags, Mode::empty()).expect("opened");
-        assert!(is_read(&pipe));
+        assert!(pipe_has_reader(&pipe));
         drop(reader);
-        assert!(!is_read(&pipe));
-        assert!(is_read(&dir.path().join("none")), "nobody can tell");
+        assert!(!pipe_has_reader(&pipe));
+        assert!(pipe_has_reader(&dir.path().join("none")), "nobody can tell");
     }
 
     #[test]

@@ -29,10 +29,14 @@ pub fn root_matches(root: &Path, group: u32) -> bool {
 /// # Errors
 /// The first failure; the other files are still changed.
 pub fn apply(root: &Path, group: u32) -> io::Result<()> {
-    change(&rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?, Gid::from_raw(group), 0)
+    change_ownership(
+        &rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?,
+        Gid::from_raw(group),
+        0,
+    )
 }
 
-fn change(file: &OwnedFd, group: Gid, depth: usize) -> io::Result<()> {
+fn change_ownership(file: &OwnedFd, group: Gid, depth: usize) -> io::Result<()> {
     let mode = rustix::fs::fstat(file)?.st_mode;
     let (bits, children) = match FileType::from_raw_mode(mode) {
         FileType::Directory => (Some(DIRECTORY_BITS), change_children(file, group, depth)),
@@ -60,7 +64,7 @@ fn change_children(directory: &OwnedFd, group: Gid, depth: usize) -> io::Result<
         }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let changed = match rustix::fs::openat(directory, entry.file_name(), flags, Mode::empty()) {
-            Ok(child) => change(&child, group, depth + 1),
+            Ok(child) => change_ownership(&child, group, depth + 1),
             Err(Errno::NOENT) => Ok(()),
             Err(error) => Err(error.into()),
         };

@@ -55,7 +55,7 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
 }
 
 /// The script that deletes the selected chains of a listing and every jump to them; `None` if there are none.
-pub fn removal(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option<String> {
+pub fn removal_script(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option<String> {
     let mut script = String::new();
     let mut any = false;
     for table in saved.split_inclusive("COMMIT\n") {
@@ -103,12 +103,12 @@ mod tests {
                      -A PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT\n-A PREROUTING -j MINE\n\
                      -A CNI-HOSTPORT-DNAT -j CNI-HOSTPORT-MASQ\n-A MINE -j RETURN\nCOMMIT\n";
         assert_eq!(
-            removal(saved, is_selected).as_deref(),
+            removal_script(saved, is_selected).as_deref(),
             Some(
                 "*nat\n-D PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT\n-F CNI-HOSTPORT-DNAT\n\
                  -F CNI-HOSTPORT-MASQ\n-X CNI-HOSTPORT-DNAT\n-X CNI-HOSTPORT-MASQ\nCOMMIT\n"
             )
         );
-        assert_eq!(removal("*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", is_selected), None);
+        assert_eq!(removal_script("*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", is_selected), None);
     }
 }

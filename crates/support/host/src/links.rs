@@ -140,7 +140,7 @@ pub struct OverlayState {
 
 /// Runs requests on a blocking thread, since they wait for the kernel's RTNL lock. That thread may be in any network
 /// namespace: the socket's counts.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     socket: RouteSocket,
     work: impl FnOnce(&RouteSocket) -> Result<T, LinkError> + Send + 'static,
 ) -> Result<T, LinkError> {
@@ -150,7 +150,7 @@ async fn blocking<T: Send + 'static>(
 
 /// Lists all links.
 pub async fn all() -> Result<Vec<Link>, LinkError> {
-    blocking(RouteSocket::open()?, |socket| {
+    run_blocking(RouteSocket::open()?, |socket| {
         let links = socket.links()?;
         let addresses = socket.addresses(None)?;
         let link = |LinkDetails { index, name, up, .. }| {
@@ -164,7 +164,7 @@ pub async fn all() -> Result<Vec<Link>, LinkError> {
 
 /// Finds the link that has an address.
 pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
-    blocking(RouteSocket::open()?, move |socket| {
+    run_blocking(RouteSocket::open()?, move |socket| {
         // Link by link: a dump of all addresses may never be consistent while kube-proxy adds thousands for IPVS.
         for LinkDetails { index, name, mtu, .. } in socket.links()? {
             if let Some(own) = socket.addresses(Some(index))?.iter().find(|own| own.net.addr() == address) {
@@ -178,11 +178,11 @@ pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
 
 /// Reads a VXLAN device, its entries, and the routes that have a routing protocol number.
 pub async fn overlay_state(device: &'static str, protocol: u8) -> Result<OverlayState, LinkError> {
-    blocking(RouteSocket::open()?, move |socket| {
+    run_blocking(RouteSocket::open()?, move |socket| {
         let links = socket.links()?;
         let mut state = OverlayState { routes: socket.routes(protocol, &links)?, ..OverlayState::default() };
         if let Some(link) = links.iter().find(|link| link.name == device) {
-            state.vxlan = vxlan(link, &socket.addresses(Some(link.index))?);
+            state.vxlan = decode_vxlan(link, &socket.addresses(Some(link.index))?);
             state.neighbours = socket.neighbours(link.index)?;
             state.forwarding = socket.fdb(link.index)?;
         }
@@ -191,7 +191,7 @@ pub async fn overlay_state(device: &'static str, protocol: u8) -> Result<Overlay
     .await
 }
 
-fn vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> {
+fn decode_vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> {
     let mut id = None;
     let mut port = None;
     let mut local = None;
@@ -211,7 +211,7 @@ fn vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> {
 /// Tries every change, in order, and returns the first error.
 pub async fn apply(changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
     let changes = changes.into();
-    blocking(RouteSocket::open()?, move |socket| socket.apply(&changes)).await
+    run_blocking(RouteSocket::open()?, move |socket| socket.apply(&changes)).await
 }
 
 /// Like [`apply`], in the network namespace of a process.
@@ -227,7 +227,7 @@ pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Res
     let thread = std::thread::Builder::new().spawn(open).map_err(failed)?;
     let socket = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let changes = changes.into();
-    blocking(socket, move |socket| socket.apply(&changes)).await
+    run_blocking(socket, move |socket| socket.apply(&changes)).await
 }
 
 /// Reports changes to links, addresses, routes, neighbours and FDB entries, including this process's own.

@@ -65,12 +65,12 @@ pub struct Logind {
 impl Logind {
     /// Subscribes to logind and raises its maximum delay to `wanted`, without taking the lock. Fails if logind is
     /// absent or does not accept the delay.
-    pub async fn follow(paths: &LogindPaths, wanted: Duration) -> io::Result<Self> {
+    pub async fn connect(paths: &LogindPaths, wanted: Duration) -> io::Result<Self> {
         let mut logind = Self { bus: Bus::connect(&paths.bus).await?, lock: None };
         if logind.longest_delay().await? < wanted {
             logind.extend_delay(paths, wanted).await?;
         }
-        logind.bus.listen(MANAGER, SIGNAL).await?;
+        logind.bus.subscribe(MANAGER, SIGNAL).await?;
         Ok(logind)
     }
 
@@ -138,7 +138,7 @@ impl Inhibitor for Logind {
     }
 
     async fn next(&mut self) -> io::Result<bool> {
-        match self.bus.signal(SIGNAL).await?.first() {
+        match self.bus.next_signal(SIGNAL).await?.first() {
             Some(Value::Bool(begins)) => Ok(*begins),
             _ => Err(unexpected_reply()),
         }
@@ -156,12 +156,12 @@ mod tests {
         let daemon = Daemon::start(directory.path());
         let paths =
             LogindPaths { bus: daemon.socket.clone(), config: directory.path().join("conf.d/99.conf") };
-        let missing = Logind::follow(&paths, Duration::ZERO).await.expect_err("logind is not running yet");
+        let missing = Logind::connect(&paths, Duration::ZERO).await.expect_err("logind is not running yet");
         assert!(missing.to_string().contains("org.freedesktop.DBus.Error.ServiceUnknown"), "{missing}");
         let mut theirs = FakeLogind::start(&daemon.socket, paths.config.clone()).await;
-        drop(Logind::follow(&paths, Duration::from_secs(5)).await.expect("5 s are what it has"));
+        drop(Logind::connect(&paths, Duration::from_secs(5)).await.expect("5 s are what it has"));
         assert!(!paths.config.exists(), "nothing had to change");
-        let mut logind = Logind::follow(&paths, Duration::from_secs(90)).await.expect("followed");
+        let mut logind = Logind::connect(&paths, Duration::from_secs(90)).await.expect("followed");
         assert_eq!(logind.longest_delay().await.expect("told"), Duration::from_secs(90));
         logind.hold().await.expect("held");
         let first = theirs.locks.recv().await.expect("a lock");

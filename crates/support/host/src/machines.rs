@@ -30,7 +30,10 @@ pub fn start<A: Into<OsString>>(
 
 /// A command that runs inside a machine, in its root directory.
 #[must_use]
-pub fn inside<A: Into<OsString>>(init: Identity, command_line: impl IntoIterator<Item = A>) -> Command {
+pub fn command_inside<A: Into<OsString>>(
+    init: Identity,
+    command_line: impl IntoIterator<Item = A>,
+) -> Command {
     let target = format!("--target={}", init.pid);
     let options = [target.as_str(), "--wd=/"].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
     Command::new("nsenter").args(options).args(command_line)
@@ -45,7 +48,7 @@ pub fn become_command(command: &Command) -> io::Error {
 }
 
 /// The processes whose arguments, program included, satisfy `matches`. Zombies have no arguments.
-pub fn find(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
+pub fn find_processes(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -56,9 +59,9 @@ pub fn find(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
 }
 
 /// The processes of a machine other than its init.
-pub fn others_of(init: Identity) -> io::Result<Vec<Identity>> {
+pub fn processes_besides_init(init: Identity) -> io::Result<Vec<Identity>> {
     let own = namespace(init, "pid");
-    let mut all = find(|_| true)?;
+    let mut all = find_processes(|_| true)?;
     all.retain(|other| *other != init && own.is_some() && namespace(*other, "pid") == own);
     Ok(all)
 }
@@ -75,7 +78,7 @@ impl Networks {
         for process in processes {
             match File::open(network_path(*process)) {
                 // After an exit, the PID may be another process's.
-                _ if !process.alive() => {}
+                _ if !process.is_alive() => {}
                 Ok(file) => {
                     held.insert(file.metadata()?.ino(), file);
                 }
@@ -90,7 +93,7 @@ impl Networks {
 
     /// The processes in these namespaces, which are then released.
     pub fn into_processes(self) -> io::Result<Vec<Identity>> {
-        let mut all = find(|_| true)?;
+        let mut all = find_processes(|_| true)?;
         all.retain(|process| {
             network_path(*process).metadata().is_ok_and(|found| self.0.contains_key(&found.ino()))
         });
@@ -132,7 +135,7 @@ mod tests {
     async fn isolated(log: &Path) -> Option<Identity> {
         let process = Daemon::new("unshare", log).args(["--net", "sleep", "60"]).spawn().ok()?;
         while process.arguments().first().is_none_or(|program| program != "sleep") {
-            if !process.alive() {
+            if !process.is_alive() {
                 return None;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

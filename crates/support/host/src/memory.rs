@@ -62,7 +62,7 @@ unsafe extern "C" {
 }
 
 /// Configures the allocator. Call it before starting threads.
-pub fn settle() {
+pub fn configure_allocator() {
     // With transparent huge pages always on, a few small allocations would occupy 2 MiB.
     if let Err(error) = disable_huge_pages() {
         tracing::debug!(%error, "failed to disable transparent huge pages for the allocator");
@@ -76,7 +76,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(5);
 static PURGE_ROUND: AtomicU32 = AtomicU32::new(0);
 
 /// Releases this thread's free pages, at most once a round. Call it when the thread is idle.
-pub fn rest() {
+pub fn release_idle_memory() {
     thread_local!(static DONE: Cell<u32> = const { Cell::new(0) });
     let round = PURGE_ROUND.load(Ordering::Relaxed);
     if DONE.replace(round) != round {
@@ -84,12 +84,12 @@ pub fn rest() {
     }
 }
 
-/// Starts a round every few seconds. Runs on the main thread, for which no runtime calls [`rest`].
-pub async fn give_back() -> Infallible {
+/// Starts a round every few seconds. Runs on the main thread, for which no runtime calls [`release_idle_memory`].
+pub async fn release_memory_periodically() -> Infallible {
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
         PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
-        rest();
+        release_idle_memory();
     }
 }
 
@@ -125,7 +125,7 @@ fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
 
 fn disable_huge_pages() -> io::Result<()> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
-    for (start, length) in maps.lines().filter_map(arena) {
+    for (start, length) in maps.lines().filter_map(parse_arena) {
         #[expect(unsafe_code, reason = "other kinds of advice discard memory")]
         // SAFETY: this advice changes how pages are backed, not their contents.
         unsafe {
@@ -140,7 +140,7 @@ fn disable_huge_pages() -> io::Result<()> {
 }
 
 /// Start and length of the mapping in this line of `/proc/PID/maps`, if it is an arena of the allocator.
-fn arena(line: &str) -> Option<(usize, usize)> {
+fn parse_arena(line: &str) -> Option<(usize, usize)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [range, "rw-p", _offset, _device, _inode] = fields[..] else { return None };
     let (start, end) = range.split_once('-')?;
@@ -159,11 +159,14 @@ mod tests {
     #[test]
     fn only_large_anonymous_mappings_are_arenas() {
         assert_eq!(
-            arena("7f0000000000-7f0040000000 rw-p 00000000 00:00 0 "),
+            parse_arena("7f0000000000-7f0040000000 rw-p 00000000 00:00 0 "),
             Some((0x7f00_0000_0000, 1 << 30))
         );
-        assert_eq!(arena("7f0000000000-7f0040000000 rw-p 00000000 fe:00 123    /usr/bin/my skiff"), None);
-        assert_eq!(arena("7f0040000000-7f0040001000 rw-p 00000000 00:00 0"), None);
+        assert_eq!(
+            parse_arena("7f0000000000-7f0040000000 rw-p 00000000 fe:00 123    /usr/bin/my skiff"),
+            None
+        );
+        assert_eq!(parse_arena("7f0040000000-7f0040001000 rw-p 00000000 00:00 0"), None);
     }
 
     #[test]
@@ -211,7 +214,7 @@ mod tests {
         assert!(resident() - before > 50 << 10, "60 MB are in use");
         drop(small);
         PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
-        rest();
+        release_idle_memory();
         let after = resident().saturating_sub(before);
         assert!(after < 12 << 10, "{after} KiB are kept");
         assert_eq!(kept.len(), 2000);

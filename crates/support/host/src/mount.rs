@@ -56,7 +56,7 @@ impl Mounts for LinuxMounts {
 
     fn layers(&self, layers: &[PathBuf], at: &Path) -> io::Result<()> {
         let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        let [only] = layers else { return overlay(layers, at, flags) };
+        let [only] = layers else { return mount_overlay(layers, at, flags) };
         self.bind(only, at)?;
         // A bind mount takes flags only on remount.
         rustix::mount::mount_remount(at, MountFlags::BIND | flags, "").map_err(|error| {
@@ -86,12 +86,13 @@ pub fn make_all_shared() -> io::Result<()> {
 
 /// Gives the mount that contains `path` shared propagation, unless it has that already.
 pub fn make_shared(path: &Path) -> io::Result<()> {
-    rustix::mount::mount_change(containing(path)?.at, MountPropagationFlags::SHARED).map_err(io::Error::from)
+    rustix::mount::mount_change(mount_containing(path)?.at, MountPropagationFlags::SHARED)
+        .map_err(io::Error::from)
 }
 
 /// Layers are named relative to their common directory: mount options are limited to a page, and an image may have over
 /// a hundred layers.
-fn overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
+fn mount_overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
     let first = layers.first().ok_or(io::ErrorKind::InvalidInput)?;
     let is_shared = |above: &&Path| layers.iter().all(|layer| layer.starts_with(above));
     let shared = first.ancestors().skip(1).find(is_shared).ok_or(io::ErrorKind::InvalidInput)?;
@@ -120,7 +121,7 @@ pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, mount_poi
     if mounts.under(mount_point)?.iter().any(|at| at == mount_point) {
         mounts.unmount(mount_point)?;
     }
-    crate::files::make_mount_point(&target, mount_point)?;
+    crate::files::create_mount_point(&target, mount_point)?;
     mounts.bind(&crate::files::descriptor_path(&target), mount_point)
 }
 
@@ -144,10 +145,10 @@ pub fn table() -> io::Result<Vec<Mount>> {
 
 /// The type of the file system that contains `path`.
 pub fn filesystem_of(path: &Path) -> io::Result<String> {
-    containing(path).map(|mount| mount.kind)
+    mount_containing(path).map(|mount| mount.kind)
 }
 
-fn containing(path: &Path) -> io::Result<Mount> {
+fn mount_containing(path: &Path) -> io::Result<Mount> {
     let path = path.canonicalize()?;
     let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
     // Of several mounts on one mount point, the last is visible.

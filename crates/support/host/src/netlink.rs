@@ -44,7 +44,7 @@ pub(crate) struct Socket {
 }
 
 /// Opens a socket subscribed to multicast groups.
-pub(crate) fn bound(protocol: Option<Protocol>, groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
+pub(crate) fn open_bound(protocol: Option<Protocol>, groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | flags;
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
     sockopt::set_socket_recv_buffer_size_force(&fd, RECEIVE_BUFFER_BYTES)?;
@@ -60,7 +60,7 @@ impl AsFd for Socket {
 
 impl Socket {
     pub(crate) fn open(protocol: Option<Protocol>) -> io::Result<Self> {
-        Self::from_bound(bound(protocol, 0, SocketFlags::empty())?)
+        Self::from_bound(open_bound(protocol, 0, SocketFlags::empty())?)
     }
 
     pub(crate) fn from_bound(fd: OwnedFd) -> io::Result<Self> {
@@ -86,7 +86,7 @@ impl Socket {
 
     /// Reads the acknowledgements up to sequence number `last` and returns the first error. All of them are queued by
     /// the time [`Self::send`] returns.
-    pub(crate) fn acknowledgements(&self, last: u32) -> Result<(), Refused> {
+    pub(crate) fn read_acknowledgements(&self, last: u32) -> Result<(), Refused> {
         let mut outcome = Ok(());
         let mut complete = false;
         self.receive(|message| {
@@ -177,7 +177,7 @@ pub(crate) fn inconsistent_dump() -> io::Error {
 }
 
 /// Writes a message; `body` begins with the family's own header.
-pub(crate) fn message(
+pub(crate) fn put_message(
     out: &mut Vec<u8>,
     kind: u16,
     flags: u16,
@@ -195,7 +195,7 @@ pub(crate) fn message(
     out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
 
-pub(crate) fn attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; 2]);
     out.extend(kind.to_ne_bytes());
@@ -206,7 +206,7 @@ pub(crate) fn attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec
 }
 
 /// Writes a NUL-terminated string.
-pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn put_string(out: &mut Vec<u8>, text: &str) {
     out.extend(text.bytes().chain([0]));
 }
 
@@ -267,7 +267,7 @@ mod tests {
             let mut bytes = Vec::new();
             for (kind, value) in [(20, attempt), (DONE, 0)] {
                 let flags = if attempt < interrupted && kind == marked { DUMP_INTERRUPTED } else { 0 };
-                message(&mut bytes, kind, flags, 0, |out| out.extend(usize::to_ne_bytes(value)));
+                put_message(&mut bytes, kind, flags, 0, |out| out.extend(usize::to_ne_bytes(value)));
             }
             attempt += 1;
             assert_eq!(messages(&bytes).map(|message| each(&message)).collect::<Vec<_>>(), [true, false]);

@@ -80,13 +80,13 @@ pub struct LinkCounters {
 }
 
 /// Statistics of all links in the network namespace of a process, or of this one.
-pub fn traffic(process: Option<u32>) -> std::io::Result<Vec<LinkStats>> {
+pub fn link_stats(process: Option<u32>) -> std::io::Result<Vec<LinkStats>> {
     let of = process.map_or_else(|| "self".to_owned(), |process| process.to_string());
-    Ok(device_lines(&std::fs::read_to_string(format!("/proc/{of}/net/dev"))?))
+    Ok(parse_net_dev(&std::fs::read_to_string(format!("/proc/{of}/net/dev"))?))
 }
 
 /// Lines such as `eth0: BYTES PACKETS ERRORS DROPPED FIFO FRAME COMPRESSED MULTICAST BYTES PACKETS ERRORS DROPPED ...`.
-fn device_lines(text: &str) -> Vec<LinkStats> {
+fn parse_net_dev(text: &str) -> Vec<LinkStats> {
     let line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;
         let numbers = numbers.split_ascii_whitespace().map(|word| word.parse().ok());
@@ -108,7 +108,7 @@ const IPV6_SYSCTLS: [(&str, &str); 2] =
     [("net/ipv6/conf/all/forwarding", "1"), ("net/bridge/bridge-nf-call-ip6tables", "1")];
 
 /// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
-pub async fn hold(ranges: &NodeRanges) -> Result<(), NetworkError> {
+pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     if !Path::new("/proc/sys/net/bridge").exists() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
@@ -199,10 +199,10 @@ mod tests {
         let text = "Inter-|   Receive                                                |  Transmit\n \
                     face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed\n\
                     \x20   lo: 10 1 0 0 0 0 0 0 10 1 0 0 0 0 0 0\n  eth0:2000 20 3 4 0 0 0 0 5000 50 6 7 0 0 0 0\n";
-        let found = device_lines(text);
+        let found = parse_net_dev(text);
         assert_eq!(found.iter().map(|link| link.link.as_str()).collect::<Vec<_>>(), ["lo", "eth0"]);
         assert_eq!(found[1].received, LinkCounters { bytes: 2000, packets: 20, errors: 3, dropped: 4 });
         assert_eq!(found[1].sent, LinkCounters { bytes: 5000, packets: 50, errors: 6, dropped: 7 });
-        assert!(!traffic(None).expect("our own").is_empty());
+        assert!(!link_stats(None).expect("our own").is_empty());
     }
 }

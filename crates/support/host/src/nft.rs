@@ -84,8 +84,8 @@ impl NftProgram {
     }
 
     /// Makes monitors ignore the changes of a child process such as `iptables-restore`.
-    pub fn disregard(&self, process: u32) {
-        remember(&self.own_pids, Some(process));
+    pub fn ignore_changes_by(&self, process: u32) {
+        remember_pid(&self.own_pids, Some(process));
     }
 
     fn connection(&self) -> Result<Arc<Connection>, NftError> {
@@ -99,7 +99,7 @@ impl NftProgram {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the host crate is where processes are started")]
-fn nft(arguments: &[&str]) -> tokio::process::Command {
+fn nft_command(arguments: &[&str]) -> tokio::process::Command {
     use std::process::Stdio;
     let mut command = tokio::process::Command::new("nft");
     command.args(arguments).kill_on_drop(true);
@@ -109,7 +109,7 @@ fn nft(arguments: &[&str]) -> tokio::process::Command {
 
 const MAX_OWN_PIDS: usize = 64;
 
-fn remember(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
+fn remember_pid(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
     let mut own_pids = lock(own_pids);
     own_pids.extend(process);
     while own_pids.len() > MAX_OWN_PIDS {
@@ -125,8 +125,8 @@ fn lock<T>(what: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Nft for NftProgram {
     async fn apply(&self, script: &str) -> Result<(), NftError> {
         let mut child =
-            nft(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn().map_err(NftError::Start)?;
-        remember(&self.own_pids, child.id());
+            nft_command(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn().map_err(NftError::Start)?;
+        remember_pid(&self.own_pids, child.id());
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
         }
@@ -139,8 +139,10 @@ impl Nft for NftProgram {
     }
 
     async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError> {
-        let output =
-            nft(&["--json", "list", "table", family.nft(), table]).output().await.map_err(NftError::Start)?;
+        let output = nft_command(&["--json", "list", "table", family.nft(), table])
+            .output()
+            .await
+            .map_err(NftError::Start)?;
         if output.status.success() {
             return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }

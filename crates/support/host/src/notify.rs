@@ -55,7 +55,7 @@ impl Watch {
 
     /// Treats whatever arrives on a non-blocking descriptor as a change.
     pub(crate) fn from_descriptor(handle: OwnedFd) -> io::Result<Self> {
-        Ok(Self { handle: crate::process::watch(handle)? })
+        Ok(Self { handle: crate::process::register_readable(handle)? })
     }
 
     /// Waits for a change since the last call. Changes are coalesced; none is lost.

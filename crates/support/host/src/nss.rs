@@ -5,7 +5,7 @@
 //! DNS; a dynamic build follows the system's configuration.
 
 /// To be called before the first name is resolved.
-pub fn without_plugins() {
+pub fn disable_plugins() {
     if !glibc::configure(c"hosts", c"files dns") {
         tracing::warn!("failed to disable NSS plugins; host names are resolved as nsswitch.conf says");
     }

@@ -106,7 +106,7 @@ impl Command {
 
     /// Sets the timeout.
     #[must_use]
-    pub fn limit(mut self, limit: Duration) -> Self {
+    pub fn timeout(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
@@ -346,7 +346,7 @@ impl Identity {
 
     /// Whether exactly this process still runs.
     #[must_use]
-    pub fn alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         Self::of(self.pid) == Some(*self)
     }
 
@@ -376,28 +376,28 @@ impl Identity {
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
         // The pidfd pins the process before its identity is compared, so a reused PID is never signalled.
-        let Some(handle) = self.handle()? else { return Ok(()) };
+        let Some(handle) = self.open_pidfd()? else { return Ok(()) };
         match rustix::process::pidfd_send_signal(&handle, signal) {
             Err(rustix::io::Errno::SRCH) => Ok(()),
             other => other.map_err(io::Error::from),
         }
     }
 
-    fn handle(&self) -> io::Result<Option<rustix::fd::OwnedFd>> {
+    fn open_pidfd(&self) -> io::Result<Option<rustix::fd::OwnedFd>> {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(None) };
         let handle = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
             Err(rustix::io::Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        Ok(self.alive().then_some(handle))
+        Ok(self.is_alive().then_some(handle))
     }
 
     /// Waits until it has exited.
     pub async fn exited(&self) -> io::Result<()> {
-        let Some(handle) = self.handle()? else { return Ok(()) };
+        let Some(handle) = self.open_pidfd()? else { return Ok(()) };
         // A pidfd becomes readable when the process exits.
-        let handle = watch(handle)?;
+        let handle = register_readable(handle)?;
         handle.readable().await.map(|_| ())
     }
 
@@ -414,12 +414,12 @@ impl fmt::Display for Identity {
     }
 }
 
-pub(crate) fn watch(handle: rustix::fd::OwnedFd) -> io::Result<AsyncFd<rustix::fd::OwnedFd>> {
-    watch_for(handle, tokio::io::Interest::READABLE)
+pub(crate) fn register_readable(handle: rustix::fd::OwnedFd) -> io::Result<AsyncFd<rustix::fd::OwnedFd>> {
+    register_with_interest(handle, tokio::io::Interest::READABLE)
 }
 
 #[expect(unsafe_code, reason = "tokio wants the promise that the descriptor stays the same")]
-pub(crate) fn watch_for(
+pub(crate) fn register_with_interest(
     handle: rustix::fd::OwnedFd,
     interest: tokio::io::Interest,
 ) -> io::Result<AsyncFd<rustix::fd::OwnedFd>> {
@@ -470,7 +470,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let pid_file = dir.path().join("pid");
         let script = format!("echo $$ > {}; exec sleep 600", pid_file.display());
-        let command = Command::new("/bin/sh").args(["-c", &script]).limit(Duration::from_millis(300));
+        let command = Command::new("/bin/sh").args(["-c", &script]).timeout(Duration::from_millis(300));
         let error = LinuxRunner.output(&command).await.expect_err("it sleeps longer");
         assert!(matches!(error, ProcessError::Timeout { .. }), "{error}");
         let pid = std::fs::read_to_string(pid_file).expect("it started").trim().parse().expect("a number");
@@ -493,9 +493,9 @@ mod tests {
     #[test]
     fn a_process_is_more_than_its_pid() {
         let own = Identity::of(i32::try_from(std::process::id()).expect("pids fit")).expect("we run");
-        assert!(own.alive());
+        assert!(own.is_alive());
         let other = Identity { started: own.started + 1, ..own };
-        assert!(!other.alive());
+        assert!(!other.is_alive());
         assert_eq!(own.to_string().parse::<Identity>().expect("round trip"), own);
     }
 

@@ -50,8 +50,8 @@ pub struct Disk {
 pub fn machine() -> io::Result<Machine> {
     let names = rustix::system::uname();
     let text = |bytes: &std::ffi::CStr| bytes.to_string_lossy().into_owned();
-    let machine_id = line("/etc/machine-id");
-    let system_uuid = line("/sys/class/dmi/id/product_uuid");
+    let machine_id = read_trimmed("/etc/machine-id");
+    let system_uuid = read_trimmed("/sys/class/dmi/id/product_uuid");
     Ok(Machine {
         hostname: text(names.nodename()),
         kernel: text(names.release()),
@@ -59,16 +59,16 @@ pub fn machine() -> io::Result<Machine> {
         os_image: os_image(&std::fs::read_to_string("/etc/os-release").unwrap_or_default()),
         system_uuid: if system_uuid.is_empty() { machine_id.clone() } else { system_uuid },
         machine_id,
-        boot_id: line("/proc/sys/kernel/random/boot_id"),
+        boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
         cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
-        memory: memory("MemTotal")?,
+        memory: read_meminfo("MemTotal")?,
         huge_pages: crate::kernel_features::huge_pages()?,
     })
 }
 
 /// Bytes of memory available without swapping.
 pub fn memory_available() -> io::Result<u64> {
-    memory("MemAvailable")
+    read_meminfo("MemAvailable")
 }
 
 /// The machine's memory usage, in bytes.
@@ -120,14 +120,14 @@ pub fn memory_use() -> io::Result<MemoryUse> {
 }
 
 /// Boot time, in seconds since the Unix epoch.
-pub fn began() -> io::Result<i64> {
+pub fn boot_time() -> io::Result<i64> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().find_map(|line| line.strip_prefix("btime "));
     line.and_then(|seconds| seconds.trim().parse().ok())
         .ok_or_else(|| io::Error::other("no btime in /proc/stat"))
 }
 
-fn memory(field: &str) -> io::Result<u64> {
+fn read_meminfo(field: &str) -> io::Result<u64> {
     let text = std::fs::read_to_string("/proc/meminfo")?;
     meminfo(&text, field).ok_or_else(|| io::Error::other(format!("no {field} in /proc/meminfo")))
 }
@@ -152,7 +152,7 @@ pub fn disk(path: &Path) -> io::Result<Disk> {
 }
 
 /// The number of PIDs in use, and their limit.
-pub fn processes() -> io::Result<(u64, u64)> {
+pub fn pid_usage() -> io::Result<(u64, u64)> {
     let load = std::fs::read_to_string("/proc/loadavg")?;
     let running = load.split(' ').nth(3).and_then(|field| field.split_once('/')?.1.parse().ok());
     let limit = |file: &str| -> io::Result<u64> {
@@ -177,12 +177,12 @@ pub fn has_capability(number: u32) -> bool {
 pub fn primary_address() -> IpAddr {
     let chosen = crate::links::primary_address_of_any_family().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to list the host's addresses over netlink; using the lowest one");
-        first_local()
+        first_local_address()
     });
     chosen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
 }
 
-fn first_local() -> Option<IpAddr> {
+fn first_local_address() -> Option<IpAddr> {
     local_addresses(&std::fs::read_to_string("/proc/net/fib_trie").ok()?).into_iter().next().map(IpAddr::V4)
 }
 
@@ -216,7 +216,7 @@ fn os_image(release: &str) -> String {
     name.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
-fn line(path: &str) -> String {
+fn read_trimmed(path: &str) -> String {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
@@ -233,7 +233,7 @@ mod tests {
         assert!(disk.total > 0 && disk.available + disk.reserved <= disk.total, "{disk:?}");
         let memory = memory_use().expect("readable");
         assert!(memory.working_set() > 0 && memory.working_set() < memory.total, "{memory:?}");
-        assert!(began().expect("readable") > 0);
+        assert!(boot_time().expect("readable") > 0);
     }
 
     #[test]

@@ -66,15 +66,19 @@ impl Client {
     /// A client that trusts these CAs (in PEM), or the system's if there are none.
     pub fn new(authorities: &[u8]) -> Result<Client, TlsConfigError> {
         let tls = (!authorities.is_empty()).then(|| tls_config(authorities)).transpose()?;
-        Ok(Client::with(tls, None, Matcher::from_env()))
+        Ok(Client::from_parts(tls, None, Matcher::from_env()))
     }
 
     /// A client that uses no proxy. Without a TLS configuration it trusts the system's CAs.
     pub fn without_proxy(tls: Option<ClientConfig>) -> Client {
-        Client::with(tls, None, Matcher::builder().build())
+        Client::from_parts(tls, None, Matcher::builder().build())
     }
 
-    pub(crate) fn with(tls: Option<ClientConfig>, server_name: Option<String>, proxies: Matcher) -> Client {
+    pub(crate) fn from_parts(
+        tls: Option<ClientConfig>,
+        server_name: Option<String>,
+        proxies: Matcher,
+    ) -> Client {
         let tls = tls.map_or_else(OnceLock::new, |tls| OnceLock::from(Ok(Arc::new(tls))));
         Client {
             tls,
@@ -97,10 +101,10 @@ impl Client {
             match tokio::time::timeout(timeout, self.call(&request, limit)).await {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(Failure::NoResponse(why) | Failure::Broken(why))) => {
-                    Err(CallError::Transport { request: describe(&request), why })
+                    Err(CallError::Transport { request: describe_request(&request), why })
                 }
                 Ok(Err(Failure::TooLarge)) => Err(CallError::TooLarge(limit)),
-                Err(_) => Err(CallError::Timeout(describe(&request))),
+                Err(_) => Err(CallError::Timeout(describe_request(&request))),
             }
         })
     }
@@ -153,7 +157,7 @@ impl Client {
             let config = self.tls.get_or_init(|| tls_config(&[]).map(Arc::new)).clone()?;
             let name = self.server_name.as_deref().unwrap_or(dial::host(url));
             let name = ServerName::try_from(name.to_owned()).map_err(|error| anyhow!("{name}: {error}"))?;
-            stream = exchange::secure(stream, config, name)
+            stream = exchange::start_tls(stream, config, name)
                 .await
                 .map_err(|error| anyhow!(describe_tls_error(&error)))?;
         }
@@ -197,7 +201,7 @@ impl Connection {
 
 /// The request as it is sent: the path in the request line, and the host in a header.
 fn origin_form(request: &Request<Bytes>) -> Request<Body> {
-    let mut outgoing = Request::new(exchange::full(request.body().clone()));
+    let mut outgoing = Request::new(exchange::full_body(request.body().clone()));
     *outgoing.method_mut() = request.method().clone();
     let path = request.uri().path_and_query().filter(|path| path.as_str().starts_with('/'));
     let with_query =
@@ -225,7 +229,7 @@ fn origin(url: &Uri) -> String {
 }
 
 /// `Post "https://example.com/path"`, without the parts of the URL that may be secret.
-fn describe(request: &Request<Bytes>) -> String {
+fn describe_request(request: &Request<Bytes>) -> String {
     let (first, rest) = request.method().as_str().split_at(1);
     let url = format!("{}{}", origin(request.uri()), request.uri().path());
     format!("{first}{} {}", rest.to_lowercase(), go_quote(&url))

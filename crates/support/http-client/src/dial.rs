@@ -32,7 +32,7 @@ fn port(url: &Uri) -> u16 {
 pub async fn connect(url: &Uri, proxies: &Matcher) -> Result<TcpStream> {
     let is_local = host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     match proxies.intercept(url).filter(|_| is_https(url) && !is_local) {
-        Some(proxy) => tunnel(&proxy, url).await.context("proxyconnect tcp"),
+        Some(proxy) => connect_through_proxy(&proxy, url).await.context("proxyconnect tcp"),
         None => dial(url).await,
     }
 }
@@ -57,7 +57,7 @@ async fn dial(url: &Uri) -> Result<TcpStream> {
     bail!(why)
 }
 
-async fn tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
+async fn connect_through_proxy(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
     if proxy.uri().scheme_str() != Some("http") {
         bail!("only http:// proxies are supported");
     }

@@ -58,7 +58,7 @@ pub struct Exchanged {
 }
 
 /// Performs a TLS handshake with the server `name`.
-pub async fn secure(
+pub async fn start_tls(
     stream: Stream,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -66,7 +66,7 @@ pub async fn secure(
     Ok(Box::new(handshake(stream, config, name).await?))
 }
 
-/// Like [`secure`], for callers that inspect the peer's certificate.
+/// Like [`start_tls`], for callers that inspect the peer's certificate.
 pub async fn handshake(
     stream: Stream,
     config: Arc<ClientConfig>,
@@ -105,7 +105,7 @@ pub async fn exchange(
         if !wants_upgrade {
             return Err(ExchangeError::Unasked);
         }
-        let mut response = response.map(|_| full(Bytes::new()));
+        let mut response = response.map(|_| full_body(Bytes::new()));
         let mut upgrade = hyper::upgrade::on(&mut response);
         let upgraded = tokio::select! {
             upgraded = &mut upgrade => upgraded?,
@@ -130,7 +130,7 @@ pub(crate) fn open(stream: Stream) -> BoxFuture<'static, hyper::Result<(SendRequ
     })
 }
 
-pub(crate) fn full(bytes: Bytes) -> Body {
+pub(crate) fn full_body(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 

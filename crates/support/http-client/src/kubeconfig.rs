@@ -36,13 +36,15 @@ impl Kubeconfig {
     pub fn read(path: &Path) -> Result<Kubeconfig> {
         let bytes = std::fs::read(path).context("cannot read the file")?;
         let file = api_machinery::decode::yaml(&bytes, None)?.value;
-        let context =
-            text(&file, "current-context").map(|name| entry(&file, "context", Some(name))).transpose()?;
-        let cluster = entry(&file, "cluster", context.and_then(|context| text(context, "cluster")))?;
-        let user = match context.map(|context| text(context, "user")) {
+        let context = non_empty_field(&file, "current-context")
+            .map(|name| find_entry(&file, "context", Some(name)))
+            .transpose()?;
+        let cluster =
+            find_entry(&file, "cluster", context.and_then(|context| non_empty_field(context, "cluster")))?;
+        let user = match context.map(|context| non_empty_field(context, "user")) {
             Some(None) => None,
             // As in client-go, a context may name a user that does not exist.
-            name => entry(&file, "user", name.flatten()).ok(),
+            name => find_entry(&file, "user", name.flatten()).ok(),
         };
         let user = user.unwrap_or(&Value::Null);
         if let Some(field) = UNSUPPORTED.iter().find(|field| !user[**field].is_null() && user[**field] != "")
@@ -50,14 +52,14 @@ impl Kubeconfig {
             bail!("user.{field} is not supported for webhooks: use a client certificate or a token");
         }
         let config = Kubeconfig {
-            url: server(cluster)?,
-            authorities: contents(path, cluster, "certificate-authority")?,
+            url: parse_server_url(cluster)?,
+            authorities: data_or_file(path, cluster, "certificate-authority")?,
             insecure: cluster["insecure-skip-tls-verify"] == true,
-            server_name: text(cluster, "tls-server-name").map(str::to_owned),
-            proxy: text(cluster, "proxy-url").map(str::to_owned),
-            client_certificate: contents(path, user, "client-certificate")?,
-            client_key: contents(path, user, "client-key")?,
-            authorization: authorization(path, user)?,
+            server_name: non_empty_field(cluster, "tls-server-name").map(str::to_owned),
+            proxy: non_empty_field(cluster, "proxy-url").map(str::to_owned),
+            client_certificate: data_or_file(path, user, "client-certificate")?,
+            client_key: data_or_file(path, user, "client-key")?,
+            authorization: authorization_header(path, user)?,
         };
         if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
             bail!("specifying a root certificates file with the insecure flag is not allowed");
@@ -70,20 +72,20 @@ impl Kubeconfig {
     }
 }
 
-fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
+fn non_empty_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     object[field].as_str().filter(|text| !text.is_empty())
 }
 
 /// The cluster, user or context of this name, or the first one.
-fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value> {
+fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value> {
     let mut entries = file[format!("{kind}s")].array_or_empty().iter();
-    let found = entries.find(|entry| name.is_none() || text(entry, "name") == name);
+    let found = entries.find(|entry| name.is_none() || non_empty_field(entry, "name") == name);
     let missing = || name.map_or(format!("no {kind} found"), |name| format!("{kind} {name:?} not found"));
     found.map(|entry| &entry[kind]).with_context(missing)
 }
 
-fn server(cluster: &Value) -> Result<Uri> {
-    let url = text(cluster, "server").context("the cluster has no server")?.parse::<Uri>().ok();
+fn parse_server_url(cluster: &Value) -> Result<Uri> {
+    let url = non_empty_field(cluster, "server").context("the cluster has no server")?.parse::<Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
     let url = url.context("cluster.server must be an https:// or http:// URL")?;
     if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
@@ -93,30 +95,30 @@ fn server(cluster: &Value) -> Result<Uri> {
 }
 
 /// The decoded `FIELD-data`, or the file that `FIELD` names, relative to the kubeconfig.
-fn contents(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>> {
-    if let Some(data) = text(object, &format!("{field}-data")) {
+fn data_or_file(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>> {
+    if let Some(data) = non_empty_field(object, &format!("{field}-data")) {
         let data: String = data.split_whitespace().collect();
         return STANDARD.decode(data).map_err(|_| anyhow!("{field}-data is not valid base64"));
     }
-    let Some(name) = text(object, field) else { return Ok(Vec::new()) };
+    let Some(name) = non_empty_field(object, field) else { return Ok(Vec::new()) };
     let file = path.with_file_name("").join(name);
     std::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
 }
 
-fn authorization(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {
+fn authorization_header(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {
     if let Some(field) =
         ["token", "password"].iter().find(|field| !user[**field].is_null() && !user[**field].is_string())
     {
         bail!("user.{field} must be a string: put it in quotes");
     }
-    let from_file = String::from_utf8_lossy(&contents(path, user, "tokenFile")?).trim().to_owned();
-    let token = Some(from_file.as_str()).filter(|token| !token.is_empty()).or(text(user, "token"));
-    let header = match (token, text(user, "username")) {
+    let from_file = String::from_utf8_lossy(&data_or_file(path, user, "tokenFile")?).trim().to_owned();
+    let token = Some(from_file.as_str()).filter(|token| !token.is_empty()).or(non_empty_field(user, "token"));
+    let header = match (token, non_empty_field(user, "username")) {
         (Some(token), _) => format!("Bearer {}", token.trim()),
         (None, Some(name)) => {
             format!(
                 "Basic {}",
-                STANDARD.encode(format!("{name}:{}", text(user, "password").unwrap_or_default()))
+                STANDARD.encode(format!("{name}:{}", non_empty_field(user, "password").unwrap_or_default()))
             )
         }
         (None, None) => return Ok(None),

@@ -111,7 +111,7 @@ impl Loaded {
         let tls = is_https(&config.url).then(|| client_config(&config)).transpose()?;
         let proxies =
             config.proxy.clone().map_or_else(Matcher::from_env, |url| Matcher::builder().https(url).build());
-        Ok(Loaded { client: Client::with(tls, config.server_name.clone(), proxies), config })
+        Ok(Loaded { client: Client::from_parts(tls, config.server_name.clone(), proxies), config })
     }
 }
 

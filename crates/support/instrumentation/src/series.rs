@@ -76,16 +76,16 @@ impl Family {
 
     /// The value of the series with these label values, which is created if necessary.
     pub fn value(&self, values: &[&str]) -> &Value {
-        let hash = hash(values);
+        let hash = hash_labels(values);
         let mut slot = &self.root;
         let mut path = hash;
         loop {
             let series = match slot.get() {
                 Some(series) => series,
-                None if self.has_capacity_for(values) => slot.get_or_init(|| self.series(hash, values)),
+                None if self.has_capacity_for(values) => slot.get_or_init(|| self.new_series(hash, values)),
                 None => return self.overflow(),
             };
-            if series.hash == hash && series.has(values) {
+            if series.hash == hash && series.has_labels(values) {
                 return &series.value;
             }
             slot = &series.children[(path >> 62) as usize];
@@ -95,7 +95,7 @@ impl Family {
 
     /// Like [`Self::value`], for a series that [`Self::retain_resources`] may remove.
     pub fn removable_value(&self, values: &[&str]) -> Value {
-        let key = key(values);
+        let key = series_key(values);
         let mut removable = lock(&self.removable);
         if let Some(value) = removable.get(&key) {
             return value.clone();
@@ -128,12 +128,17 @@ impl Family {
 
     #[cold]
     fn overflow(&self) -> &Value {
-        &self.overflow.get_or_init(|| self.series(0, &vec!["other"; self.labels.len()])).value
+        &self.overflow.get_or_init(|| self.new_series(0, &vec!["other"; self.labels.len()])).value
     }
 
     #[cold]
-    fn series(&self, hash: u64, values: &[&str]) -> Box<Series> {
-        Box::new(Series { hash, key: key(values), value: self.new_value(), children: Default::default() })
+    fn new_series(&self, hash: u64, values: &[&str]) -> Box<Series> {
+        Box::new(Series {
+            hash,
+            key: series_key(values),
+            value: self.new_value(),
+            children: Default::default(),
+        })
     }
 
     /// The value of a series that is being added.
@@ -198,12 +203,12 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn key(values: &[&str]) -> Box<[u8]> {
+fn series_key(values: &[&str]) -> Box<[u8]> {
     values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect()
 }
 
 impl Series {
-    fn has(&self, values: &[&str]) -> bool {
+    fn has_labels(&self, values: &[&str]) -> bool {
         let mut rest = &*self.key;
         values.iter().all(|value| match rest.split_at_checked(value.len()) {
             // `memcmp` is slow on the dangling pointer of an empty string.
@@ -217,7 +222,7 @@ impl Series {
 }
 
 /// Mixes in eight bytes at a time. The trie branches on the high bits.
-fn hash(values: &[&str]) -> u64 {
+fn hash_labels(values: &[&str]) -> u64 {
     let step = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let mut hash = 0xcbf2_9ce4_8422_2325;
     for value in values {

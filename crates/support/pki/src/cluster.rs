@@ -208,15 +208,16 @@ impl Pki {
         let directory = dir.join("server");
         let tls = directory.join("tls");
         let mut unsaved = UnsavedFiles::default();
-        let signing = signing_key(&tls, &mut unsaved)?;
+        let signing = load_or_generate_signing_key(&tls, &mut unsaved)?;
         let mut certificates =
             CertificateIssuer { directory: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut unsaved };
-        let authority = certificates.authority("ca", "skiff-ca")?;
-        let front_authority = certificates.authority("front-proxy-ca", "skiff-front-proxy-ca")?;
+        let authority = certificates.load_or_create_authority("ca", "skiff-ca")?;
+        let front_authority =
+            certificates.load_or_create_authority("front-proxy-ca", "skiff-front-proxy-ca")?;
         let mut leaves = BTreeMap::new();
         for (file, spec) in names.leaves() {
             let issuer = if file == FRONT_PROXY_FILE { &front_authority } else { &authority };
-            let credential = certificates.credential(file, &spec, issuer)?;
+            let credential = certificates.load_or_issue(file, &spec, issuer)?;
             leaves.insert(file, (spec, credential));
         }
         Ok(Pki {
@@ -259,7 +260,7 @@ impl Pki {
         };
         let mut renewed = false;
         for (file, (spec, credential)) in &mut self.leaves {
-            if certificates.is_due(credential) {
+            if certificates.needs_renewal(credential) {
                 let issuer = if *file == FRONT_PROXY_FILE { &self.front_authority } else { &self.authority };
                 *credential = certificates.issue(file, spec, issuer)?;
                 renewed = true;
@@ -365,7 +366,7 @@ impl Pki {
 
     /// A kubeconfig with everything inside. `server` is such as `https://127.0.0.1:6443`.
     pub fn kubeconfig(&self, client: Client, server: &str) -> String {
-        kubeconfig::text(CLUSTER, server, self.ca_certificate(), self.client(client))
+        kubeconfig::render(CLUSTER, server, self.ca_certificate(), self.client(client))
     }
 
     /// The path of a client's kubeconfig.
@@ -383,10 +384,10 @@ impl Pki {
 }
 
 /// The signing key in PKCS #8, generated if there is none.
-fn signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiError> {
+fn load_or_generate_signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiError> {
     let path = tls.join(SIGNING_KEY);
     let key = match files::read(&path)? {
-        Some(text) => issue::key_of(&text, &path)?,
+        Some(text) => issue::parse_private_key(&text, &path)?,
         None => {
             let key = KeyPair::generate()?;
             unsaved.insert(path, key.serialize_pem());
@@ -401,7 +402,7 @@ fn other_signing_key(tls: &Path) -> Result<Option<String>, PkiError> {
     let Some(file) = KeyFile::read(&path)?.filter(|file| file.stage != Stage::Stable) else {
         return Ok(None);
     };
-    let key = issue::key_of(&file.other, &path)?;
+    let key = issue::parse_private_key(&file.other, &path)?;
     Ok(Some(key.serialize_pem()))
 }
 

@@ -26,7 +26,7 @@ impl EtcdPki {
         let unsaved = &mut UnsavedFiles::default();
         let mut certificates =
             CertificateIssuer { directory, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
-        let authority = certificates.authority("ca", "skiff-ca")?;
+        let authority = certificates.load_or_create_authority("ca", "skiff-ca")?;
         certificates.unsaved.save_all()?;
         let clock = clock.clone();
         let entropy = entropy.clone();
@@ -63,7 +63,7 @@ impl EtcdPki {
             unsaved: &mut UnsavedFiles::default(),
         };
         let spec = CertificateSpec { name: name.to_owned(), groups: Vec::new(), usage, subject_alt_names };
-        let credential = certificates.credential(name, &spec, &self.authority)?;
+        let credential = certificates.load_or_issue(name, &spec, &self.authority)?;
         certificates.unsaved.save_all()?;
         Ok(credential.to_file())
     }

@@ -21,14 +21,14 @@ pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
 
 /// Atomically writes a file with mode 0600, creating its directory with mode 0700 if needed.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
-    replace(path, bytes).map_err(|error| PkiError::File { path: path.to_owned(), error })
+    replace_atomically(path, bytes).map_err(|error| PkiError::File { path: path.to_owned(), error })
 }
 
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let temporary = temporary(path);
+    let temporary = temporary_path(path);
     // Remove a leftover from a crash, so that the file gets this process's mode and owner.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -42,7 +42,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn temporary(path: &Path) -> PathBuf {
+fn temporary_path(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     path.with_file_name(name)

@@ -104,7 +104,7 @@ impl Credential {
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Credential, PkiError> {
         let certificate = CertificateDer::from_pem_slice(text.as_bytes())
             .map_err(|error| PkiError::damaged(path, error))?;
-        let key = key_of(text, path)?;
+        let key = parse_private_key(text, path)?;
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|error| PkiError::damaged(path, error))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
@@ -121,7 +121,7 @@ pub fn certificate_pem(der: &[u8]) -> String {
 }
 
 /// The first private key of a text from the file at `path`.
-pub fn key_of(text: &str, path: &Path) -> Result<KeyPair, PkiError> {
+pub fn parse_private_key(text: &str, path: &Path) -> Result<KeyPair, PkiError> {
     let key =
         PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| PkiError::damaged(path, error))?;
     KeyPair::try_from(&key).map_err(|error| PkiError::damaged(path, error))
@@ -203,7 +203,7 @@ impl CertificateIssuer<'_> {
 
     /// Loads a CA, or creates it if there is none. An expired or damaged one is an error, since all trust depends on
     /// it.
-    pub fn authority(&mut self, file: &str, name: &str) -> Result<Authority, PkiError> {
+    pub fn load_or_create_authority(&mut self, file: &str, name: &str) -> Result<Authority, PkiError> {
         let path = self.path(file);
         if let Some(credential) = Credential::read(&path)? {
             let why = match seconds_left(&credential.certificate, self.now) {
@@ -247,14 +247,14 @@ impl CertificateIssuer<'_> {
     }
 
     /// A credential from its file, or a new one if that is missing, damaged, not the wanted one or due for renewal.
-    pub fn credential(
+    pub fn load_or_issue(
         &mut self,
         file: &str,
         spec: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
         match Credential::read(&self.path(file)) {
-            Ok(Some(found)) if spec.is(&found.certificate, authority) && !self.is_due(&found) => {
+            Ok(Some(found)) if spec.matches(&found.certificate, authority) && !self.needs_renewal(&found) => {
                 return Ok(found);
             }
             Ok(_) => {}
@@ -267,7 +267,7 @@ impl CertificateIssuer<'_> {
     }
 
     /// Whether a certificate expires soon, is not valid yet, or outlasts the configured lifetime.
-    pub fn is_due(&self, credential: &Credential) -> bool {
+    pub fn needs_renewal(&self, credential: &Credential) -> bool {
         let lifetime = self.lifetime_seconds();
         let margin = (lifetime / 2).min(RENEW_DAYS * DAY);
         seconds_left(&credential.certificate, self.now)
@@ -296,8 +296,11 @@ impl CertificateIssuer<'_> {
             Usage::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
-        params.subject_alt_names =
-            spec.subject_alt_names.iter().map(|name| alternative(name)).collect::<Result<_, _>>()?;
+        params.subject_alt_names = spec
+            .subject_alt_names
+            .iter()
+            .map(|name| parse_subject_alt_name(name))
+            .collect::<Result<_, _>>()?;
         let key = KeyPair::generate()?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
@@ -310,7 +313,7 @@ impl CertificateIssuer<'_> {
 /// The object identifier of organizations.
 const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
 
-fn alternative(name: &str) -> Result<SanType, rcgen::Error> {
+fn parse_subject_alt_name(name: &str) -> Result<SanType, rcgen::Error> {
     Ok(match name.parse::<IpAddr>() {
         Ok(address) => SanType::IpAddress(address),
         Err(_) => SanType::DnsName(Ia5String::try_from(name)?),
@@ -354,7 +357,7 @@ impl CertificateSpec {
     }
 
     /// Whether a certificate is the wanted one and the CA's.
-    fn is(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
+    fn matches(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
         let Ok((_, found)) = X509Certificate::from_der(certificate) else { return false };
         let Ok((_, ca)) = X509Certificate::from_der(authority.certificate()) else { return false };
         let subject = found.subject();
@@ -370,19 +373,19 @@ impl CertificateSpec {
             && usage
             && subject_alt_names(&found) == self.subject_alt_names
             && found.issuer() == ca.subject()
-            && issuer_key(&found).is_some()
-            && issuer_key(&found) == own_key(&ca)
+            && authority_key_id(&found).is_some()
+            && authority_key_id(&found) == subject_key_id(&ca)
     }
 }
 
-fn issuer_key(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(key) => key.key_identifier.as_ref().map(|key| key.0.to_vec()),
         _ => None,
     })
 }
 
-fn own_key(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(key) => Some(key.0.to_vec()),
         _ => None,
@@ -394,13 +397,13 @@ fn subject_alt_names(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
     let names = extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
     let text = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
-        GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
+        GeneralName::IPAddress(bytes) => ip_from_bytes(bytes).map(|address| address.to_string()),
         _ => None,
     };
     names.iter().filter_map(text).collect_btree()
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         16 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use crate::issue::Credential;
 
 /// A kubeconfig of one cluster, one user and one context, all of the same name.
-pub fn text(name: &str, server: &str, ca_pem: &str, credential: &Credential) -> String {
+pub fn render(name: &str, server: &str, ca_pem: &str, credential: &Credential) -> String {
     let ca = STANDARD.encode(ca_pem);
     let certificate = STANDARD.encode(credential.certificate_pem());
     let key = STANDARD.encode(credential.key_pem());

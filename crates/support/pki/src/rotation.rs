@@ -113,7 +113,7 @@ pub fn reissue(
         }
         let seconds = info.not_after.duration_since(info.not_before).as_secs() - issue::BACKDATE_SECONDS;
         issuer.lifetime = u64::try_from(seconds).map_or(DEFAULT_LIFETIME, Duration::from_secs);
-        let authority = issuer.authority(authority, "")?;
+        let authority = issuer.load_or_create_authority(authority, "")?;
         issuer.issue(name, &wanted, &authority)?;
         issuer.unsaved.save_all().map(|()| true)
     })

@@ -15,17 +15,20 @@ pub const PREFIX: &str = "SPDY/3.1+";
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Relays bytes until one side closes.
-pub async fn carry(client: Stream, backend: Stream) {
+pub async fn relay(client: Stream, backend: Stream) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_backend, to_backend) = tokio::io::split(backend);
     let ended = tokio::select! {
-        ended = there(&mut from_client, to_backend) => ended,
-        ended = back(from_backend, &mut to_client) => ended.map_err(FrameError::Io),
+        ended = relay_to_backend(&mut from_client, to_backend) => ended,
+        ended = relay_to_client(from_backend, &mut to_client) => ended.map_err(FrameError::Io),
     };
     websocket::close(from_client, to_client, ended).await;
 }
 
-async fn there(from: &mut websocket::Receiver, mut to: WriteHalf<Stream>) -> Result<(), FrameError> {
+async fn relay_to_backend(
+    from: &mut websocket::Receiver,
+    mut to: WriteHalf<Stream>,
+) -> Result<(), FrameError> {
     while let Some((_, mut bytes)) = from.next().await? {
         let sent = async {
             to.write_all_buf(&mut bytes).await?;
@@ -40,7 +43,7 @@ async fn there(from: &mut websocket::Receiver, mut to: WriteHalf<Stream>) -> Res
     Ok(())
 }
 
-async fn back(mut from: ReadHalf<Stream>, to: &mut websocket::Sender) -> io::Result<()> {
+async fn relay_to_client(mut from: ReadHalf<Stream>, to: &mut websocket::Sender) -> io::Result<()> {
     let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
     loop {
         tokio::select! {
@@ -51,7 +54,7 @@ async fn back(mut from: ReadHalf<Stream>, to: &mut websocket::Sender) -> io::Res
                 to.send(&[&piece]).await?;
                 piece.clear();
             }
-            ping = to.pinged() => to.pong(&ping).await?,
+            ping = to.next_ping() => to.pong(&ping).await?,
         }
     }
 }

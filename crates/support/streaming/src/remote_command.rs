@@ -54,14 +54,14 @@ impl Streams {
     }
 
     /// The requested ones among `channels`.
-    fn among(self, channels: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
+    fn requested_among(self, channels: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
         let requested = [self.stdin, self.stdout, self.stderr, true, self.tty];
         channels.into_iter().filter(|channel| requested[usize::from(*channel)]).collect_btree()
     }
 
     fn open(self, into: &mut BytesMut) {
         let named = |channel| (stream_of(channel), ["streamtype", NAMES[usize::from(channel)]]);
-        spdy::put_streams(self.among(0..=RESIZE).into_iter().map(named), into);
+        spdy::put_streams(self.requested_among(0..=RESIZE).into_iter().map(named), into);
     }
 }
 
@@ -111,19 +111,19 @@ struct KubeletState {
 }
 
 /// Relays a command's streams until it exits or the client disconnects.
-pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
+pub async fn relay(client: Stream, kubelet: Stream, streams: Streams) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_kubelet, to_kubelet) = tokio::io::split(kubelet);
     let (report, received) = watch::channel(KubeletState::default());
     let ended = tokio::select! {
-        ended = inputs(&mut from_client, to_kubelet, received, streams) => ended,
-        ended = outputs(from_kubelet, &mut to_client, report, streams) => ended.map_err(FrameError::Io),
+        ended = relay_input(&mut from_client, to_kubelet, received, streams) => ended,
+        ended = relay_output(from_kubelet, &mut to_client, report, streams) => ended.map_err(FrameError::Io),
     };
     websocket::close(from_client, to_client, ended).await;
 }
 
 /// Relays the client's input until it closes.
-async fn inputs(
+async fn relay_input(
     from: &mut websocket::Receiver,
     mut to: WriteHalf<Stream>,
     mut received: watch::Receiver<KubeletState>,
@@ -131,7 +131,7 @@ async fn inputs(
 ) -> Result<(), FrameError> {
     let mut unsent = BytesMut::new();
     streams.open(&mut unsent);
-    let mut input = Input { open: streams.among([STDIN, RESIZE]), channel: CLOSE };
+    let mut input = Input { open: streams.requested_among([STDIN, RESIZE]), channel: CLOSE };
     let mut last_pong = None;
     loop {
         let sent = async {
@@ -165,15 +165,16 @@ async fn inputs(
 }
 
 /// Relays the command's output, and then its exit status.
-async fn outputs(
+async fn relay_output(
     from: ReadHalf<Stream>,
     to: &mut websocket::Sender,
     report: watch::Sender<KubeletState>,
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
-    let mut unaccepted: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect_btree();
-    let mut open = streams.among([STDOUT, STDERR, STATUS]);
+    let mut unaccepted: BTreeSet<u32> =
+        streams.requested_among(0..=RESIZE).into_iter().map(stream_of).collect_btree();
+    let mut open = streams.requested_among([STDOUT, STDERR, STATUS]);
     let creation_timeout = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
     tokio::pin!(creation_timeout);
     // Clients wait for an initial empty message.
@@ -183,7 +184,7 @@ async fn outputs(
     while !open.is_empty() {
         let frame = tokio::select! {
             frame = from.next() => frame,
-            ping = to.pinged() => {
+            ping = to.next_ping() => {
                 to.pong(&ping).await?;
                 continue;
             }
@@ -313,7 +314,7 @@ mod tests {
             let mut opened = vec![0; wanted.len()];
             kubelet.read_exact(&mut opened).await.expect("streams are opened");
             assert_eq!(opened, wanted);
-            for channel in streams.among(0..=RESIZE) {
+            for channel in streams.requested_among(0..=RESIZE) {
                 let reply = [&[0x80, 3, 0, 2, 0, 0, 0, 4][..], &stream_of(channel).to_be_bytes()].concat();
                 kubelet.write_all(&reply).await.expect("taken");
             }
@@ -333,7 +334,7 @@ mod tests {
             let (from, _to) = tokio::io::split(client);
             has_sent_status(&all(from).await)
         };
-        let carrying = carry(Box::new(of_client), Box::new(of_kubelet), streams);
+        let carrying = relay(Box::new(of_client), Box::new(of_kubelet), streams);
         let ((), (), has_sent_status) = tokio::join!(carrying, node, user);
         assert_eq!(has_sent_status, case.has_sent_status);
     }
@@ -402,7 +403,7 @@ mod tests {
                 client.write_all(&sent).await.expect("input");
                 has_sent_status(&all(client).await)
             };
-            let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
+            let carrying = relay(Box::new(of_client), Box::new(of_kubelet), ALL);
             let ((), (), has_sent_status) = tokio::join!(carrying, node, user);
             assert_eq!(has_sent_status, format!("1: {wanted}"));
         }
@@ -412,7 +413,7 @@ mod tests {
     async fn a_kubelet_that_reads_nothing_times_out() {
         let (client, of_client) = tokio::io::duplex(1 << 16);
         let (_kubelet, of_kubelet) = tokio::io::duplex(1 << 16);
-        let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
+        let carrying = relay(Box::new(of_client), Box::new(of_kubelet), ALL);
         let ((), has_sent_status) = tokio::join!(carrying, async { has_sent_status(&all(client).await) });
         assert!(
             has_sent_status.contains("timed out waiting for the kubelet to accept the streams"),

@@ -55,7 +55,7 @@ struct Data {
 
 impl Frames {
     /// The available payload of the current frame.
-    fn part(&mut self, source: &mut BytesMut) -> Option<Frame> {
+    fn take_payload(&mut self, source: &mut BytesMut) -> Option<Frame> {
         let Data { stream, rest, last } = self.data.take()?;
         let bytes = source.split_to(rest.min(source.len()));
         let rest = rest - bytes.len();
@@ -68,7 +68,7 @@ impl Frames {
 }
 
 /// The first number of a frame's body.
-fn number(body: &[u8]) -> Result<u32, FrameError> {
+fn leading_id(body: &[u8]) -> Result<u32, FrameError> {
     let bytes = body.first_chunk().ok_or(FrameError::Broken("truncated frame"))?;
     Ok(u32::from_be_bytes(*bytes) & 0x7fff_ffff)
 }
@@ -79,7 +79,7 @@ impl Decoder for Frames {
 
     fn decode(&mut self, source: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         loop {
-            if let Some(frame) = self.part(source) {
+            if let Some(frame) = self.take_payload(source) {
                 return Ok(Some(frame));
             }
             if self.data.is_some() {
@@ -108,9 +108,9 @@ impl Decoder for Frames {
             let body = source.split_to(length);
             match u16::from_be_bytes([c, d]) {
                 SYN_STREAM => return Err(FrameError::Broken("the server tried to open a stream")),
-                SYN_REPLY => return number(&body).map(|stream| Some(Frame::Reply(stream))),
-                RST_STREAM => return number(&body).map(|stream| Some(Frame::Reset(stream))),
-                PING => return number(&body).map(|id| Some(Frame::Ping(id))),
+                SYN_REPLY => return leading_id(&body).map(|stream| Some(Frame::Reply(stream))),
+                RST_STREAM => return leading_id(&body).map(|stream| Some(Frame::Reset(stream))),
+                PING => return leading_id(&body).map(|id| Some(Frame::Ping(id))),
                 // SETTINGS, WINDOW_UPDATE, HEADERS and GOAWAY are ignored.
                 _ => {}
             }

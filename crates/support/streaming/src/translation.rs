@@ -43,7 +43,7 @@ impl Translation {
             return Ok(None);
         }
         let protocol = match subresource {
-            "portforward" if tunneled(&parts.headers).next().is_some() => Protocol::Tunnel,
+            "portforward" if tunneled_protocols(&parts.headers).next().is_some() => Protocol::Tunnel,
             "exec" | "attach"
                 if upgrade::websocket_protocols(&parts.headers)
                     .any(|offered| offered == remote_command::CLIENT_PROTOCOL) =>
@@ -56,12 +56,14 @@ impl Translation {
     }
 
     /// Turns the request to the kubelet into a SPDY upgrade.
-    pub fn request<B>(&self, request: &mut Request<B>) {
+    pub fn rewrite_request<B>(&self, request: &mut Request<B>) {
         *request.method_mut() = Method::POST;
         let headers = request.headers_mut();
         let protocols: Vec<HeaderValue> = match self.protocol {
             Protocol::Commands(_) => vec![HeaderValue::from_static(remote_command::KUBELET_PROTOCOL)],
-            Protocol::Tunnel => tunneled(headers).filter_map(|protocol| protocol.parse().ok()).collect(),
+            Protocol::Tunnel => {
+                tunneled_protocols(headers).filter_map(|protocol| protocol.parse().ok()).collect()
+            }
         };
         for name in
             [SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION]
@@ -79,7 +81,7 @@ impl Translation {
     ///
     /// # Errors
     /// The kubelet upgraded to another protocol.
-    pub fn reply(&self, headers: &mut HeaderMap) -> Result<(), ApiError> {
+    pub fn rewrite_response(&self, headers: &mut HeaderMap) -> Result<(), ApiError> {
         if headers.get(UPGRADE).is_none_or(|protocol| protocol != SPDY) {
             return Err(ApiError::internal("unable to upgrade: missing upgrade headers in response"));
         }
@@ -100,16 +102,16 @@ impl Translation {
     }
 
     /// Relays both directions until one side closes.
-    pub async fn carry(self, client: Stream, kubelet: Stream) {
+    pub async fn relay(self, client: Stream, kubelet: Stream) {
         match self.protocol {
-            Protocol::Commands(streams) => remote_command::carry(client, kubelet, streams).await,
-            Protocol::Tunnel => port_forward::carry(client, kubelet).await,
+            Protocol::Commands(streams) => remote_command::relay(client, kubelet, streams).await,
+            Protocol::Tunnel => port_forward::relay(client, kubelet).await,
         }
     }
 }
 
 /// The protocols that a client offers for SPDY tunnelled in a WebSocket.
-fn tunneled(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+fn tunneled_protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let offered = upgrade::websocket_protocols(headers)
         .filter_map(|offered| offered.strip_prefix(port_forward::PREFIX));
     offered.filter(|protocol| protocol.ends_with("k8s.io"))

@@ -85,7 +85,7 @@ pub struct Frames {
 }
 
 /// A frame header.
-struct Head {
+struct FrameHeader {
     last: bool,
     code: u8,
     length: u64,
@@ -94,9 +94,9 @@ struct Head {
     bytes: usize,
 }
 
-impl Head {
+impl FrameHeader {
     /// `None` if the header is incomplete.
-    fn read(source: &[u8]) -> Result<Option<Head>, FrameError> {
+    fn read(source: &[u8]) -> Result<Option<FrameHeader>, FrameError> {
         let [first, second, rest @ ..] = source else { return Ok(None) };
         let last = first & 0x80 != 0;
         let code = first & 0x0f;
@@ -119,7 +119,7 @@ impl Head {
             return Err(FrameError::Broken("control frame is too long or fragmented"));
         }
         let Some((mask, rest)) = rest.split_first_chunk() else { return Ok(None) };
-        Ok(Some(Head { last, code, length, mask: *mask, bytes: source.len() - rest.len() }))
+        Ok(Some(FrameHeader { last, code, length, mask: *mask, bytes: source.len() - rest.len() }))
     }
 }
 
@@ -131,7 +131,7 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 
 impl Frames {
     /// The available payload of the current frame.
-    fn part(&mut self, source: &mut BytesMut) -> Option<Received> {
+    fn take_payload(&mut self, source: &mut BytesMut) -> Option<Received> {
         if source.is_empty() {
             return None;
         }
@@ -143,7 +143,7 @@ impl Frames {
         Some(Received::Part { first: std::mem::take(&mut self.first), bytes })
     }
 
-    fn begin(&mut self, head: &Head) -> Result<(), FrameError> {
+    fn begin(&mut self, head: &FrameHeader) -> Result<(), FrameError> {
         match (head.code, self.unfinished) {
             (CONTINUATION, true) => {}
             (TEXT | BINARY, false) => self.first = true,
@@ -166,9 +166,9 @@ impl Decoder for Frames {
     fn decode(&mut self, source: &mut BytesMut) -> Result<Option<Received>, FrameError> {
         loop {
             if self.rest > 0 {
-                return Ok(self.part(source));
+                return Ok(self.take_payload(source));
             }
-            let Some(head) = Head::read(source)? else { return Ok(None) };
+            let Some(head) = FrameHeader::read(source)? else { return Ok(None) };
             if !matches!(head.code, CLOSE | PING | PONG) {
                 self.begin(&head)?;
                 source.advance(head.bytes);
@@ -190,7 +190,7 @@ impl Decoder for Frames {
     }
 }
 
-fn put(code: u8, payload: &[&[u8]], into: &mut BytesMut) {
+fn put_frame(code: u8, payload: &[&[u8]], into: &mut BytesMut) {
     let length = payload.iter().map(|piece| piece.len()).sum::<usize>();
     into.reserve(length + 10);
     into.put_u8(0x80 | code);
@@ -248,24 +248,24 @@ impl Receiver {
 }
 
 impl Sender {
-    async fn put(&mut self, code: u8, payload: &[&[u8]]) -> io::Result<()> {
-        put(code, payload, &mut self.unsent);
+    async fn send_frame(&mut self, code: u8, payload: &[&[u8]]) -> io::Result<()> {
+        put_frame(code, payload, &mut self.unsent);
         self.to.write_all_buf(&mut self.unsent).await?;
         self.to.flush().await
     }
 
     /// Sends a message that consists of these pieces.
     pub async fn send(&mut self, pieces: &[&[u8]]) -> io::Result<()> {
-        self.put(BINARY, pieces).await
+        self.send_frame(BINARY, pieces).await
     }
 
     /// Sends a text message, which must be UTF-8.
     pub async fn send_text(&mut self, text: &[u8]) -> io::Result<()> {
-        self.put(TEXT, &[text]).await
+        self.send_frame(TEXT, &[text]).await
     }
 
     /// Waits for a ping, which needs a pong.
-    pub async fn pinged(&mut self) -> Bytes {
+    pub async fn next_ping(&mut self) -> Bytes {
         match self.pings.changed().await {
             Ok(()) => self.pings.borrow_and_update().clone(),
             Err(_) => std::future::pending().await,
@@ -274,7 +274,7 @@ impl Sender {
 
     /// Sends a pong.
     pub async fn pong(&mut self, ping: &[u8]) -> io::Result<()> {
-        self.put(PONG, &[ping]).await
+        self.send_frame(PONG, &[ping]).await
     }
 }
 
@@ -287,7 +287,7 @@ pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>
         Err(FrameError::Io(_)) => return,
     };
     let closing = async {
-        to.put(CLOSE, &[&code.to_be_bytes(), why.as_bytes()]).await?;
+        to.send_frame(CLOSE, &[&code.to_be_bytes(), why.as_bytes()]).await?;
         to.to.shutdown().await?;
         // With bytes unread the connection would be reset, and the client might lose what it has not read itself.
         tokio::io::copy(&mut from.frames.into_inner(), &mut tokio::io::sink()).await
@@ -374,7 +374,7 @@ mod tests {
             [(0xffff, &[0x82, 126, 0xff, 0xff][..]), (0x1_0000, &[0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0])];
         for (length, head) in table.into_iter().chain(longer) {
             let mut frame = BytesMut::new();
-            put(BINARY, &[&vec![7; length]], &mut frame);
+            put_frame(BINARY, &[&vec![7; length]], &mut frame);
             assert_eq!((&frame[..head.len()], frame.len()), (head, head.len() + length));
         }
     }

@@ -58,12 +58,12 @@ impl ConnectionLimit {
     /// Cancel safe.
     pub async fn accept<L: Listener>(&self, listener: &L) -> (L::Stream, L::Address, ConnectionPermit) {
         let permit = self.0.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let (stream, address) = retrying(listener).await;
+        let (stream, address) = accept_with_retries(listener).await;
         (stream, address, ConnectionPermit { _permit: permit })
     }
 }
 
-pub(crate) async fn retrying<L: Listener>(listener: &L) -> (L::Stream, L::Address) {
+pub(crate) async fn accept_with_retries<L: Listener>(listener: &L) -> (L::Stream, L::Address) {
     let mut backoff = crate::retry::ACCEPT;
     loop {
         match listener.accept().await {

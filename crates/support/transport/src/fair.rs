@@ -41,7 +41,7 @@ struct Owner {
 }
 
 /// An IPv6 host usually controls a whole /64.
-fn source(address: IpAddr) -> IpAddr {
+fn source_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address => address,
@@ -72,7 +72,7 @@ impl Pool {
     }
 
     /// The oldest connection of the owner with the most connections.
-    fn largest(&self) -> Option<Victim> {
+    fn oldest_of_largest_owner(&self) -> Option<Victim> {
         let oldest =
             self.owners.iter().filter_map(|(owner, all)| Some((owner, all.len(), *all.keys().next()?)));
         let (owner, count, id) = oldest.max_by_key(|(_, count, id)| (*count, Reverse(*id)))?;
@@ -109,8 +109,9 @@ impl State {
     /// The connection that gives way when all `total` are in use. A lone unauthenticated one may be mid-handshake.
     fn victim(&self, total: usize) -> Option<Victim> {
         let fair_share = (total / FAIR_SHARE_DIVISOR).max(1);
-        let user = self.authenticated.largest().filter(|victim| victim.count > fair_share);
-        let anonymous = self.unauthenticated.largest().filter(|_| self.unauthenticated.len > 1);
+        let user = self.authenticated.oldest_of_largest_owner().filter(|victim| victim.count > fair_share);
+        let anonymous =
+            self.unauthenticated.oldest_of_largest_owner().filter(|_| self.unauthenticated.len > 1);
         user.into_iter().chain(anonymous).max_by_key(|victim| victim.count)
     }
 }
@@ -153,7 +154,7 @@ impl FairConnectionLimit {
         while !self.has_capacity() {
             self.0.changed.notified().await;
         }
-        let (stream, address) = crate::accept::retrying(listener).await;
+        let (stream, address) = crate::accept::accept_with_retries(listener).await;
         (stream, address, self.admit(address.ip()))
     }
 
@@ -165,7 +166,7 @@ impl FairConnectionLimit {
     fn admit(&self, address: IpAddr) -> ConnectionSlot {
         let mut state = self.0.lock();
         let victim = if state.unauthenticated.len >= self.0.unauthenticated {
-            state.unauthenticated.largest()
+            state.unauthenticated.oldest_of_largest_owner()
         } else if state.len() >= self.0.total {
             state.victim(self.0.total)
         } else {
@@ -179,7 +180,7 @@ impl FairConnectionLimit {
             evicted.notify_one();
         }
         let id = state.next_id;
-        let source = source(address);
+        let source = source_network(address);
         let evicted = Arc::new(Notify::new());
         state.next_id += 1;
         state.unauthenticated.insert(Owner { source, user: None }, id, evicted.clone());

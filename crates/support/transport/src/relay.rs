@@ -22,8 +22,8 @@ const BUFFER_SIZE: usize = 8 << 10;
 pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + AsyncWrite) -> io::Result<()> {
     let (mut from_one, mut to_one) = split(one);
     let (mut from_other, mut to_other) = split(other);
-    let mut there = pin!(carry(&mut from_one, &mut to_other));
-    let mut back = pin!(carry(&mut from_other, &mut to_one));
+    let mut there = pin!(copy_one_way(&mut from_one, &mut to_other));
+    let mut back = pin!(copy_one_way(&mut from_other, &mut to_one));
     let (ended, rest) = tokio::select! {
         ended = &mut there => (ended, timeout(LINGER, back).await),
         ended = &mut back => (ended, timeout(LINGER, there).await),
@@ -32,7 +32,10 @@ pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + Asy
 }
 
 /// Copies one direction until end of stream.
-async fn carry(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn copy_one_way(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let read = from.read(&mut buffer).await;

@@ -278,7 +278,7 @@ struct ScriptedExit {
 impl ScriptedExit {
     fn of(pod: &Pod) -> Option<ScriptedExit> {
         let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
-        let after = duration::nanoseconds(annotation("simulation/ends-after")?)?;
+        let after = duration::parse_nanoseconds(annotation("simulation/ends-after")?)?;
         let after = Duration::from_nanos(u64::try_from(after).ok()?);
         let code = annotation("simulation/exit").and_then(|code| code.parse().ok()).unwrap_or(0);
         let index = annotation("batch.kubernetes.io/job-completion-index").unwrap_or_default();

@@ -81,7 +81,7 @@ impl Api {
     }
 
     /// Sends a watch event with a Service's new endpoints.
-    pub fn change(&self, number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Result<()> {
+    pub fn send_endpoint_change(&self, number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Result<()> {
         let event = json!({"type": "MODIFIED", "object": slice(number, endpoints, revision)});
         self.sender.send(format!("{event}\n")).context("the EndpointSlice watch was closed")
     }
@@ -106,7 +106,7 @@ impl Api {
             } else {
                 self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
             };
-            return changes(receiver);
+            return watch_body(receiver);
         }
         let objects = if is_services { &self.services } else { &self.slices };
         let number = |name| parameter(name).and_then(|number| number.parse().ok());
@@ -120,7 +120,7 @@ impl Api {
 }
 
 /// A watch response that never ends.
-fn changes(receiver: Option<mpsc::UnboundedReceiver<String>>) -> BoxBody<Bytes, Infallible> {
+fn watch_body(receiver: Option<mpsc::UnboundedReceiver<String>>) -> BoxBody<Bytes, Infallible> {
     let events = futures::stream::unfold(receiver, async |receiver| {
         let mut receiver = receiver?;
         let event = receiver.recv().await?;
@@ -160,7 +160,7 @@ mod tests {
                 .send((latest.metadata.name.clone(), latest.endpoints.iter().flatten().count()))
                 .expect("the test listens");
         });
-        api.change(7, &[Ipv4Addr::LOCALHOST], 2).expect("somebody follows");
+        api.send_endpoint_change(7, &[Ipv4Addr::LOCALHOST], 2).expect("somebody follows");
         while receiver.recv().await != Some((Some("service-7".to_owned()), 1)) {}
         stop.cancel();
     }

@@ -6,18 +6,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use small_code::StableSort;
 
-pub fn figure(name: &str, value: impl Display, unit: &str) {
+pub fn print_figure(name: &str, value: impl Display, unit: &str) {
     println!("{name} {value} {unit}");
 }
 
 /// The CPU time of this process and its reaped children.
-pub fn processor_time() -> Result<Duration> {
+pub fn process_cpu_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/self/stat").context("cannot read /proc/self/stat")?;
-    ticks(&stat).map(|ticks| Duration::from_millis(ticks * 10)).context("cannot parse /proc/self/stat")
+    parse_cpu_ticks(&stat)
+        .map(|ticks| Duration::from_millis(ticks * 10))
+        .context("cannot parse /proc/self/stat")
 }
 
 /// Clock ticks of a hundredth of a second: user, system, and both of the children that were waited for.
-fn ticks(stat: &str) -> Option<u64> {
+fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     // The second field is the program's name, in parentheses, which may have spaces.
     let (_, fields) = stat.rsplit_once(')')?;
     let times: Vec<u64> =
@@ -45,8 +47,8 @@ mod tests {
     #[test]
     fn processor_time_is_that_of_the_process_and_of_its_children() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 2137 99 0 0 11 22 33 44 20 0 1 0 12345 1 2 3";
-        assert_eq!(ticks(stat), Some(110));
-        assert_eq!(ticks("7 (a) S 1"), None);
+        assert_eq!(parse_cpu_ticks(stat), Some(110));
+        assert_eq!(parse_cpu_ticks("7 (a) S 1"), None);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::measure::{figure, seconds};
+use crate::measure::{print_figure, seconds};
 use crate::node_credentials::NodeCredentials;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -64,7 +64,7 @@ pub struct NodesFlags {
     cluster_signing_key_file: Option<PathBuf>,
 }
 
-fn script(number: u16) -> NodeScript {
+fn node_script(number: u16) -> NodeScript {
     let texts = |pairs: &[(&str, String)]| -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect_btree()
     };
@@ -109,12 +109,12 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
         let _nodes = start_nodes(&base, &flags).await?;
         let all =
             Informer::start(tasks, stop.clone(), Api::all(context.client.clone()), Selection::default());
-        let ready = MatchCounter::of(&all, takes_pods);
-        ready.reaches(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
-        figure("nodes-ready", seconds(began.elapsed()), "s");
+        let ready = MatchCounter::of(&all, is_schedulable);
+        ready.wait_for(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
+        print_figure("nodes-ready", seconds(began.elapsed()), "s");
         report_lost_nodes(&all);
         if let Some(pods) = flags.pods {
-            place(&context, &flags, pods).await?;
+            measure_scheduling(&context, &flags, pods).await?;
             if !flags.stay {
                 return Ok(());
             }
@@ -132,7 +132,7 @@ async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<Hollo
     let ca = flags.cluster_signing_cert_file.as_deref().zip(flags.cluster_signing_key_file.as_deref());
     let credentials = ca.map(|(certificate, key)| NodeCredentials::read(certificate, key)).transpose()?;
     let endpoint = Kubeconfig::read(&flags.kubeconfig)?.endpoint;
-    let scripts: Vec<NodeScript> = (1..=flags.nodes).map(script).collect();
+    let scripts: Vec<NodeScript> = (1..=flags.nodes).map(node_script).collect();
     let mut nodes = Vec::new();
     for scripts in scripts.chunks(if credentials.is_some() { 1 } else { NODES_PER_CONNECTION }) {
         let context = match &credentials {
@@ -157,15 +157,16 @@ async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<Hollo
 fn report_lost_nodes(nodes: &Informer<Node>) {
     let lost = AtomicUsize::new(0);
     nodes.on_change(move |change: Change<'_, Node>| {
-        if change.old.is_some_and(|node| takes_pods(node)) && !change.new.is_some_and(|node| takes_pods(node))
+        if change.old.is_some_and(|node| is_schedulable(node))
+            && !change.new.is_some_and(|node| is_schedulable(node))
         {
-            figure("nodes-not-ready", lost.fetch_add(1, Ordering::Relaxed) + 1, "nodes");
+            print_figure("nodes-not-ready", lost.fetch_add(1, Ordering::Relaxed) + 1, "nodes");
         }
     });
 }
 
 /// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.
-async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
+async fn measure_scheduling(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     let count_pods = |fields: &str| {
         let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
         let all = Api::all(context.client.clone());
@@ -185,16 +186,16 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     });
     let creating = async {
         requests.buffer_unordered(flags.clients.into()).try_collect::<()>().await?;
-        figure("pods-created", rate(began), "pods/s");
+        print_figure("pods-created", rate(began), "pods/s");
         anyhow::Ok(())
     };
     let all = usize::try_from(pods)?;
     let scheduling = async {
-        bound.reaches(all).await.context("not all pods were scheduled")?;
-        figure("pods-placed", rate(began), "pods/s");
+        bound.wait_for(all).await.context("not all pods were scheduled")?;
+        print_figure("pods-placed", rate(began), "pods/s");
         if let Some(running) = running {
-            running.reaches(all).await.context("not all pods are running")?;
-            figure("pods-running", rate(began), "pods/s");
+            running.wait_for(all).await.context("not all pods are running")?;
+            print_figure("pods-running", rate(began), "pods/s");
         }
         anyhow::Ok(())
     };
@@ -202,7 +203,7 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
 }
 
 /// Whether a node is Ready and its not-ready taint is gone.
-fn takes_pods(node: &Node) -> bool {
+fn is_schedulable(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     taints.is_empty()
@@ -229,7 +230,7 @@ impl MatchCounter {
         Self(counted)
     }
 
-    async fn reaches(&self, wanted: usize) -> Result<()> {
+    async fn wait_for(&self, wanted: usize) -> Result<()> {
         let mut counted = self.0.clone();
         let reached = timeout(TIMEOUT, counted.wait_for(|count| *count >= wanted)).await;
         let now = *self.0.borrow();
@@ -249,6 +250,6 @@ mod tests {
             let constraints = pod.spec.and_then(|spec| spec.topology_spread_constraints);
             assert_eq!(constraints.map_or(0, |all| all.len()), usize::from(spread));
         }
-        assert_eq!(script(4).labels["topology.kubernetes.io/zone"], "zone-1");
+        assert_eq!(node_script(4).labels["topology.kubernetes.io/zone"], "zone-1");
     }
 }

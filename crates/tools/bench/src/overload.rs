@@ -20,7 +20,7 @@ use small_code::CollectBTree;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::measure::{figure, milliseconds, percentile};
+use crate::measure::{milliseconds, percentile, print_figure};
 
 const TENANT: &str = "system:serviceaccount:noisy:tenant";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/noisy/configmaps";
@@ -154,7 +154,7 @@ pub async fn run(flags: OverloadFlags, shutdown: CancellationToken) -> Result<()
 async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken) -> Result<()> {
     let clients = (0..CONNECTIONS).map(|_| connect::from_kubeconfig(&flags.kubeconfig));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
-    let capacity = capacity(load, &clients[0]).await?;
+    let capacity = measure_capacity(load, &clients[0]).await?;
     let duration = Duration::from_secs(flags.seconds);
     let kubeconfig = flags.kubeconfig.clone();
     let shutdown = shutdown.clone();
@@ -167,7 +167,7 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
     let flood = Flood::run(load, &clients, capacity * f64::from(flags.factor), duration).await;
     let (mut latencies, failed) = renewals.await??;
     let name = load.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-    let report = |what: &str, value: String, unit| figure(&format!("{name}-{what}"), value, unit);
+    let report = |what: &str, value: String, unit| print_figure(&format!("{name}-{what}"), value, unit);
     let rate = |count: u64| count as f64 / duration.as_secs_f64();
     report("capacity", format!("{capacity:.0}"), "requests/s");
     report("sent", format!("{:.1}", rate(flood.sent) / capacity), "times-capacity");
@@ -181,7 +181,7 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
 }
 
 /// The requests per second that a few clients get.
-async fn capacity(load: Load, client: &kube::Client) -> Result<f64> {
+async fn measure_capacity(load: Load, client: &kube::Client) -> Result<f64> {
     let began = Instant::now();
     let one_client = async |first: u64| {
         let mut count = 0;
@@ -239,7 +239,7 @@ impl Flood {
     }
 }
 
-fn renewal(number: u64) -> Result<Request<Body>> {
+fn lease_renewal_request(number: u64) -> Result<Request<Body>> {
     let node = format!("overload-{}", number % NODES);
     let request =
         Request::patch(format!("{LEASES}/{node}")).header("content-type", "application/merge-patch+json");
@@ -256,7 +256,8 @@ async fn renew_leases(kubeconfig: &Path, duration: Duration) -> Result<(Vec<Dura
     let renew = |number: u32| async move {
         let due = began + RENEWAL_INTERVAL * number;
         sleep_until(due).await;
-        let result = timeout_at(due + DRAIN_TIMEOUT, send(client, renewal(number.into()))).await;
+        let result =
+            timeout_at(due + DRAIN_TIMEOUT, send(client, lease_renewal_request(number.into()))).await;
         (due.elapsed(), matches!(result, Ok(Ok(status)) if status.is_success()))
     };
     let results: Vec<_> = (0..count).map(renew).collect::<FuturesUnordered<_>>().collect().await;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::measure::{figure, milliseconds, percentile, processor_time};
+use crate::measure::{milliseconds, percentile, print_figure, process_cpu_time};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Clients that share a connection, as those of one program do.
@@ -133,7 +133,7 @@ impl Client {
     }
 
     /// Reads up to `events` events of a watch, and returns how many arrived.
-    async fn follow(&self, path: &str, events: usize) -> Result<usize> {
+    async fn count_watch_events(&self, path: &str, events: usize) -> Result<usize> {
         let mut body = self.send(Request::get(path).body(Body::empty())?).await?.into_body();
         let mut seen = 0;
         while seen < events {
@@ -161,24 +161,24 @@ impl Load {
         match part {
             Measurement::Gets => {
                 let get = async |client: &Client, _| client.get(READ).await;
-                self.rate("gets", clients, get).await
+                self.measure_rate("gets", clients, get).await
             }
             Measurement::ConfigMaps => {
                 for clients in [1, clients] {
                     let create = async |client: &Client, number| {
                         client.post(CONFIG_MAPS, &config_map(&format!("map-{clients}-{number}"))).await
                     };
-                    self.rate(&format!("config-maps-by-{clients}"), clients, create).await?;
+                    self.measure_rate(&format!("config-maps-by-{clients}"), clients, create).await?;
                 }
                 Ok(())
             }
             Measurement::Pods => {
                 let create = async |client: &Client, number| client.post(PODS, &pod(number)).await;
-                self.rate("pods", clients, create).await
+                self.measure_rate("pods", clients, create).await
             }
-            Measurement::List => self.list().await,
-            Measurement::Watch => self.watch(flags.watchers).await,
-            Measurement::Deployment => self.grow(flags.replicas).await,
+            Measurement::List => self.measure_list().await,
+            Measurement::Watch => self.measure_watch(flags.watchers).await,
+            Measurement::Deployment => self.measure_scale_up(flags.replicas).await,
         }
     }
 
@@ -191,14 +191,14 @@ impl Load {
     }
 
     /// Measures the rate of a request that `clients` clients repeat, each time with a new number.
-    async fn rate(
+    async fn measure_rate(
         &self,
         name: &str,
         clients: u16,
         send_request: impl AsyncFn(&Client, u32) -> Result<Bytes>,
     ) -> Result<()> {
         let numbers = AtomicU32::new(0);
-        let cpu_before = processor_time()?;
+        let cpu_before = process_cpu_time()?;
         let began = Instant::now();
         let send_request = &send_request;
         let numbers = &numbers;
@@ -217,15 +217,15 @@ impl Load {
         let mut times = times.concat();
         let elapsed = began.elapsed();
         let count = times.len().max(1);
-        figure(name, format!("{:.0}", times.len() as f64 / elapsed.as_secs_f64()), "requests/s");
-        figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
-        let client_cpu_ms = (processor_time()? - cpu_before).as_secs_f64() * 1000.0 / count as f64;
-        figure(&format!("{name}-client-cpu"), format!("{client_cpu_ms:.3}"), "ms/request");
+        print_figure(name, format!("{:.0}", times.len() as f64 / elapsed.as_secs_f64()), "requests/s");
+        print_figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
+        let client_cpu_ms = (process_cpu_time()? - cpu_before).as_secs_f64() * 1000.0 / count as f64;
+        print_figure(&format!("{name}-client-cpu"), format!("{client_cpu_ms:.3}"), "ms/request");
         Ok(())
     }
 
     /// Measures a list of all ConfigMaps created so far; the best of ten.
-    async fn list(&self) -> Result<()> {
+    async fn measure_list(&self) -> Result<()> {
         let mut best = Duration::MAX;
         let mut size = 0;
         for _ in 0..10 {
@@ -233,12 +233,12 @@ impl Load {
             size = self.client(0).get(&format!("{CONFIG_MAPS}?limit=6000")).await?.len();
             best = best.min(started_at.elapsed());
         }
-        figure("list-size", format!("{:.1}", size as f64 / 1e6), "MB");
-        figure("list", milliseconds(best), "ms");
+        print_figure("list-size", format!("{:.1}", size as f64 / 1e6), "MB");
+        print_figure("list", milliseconds(best), "ms");
         Ok(())
     }
 
-    async fn watch(&self, watchers: u16) -> Result<()> {
+    async fn measure_watch(&self, watchers: u16) -> Result<()> {
         const CHANGES: usize = 1000;
         let revision: Value =
             serde_json::from_slice(&self.client(0).get(&format!("{CONFIG_MAPS}?limit=1")).await?)?;
@@ -248,7 +248,7 @@ impl Load {
         let path = &path;
         let began = Instant::now();
         let following = stream::iter(0..watchers).map(|watcher| async move {
-            let reported = self.client(watcher).follow(path, CHANGES).await?;
+            let reported = self.client(watcher).count_watch_events(path, CHANGES).await?;
             ensure!(reported >= CHANGES, "a watch ended after {reported} events");
             Ok(())
         });
@@ -261,22 +261,22 @@ impl Load {
             .await
             .context("timed out waiting for watch events")??;
         let events = CHANGES as f64 * f64::from(watchers);
-        figure("watch-events", format!("{:.0}", events / began.elapsed().as_secs_f64()), "events/s");
+        print_figure("watch-events", format!("{:.0}", events / began.elapsed().as_secs_f64()), "events/s");
         Ok(())
     }
 
     /// Measures the time from a Deployment's creation until all its pods exist. Each pod causes one event.
-    async fn grow(&self, replicas: u32) -> Result<()> {
+    async fn measure_scale_up(&self, replicas: u32) -> Result<()> {
         let path = format!("{PODS}?watch=true&labelSelector=app%3Dgrows&resourceVersion=0");
         let began = Instant::now();
         self.create(DEPLOYMENTS, &deployment(replicas)).await?;
         // A server may close a watch that falls behind; the next one starts with all existing pods.
         let all = async {
-            while self.client(0).follow(&path, replicas as usize).await? < replicas as usize {}
+            while self.client(0).count_watch_events(&path, replicas as usize).await? < replicas as usize {}
             anyhow::Ok(())
         };
         timeout_at(began + TIMEOUT, all).await.context("timed out waiting for the Deployment's pods")??;
-        figure("deployment", crate::measure::seconds(began.elapsed()), "s");
+        print_figure("deployment", crate::measure::seconds(began.elapsed()), "s");
         Ok(())
     }
 }

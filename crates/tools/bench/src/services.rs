@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Api, SERVICE_PORT, TARGET_PORT};
-use crate::measure::{figure, milliseconds, percentile, processor_time, seconds};
+use crate::measure::{milliseconds, percentile, print_figure, process_cpu_time, seconds};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Connections to try before concluding that one of two endpoints is not reached.
@@ -38,17 +38,17 @@ pub struct ServicesFlags {
     changes: u32,
 }
 
-fn service(number: u32) -> Ipv4Addr {
+fn cluster_ip(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 43, 1, 0)) + number)
 }
 
 /// The address of a pod; all of them are on this machine.
-fn pod(number: u32) -> Ipv4Addr {
+fn pod_ip(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 64, 1, 0)) + number)
 }
 
 fn endpoints(service: u32) -> [Ipv4Addr; 2] {
-    [pod(service * 2), pod(service * 2 + 1)]
+    [pod_ip(service * 2), pod_ip(service * 2 + 1)]
 }
 
 /// A network namespace in which one listener accepts connections for every pod IP.
@@ -58,13 +58,13 @@ struct FakeNode {
 }
 
 impl FakeNode {
-    async fn make(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
+    async fn create(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
         let node_ranges = NodeRanges {
             pods: ranges.pods.clone(),
             services: ranges.services.clone(),
             local: vec![dns.into()],
         };
-        host::network::hold(&node_ranges)
+        host::network::prepare_node(&node_ranges)
             .await
             .context("cannot install the routes for the pod and Service CIDRs")?;
         links::apply([Change::ReplaceLocalRoute(ranges.pods.parse()?)]).await?;
@@ -78,7 +78,7 @@ impl FakeNode {
 
     /// Which pod a connection to a Service reaches; none, if it is refused.
     async fn reached(&self, number: u32) -> Result<Option<Ipv4Addr>> {
-        let to = SocketAddr::from((service(number), SERVICE_PORT));
+        let to = SocketAddr::from((cluster_ip(number), SERVICE_PORT));
         let Ok(stream) =
             timeout(TIMEOUT, TcpStream::connect(to)).await.context("timed out connecting to a Service")?
         else {
@@ -110,7 +110,7 @@ impl FakeNode {
         timeout(TIMEOUT, waiting).await.with_context(|| format!("Service {number} did not route to {pod}"))?
     }
 
-    fn forget(&mut self) -> Result<()> {
+    fn drain_monitor(&mut self) -> Result<()> {
         while let Some(reported) = self.monitor.next().now_or_never() {
             reported.context("cannot monitor nftables")?;
         }
@@ -122,8 +122,8 @@ impl FakeNode {
 pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()> {
     let ranges = Ranges::new("10.64.0.0/10", "10.43.0.0/16");
     let dns = Ipv4Addr::new(10, 43, 0, 10);
-    let mut node = FakeNode::make(&ranges, dns).await?;
-    let api = Api::new(flags.services, |number| (service(number), endpoints(number)));
+    let mut node = FakeNode::create(&ranges, dns).await?;
+    let api = Api::new(flags.services, |number| (cluster_ip(number), endpoints(number)));
     let context = BaseContext::new(&shutdown.child_token()).context(api.clone().client());
     let tasks = context.tasks.clone();
     let stop = context.shutdown.clone();
@@ -138,12 +138,12 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();
-    let cpu_before = processor_time()?;
+    let cpu_before = process_cpu_time()?;
     let began = Instant::now();
     proxy.spawn(kube_proxy::run(context, config, nft));
     let measuring = async {
-        programmed(&mut node, &flags, cpu_before, began).await?;
-        changed(&mut node, &flags, &api).await
+        measure_initial_sync(&mut node, &flags, cpu_before, began).await?;
+        measure_endpoint_changes(&mut node, &flags, &api).await
     };
     let outcome = tokio::select! {
         outcome = measuring => outcome,
@@ -161,7 +161,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
 
 /// Measures the time from kube-proxy's start until Services work. They are programmed in one transaction, so one is
 /// timed and then all are checked.
-async fn programmed(
+async fn measure_initial_sync(
     node: &mut FakeNode,
     flags: &ServicesFlags,
     cpu_before: Duration,
@@ -170,7 +170,7 @@ async fn programmed(
     let last = flags.services - 1;
     node.until_reached(last, endpoints(last)[0]).await?;
     let elapsed = began.elapsed();
-    let cpu_time = processor_time()?.saturating_sub(cpu_before);
+    let cpu_time = process_cpu_time()?.saturating_sub(cpu_before);
     for number in 0..flags.services {
         let reached = node.reached(number).await?;
         ensure!(
@@ -178,29 +178,29 @@ async fn programmed(
             "Service {number} does not route to its endpoints"
         );
     }
-    figure("programmed", seconds(elapsed), "s");
-    figure("programmed-cpu", seconds(cpu_time), "s");
+    print_figure("programmed", seconds(elapsed), "s");
+    print_figure("programmed-cpu", seconds(cpu_time), "s");
     Ok(())
 }
 
 /// Measures the time from an endpoint change until a connection reaches the new endpoint.
-async fn changed(node: &mut FakeNode, flags: &ServicesFlags, api: &Api) -> Result<()> {
+async fn measure_endpoint_changes(node: &mut FakeNode, flags: &ServicesFlags, api: &Api) -> Result<()> {
     let mut times = Vec::new();
-    let cpu_before = processor_time()?;
+    let cpu_before = process_cpu_time()?;
     for change in 0..flags.changes {
         // Far from the one before; 7919 is a prime.
         let number = u32::try_from(u64::from(change) * 7919 % u64::from(flags.services))?;
         let [stays, _] = endpoints(number);
-        let new = pod(2 * flags.services + change);
-        node.forget()?;
+        let new = pod_ip(2 * flags.services + change);
+        node.drain_monitor()?;
         let began = Instant::now();
-        api.change(number, &[stays, new], change + 2)?;
+        api.send_endpoint_change(number, &[stays, new], change + 2)?;
         node.until_reached(number, new).await?;
         times.push(began.elapsed());
     }
-    let cpu_time = processor_time()?.saturating_sub(cpu_before) / flags.changes;
-    figure("change-median", milliseconds(percentile(&mut times, 50)), "ms");
-    figure("change-p99", milliseconds(percentile(&mut times, 99)), "ms");
-    figure("change-cpu", milliseconds(cpu_time), "ms");
+    let cpu_time = process_cpu_time()?.saturating_sub(cpu_before) / flags.changes;
+    print_figure("change-median", milliseconds(percentile(&mut times, 50)), "ms");
+    print_figure("change-p99", milliseconds(percentile(&mut times, 99)), "ms");
+    print_figure("change-cpu", milliseconds(cpu_time), "ms");
     Ok(())
 }

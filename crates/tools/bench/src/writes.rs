@@ -18,7 +18,7 @@ use small_code::CollectBTree;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::measure::{figure, processor_time};
+use crate::measure::{print_figure, process_cpu_time};
 
 /// Rounds of each kind of request, of which the best counts.
 const ROUNDS: u32 = 5;
@@ -56,7 +56,7 @@ const KINDS: [(&str, RequestBuilder); 5] = [
         (
             Method::PATCH,
             format!("{CONFIG_MAPS}/{name}?fieldManager=bench"),
-            Some(fifty(&name, number / (REQUESTS / 2))),
+            Some(fifty_field_config_map(&name, number / (REQUESTS / 2))),
         )
     }),
 ];
@@ -88,12 +88,12 @@ async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
             let requests: Vec<_> = requests
                 .map(|(method, path, body)| request(method, &path, body.as_ref()))
                 .collect::<Result<_>>()?;
-            let began = processor_time()?;
+            let began = process_cpu_time()?;
             let responses = stream::iter(requests).map(|request| send(server, request));
             responses.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-            best = best.min(processor_time()? - began);
+            best = best.min(process_cpu_time()? - began);
         }
-        figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
+        print_figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
     }
     Ok(())
 }
@@ -127,20 +127,20 @@ fn pod(number: u32) -> Value {
 }
 
 /// A ConfigMap with fifty fields that differ from one round to the next.
-fn fifty(name: &str, round: u32) -> Value {
+fn fifty_field_config_map(name: &str, round: u32) -> Value {
     let data: serde_json::Map<String, Value> =
         (0..50).map(|field| (format!("field-{field}"), format!("value {round}").into())).collect_btree();
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data})
 }
 
-fn names() -> impl Iterator<Item = String> {
+fn field_names() -> impl Iterator<Item = String> {
     (0..50).map(|field| format!("field{field}"))
 }
 
 /// A CRD with fifty fields and five CEL rules.
 fn crd() -> Value {
     let fields: serde_json::Map<String, Value> =
-        names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect_btree();
+        field_names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect_btree();
     let rules: Vec<Value> =
         (1..=5).map(|field| json!({"rule": format!("self.field{field} != self.field1{field}")})).collect();
     let spec = json!({"type": "object", "properties": fields, "x-kubernetes-validations": rules});
@@ -157,7 +157,7 @@ fn crd() -> Value {
 
 fn boat(number: u32) -> Value {
     let spec: serde_json::Map<String, Value> =
-        names().take(20).map(|name| (name.clone(), format!("value of {name}").into())).collect_btree();
+        field_names().take(20).map(|name| (name.clone(), format!("value of {name}").into())).collect_btree();
     json!({
         "apiVersion": "bench.skiff.dev/v1", "kind": "Boat",
         "metadata": {"name": format!("boat-{number}")}, "spec": spec,

@@ -85,7 +85,7 @@ impl Balancer {
         }
         let this = Arc::new(self);
         for listener in listeners {
-            tasks.spawn_boxed(this.clone().take(listener));
+            tasks.spawn_boxed(this.clone().accept_connections(listener));
         }
         match tasks.join_next().await {
             Some(ended) => ended.context("a load balancer task panicked")?,
@@ -93,13 +93,13 @@ impl Balancer {
         }
     }
 
-    async fn take(self: Arc<Self>, listener: TcpListener) -> Result<()> {
+    async fn accept_connections(self: Arc<Self>, listener: TcpListener) -> Result<()> {
         let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 (client, _, slot) = limit.accept(&listener) => {
-                    connections.spawn_boxed(slot.run(self.clone().pass(client)));
+                    connections.spawn_boxed(slot.run(self.clone().proxy_connection(client)));
                 }
                 Some(ended) = connections.join_next() => match ended {
                     Ok(Some(Err(error))) => tracing::debug!(%error, "connection closed with an error"),
@@ -110,9 +110,9 @@ impl Balancer {
         }
     }
 
-    async fn pass(self: Arc<Self>, mut client: TcpStream) -> std::io::Result<()> {
+    async fn proxy_connection(self: Arc<Self>, mut client: TcpStream) -> std::io::Result<()> {
         let mut last_error = std::io::Error::other("no API servers are configured");
-        for server in self.order() {
+        for server in self.servers_by_health() {
             let disconnect = server.state().disconnect.clone();
             match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server.address)).await {
                 Ok(Ok(mut backend)) => {
@@ -127,7 +127,7 @@ impl Balancer {
     }
 
     /// The servers by health, rotating among equally healthy ones.
-    fn order(&self) -> Vec<Arc<Server>> {
+    fn servers_by_health(&self) -> Vec<Arc<Server>> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.servers.len().max(1);
         let (later, first) = self.servers.split_at(turn);
         let mut order: Vec<Arc<Server>> = first.iter().chain(later).cloned().collect();
@@ -175,7 +175,7 @@ mod tests {
             IpAddr::V4(address) => address.octets()[3],
             IpAddr::V6(_) => 0,
         };
-        (0..4).map(|_| last(&balancer.order()[0])).collect()
+        (0..4).map(|_| last(&balancer.servers_by_health()[0])).collect()
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(first_choices(&balancer(&[Ready, Ready, Ready])), [1, 2, 3, 1]);
         assert_eq!(first_choices(&balancer(&[Unreachable, Ready, Unready])), [2, 2, 2, 2]);
         assert_eq!(first_choices(&balancer(&[Unreachable, Unready, Unready])), [2, 2, 3, 2]);
-        assert_eq!(balancer(&[Unreachable, Unready, Ready]).order().len(), 3);
+        assert_eq!(balancer(&[Unreachable, Unready, Ready]).servers_by_health().len(), 3);
     }
 
     #[tokio::test]
@@ -197,7 +197,7 @@ mod tests {
         let listener = TcpListener::bind((here, 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let mut taking = JoinSet::new();
-        taking.spawn(balancer.clone().take(listener));
+        taking.spawn(balancer.clone().accept_connections(listener));
         let mut near = TcpStream::connect(address).await.expect("taken");
         let (mut end, _) = far.accept().await.expect("passed on");
         near.write_all(b"ping").await.expect("written");

@@ -119,27 +119,29 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
     match flags.command {
         ClusterCommand::LoadImage { file } => load::load(&layout, &all_nodes, &file).await,
         ClusterCommand::Kubeconfig => {
-            print!("{}", kubeconfig::text(&layout)?);
+            print!("{}", kubeconfig::read(&layout)?);
             Ok(())
         }
         ClusterCommand::Exec { node, command } => exec(&layout, &all_nodes, &node, command),
         ClusterCommand::Kubectl { arguments } => kubectl(&layout, arguments),
         ClusterCommand::Stop(chosen) => {
-            for node in chosen.of(&all_nodes)? {
+            for node in chosen.resolve(&all_nodes)? {
                 nodes::stop(&layout, &node).await?;
             }
             Ok(())
         }
         ClusterCommand::Kill(chosen) => {
-            for node in chosen.of(&all_nodes)? {
+            for node in chosen.resolve(&all_nodes)? {
                 nodes::kill(&layout, &node).await?;
             }
             Ok(())
         }
-        ClusterCommand::Start(chosen) => start(&layout, &all_nodes, &chosen.of(&all_nodes)?, &shutdown).await,
+        ClusterCommand::Start(chosen) => {
+            start(&layout, &all_nodes, &chosen.resolve(&all_nodes)?, &shutdown).await
+        }
         ClusterCommand::Partition { node } => nodes::partition(&layout, &all_nodes, &node).await,
         ClusterCommand::Heal(chosen) => {
-            for node in chosen.of(&all_nodes)? {
+            for node in chosen.resolve(&all_nodes)? {
                 nodes::heal(&layout, &all_nodes, &node).await?;
             }
             Ok(())
@@ -155,10 +157,10 @@ async fn start(
     shutdown: &CancellationToken,
 ) -> Result<()> {
     let _starting = shutdown.run_until_cancelled(layout.lock_start()).await.context("interrupted")??;
-    let switch = switch::ensure(layout).await?;
+    let switch = switch::ensure_running(layout).await?;
     // No server starts before its etcd has a quorum.
     for node in chosen {
-        nodes::start_store(layout, switch, all_nodes, node).await?;
+        nodes::start_etcd_member(layout, switch, all_nodes, node).await?;
     }
     for node in chosen {
         nodes::start(layout, switch, all_nodes, node).await?;
@@ -168,12 +170,12 @@ async fn start(
 
 impl Nodes {
     /// The named nodes, or all if none is named.
-    fn of(self, all_nodes: &[String]) -> Result<Vec<String>> {
+    fn resolve(self, all_nodes: &[String]) -> Result<Vec<String>> {
         if self.nodes.is_empty() {
             return Ok(all_nodes.to_vec());
         }
         for node in &self.nodes {
-            layout::number(all_nodes, node)?;
+            layout::node_index(all_nodes, node)?;
         }
         Ok(self.nodes)
     }
@@ -181,7 +183,7 @@ impl Nodes {
 
 fn list(root: &std::path::Path) -> Result<()> {
     println!("{:<20} {:<8} {:<10} SERVER", "NAME", "NODES", "RUNNING");
-    for name in layout::clusters(root)? {
+    for name in layout::list_clusters(root)? {
         let layout = Layout::new(root, &name)?;
         let nodes = layout.nodes().unwrap_or_default();
         let mut running = 0;
@@ -195,9 +197,9 @@ fn list(root: &std::path::Path) -> Result<()> {
 }
 
 fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: Vec<String>) -> Result<()> {
-    layout::number(all_nodes, node)?;
-    let init = nodes::running(layout, node)?;
-    let error = host::machines::become_command(&host::machines::inside(init, command));
+    layout::node_index(all_nodes, node)?;
+    let init = nodes::require_running(layout, node)?;
+    let error = host::machines::become_command(&host::machines::command_inside(init, command));
     Err(error).context("cannot run nsenter")
 }
 

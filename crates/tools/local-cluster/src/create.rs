@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use api_client::Api;
 use api_client::informer::{Informer, Selection};
 use clap::Args;
-use data_dir::layout::SHARED;
+use data_dir::layout::SHARED_SERVER_FILES;
 use k8s_openapi::api::core::v1::Node;
 use pod_network::options::PodNetwork;
 use tokio::sync::Notify;
@@ -60,7 +60,7 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists()),
         created => created.with_context(|| format!("cannot create {}", layout.directory.display()))?,
     }
-    let outcome = match shutdown.run_until_cancelled(make(layout, flags)).await {
+    let outcome = match shutdown.run_until_cancelled(create_nodes(layout, flags)).await {
         Some(outcome) => outcome,
         None => Err(anyhow::anyhow!("interrupted")),
     };
@@ -71,7 +71,7 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
     Err(error)
 }
 
-async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
+async fn create_nodes(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     let _starting = layout.lock_start().await?;
     let names: Vec<String> = (1..=flags.nodes).map(|number| format!("node-{number}")).collect();
     let servers = usize::from(flags.servers);
@@ -86,11 +86,11 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
         .context("cannot write cluster.json")?;
     for node in &names {
         crate::layout::create_private_dir(&layout.data_dir(node))?;
-        flags.image.iter().try_for_each(|file| load::provide(layout, node, file))?;
+        flags.image.iter().try_for_each(|file| load::stage_archive(layout, node, file))?;
     }
-    let switch = switch::ensure(layout).await?;
+    let switch = switch::ensure_running(layout).await?;
     for server in &names[..servers] {
-        nodes::start_store(layout, switch, &names, server).await?;
+        nodes::start_etcd_member(layout, switch, &names, server).await?;
     }
     let (server, others) = names.split_first().context("a cluster needs at least one node")?;
     nodes::start(layout, switch, &names, server).await?;
@@ -103,14 +103,14 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     kubeconfig::wait_for_file(&token).await?;
     for (number, node) in names.iter().enumerate().skip(1) {
         if number < servers {
-            share(layout, server, node)?;
+            copy_shared_files(layout, server, node)?;
         } else {
             copy_private(&token, &layout.data_dir(node).join(TOKEN))?;
         }
         nodes::start(layout, switch, &names, node).await?;
     }
     let limit = Duration::from_secs(flags.timeout);
-    ready(layout, &names, limit).await?;
+    wait_until_ready(layout, &names, limit).await?;
     println!("cluster {:?} is ready: {}", layout.name, names.join(", "));
     println!(
         "run `skiff cluster kubectl --name {} get nodes`, or set KUBECONFIG={}",
@@ -120,10 +120,10 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     Ok(())
 }
 
-fn share(layout: &Layout, server: &str, node: &str) -> Result<()> {
+fn copy_shared_files(layout: &Layout, server: &str, node: &str) -> Result<()> {
     let from = layout.data_dir(server);
     let to = layout.data_dir(node);
-    SHARED.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
+    SHARED_SERVER_FILES.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
 }
 
 fn copy_private(from: &Path, to: &Path) -> Result<()> {
@@ -133,7 +133,7 @@ fn copy_private(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Waits until all nodes are ready. On timeout, the error names those that are not.
-async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()> {
+async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()> {
     let tasks = TaskTracker::new();
     let shutdown = CancellationToken::new();
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
@@ -143,12 +143,12 @@ async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()>
     let notify = changed.clone();
     informer.on_change(move |_| notify.notify_one());
     let all = async {
-        while !waiting(&informer, names).is_empty() {
+        while !unready_nodes(&informer, names).is_empty() {
             changed.notified().await;
         }
     };
     let done = tokio::time::timeout(limit, all).await;
-    let unready = waiting(&informer, names).join("; ");
+    let unready = unready_nodes(&informer, names).join("; ");
     shutdown.cancel();
     tasks.close();
     tasks.wait().await;
@@ -159,7 +159,7 @@ async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()>
 }
 
 /// The nodes that are not ready, and why.
-fn waiting(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
+fn unready_nodes(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
     let all = informer.list();
     let mut found = Vec::new();
     for name in names {

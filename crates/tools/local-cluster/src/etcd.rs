@@ -27,14 +27,14 @@ pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: 
     let servers = layout.description()?.servers;
     let is_member =
         |words: &[String]| words.first().is_some_and(|program| Path::new(program).ends_with(PROGRAM));
-    let others = host::machines::others_of(init).context("cannot read /proc")?;
+    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
     if others.iter().any(|other| is_member(&other.arguments())) {
         return Ok(());
     }
-    let number = layout::number(all_nodes, node)?;
-    certificates(layout, number, node)?;
+    let number = layout::node_index(all_nodes, node)?;
+    write_certificates(layout, number, node)?;
     let log = format!("{DATA_DIR}/etcd.log");
-    let words = arguments(&layout.name, &all_nodes[..servers], number);
+    let words = member_arguments(&layout.name, &all_nodes[..servers], number);
     crate::process::run_daemon(init, &log, words)
         .await
         .with_context(|| format!("cannot start etcd on {node}"))
@@ -43,7 +43,7 @@ pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: 
 /// Renews the certificates that are due. etcd and the servers read the files for every new connection.
 pub fn renew(layout: &Layout, servers: &[String]) -> Result<()> {
     let mut members = servers.iter().enumerate().filter(|(_, node)| has_certificates(layout, node));
-    members.try_for_each(|(number, node)| certificates(layout, number, node))
+    members.try_for_each(|(number, node)| write_certificates(layout, number, node))
 }
 
 fn has_certificates(layout: &Layout, node: &str) -> bool {
@@ -51,7 +51,7 @@ fn has_certificates(layout: &Layout, node: &str) -> bool {
 }
 
 /// Writes a node's etcd certificates, renewing those that expire soon.
-fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
+fn write_certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     let clock = Clock::system();
     let entropy = Entropy::from_os();
     let directory = layout.directory.join("etcd-ca");
@@ -62,7 +62,7 @@ fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     let lock = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
     lock.lock().context("cannot lock the cluster's directory")?;
     let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;
-    let address = IpAddr::V4(layout::address(number));
+    let address = IpAddr::V4(layout::node_address(number));
     let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;
     let client = pki.client().context("cannot issue etcd's client certificate")?;
     let node_dir = layout.data_dir(node).join(ETCD_DIR);
@@ -72,21 +72,21 @@ fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     Ok(())
 }
 
-fn inside(file: &str) -> String {
+fn path_in_node(file: &str) -> String {
     format!("{DATA_DIR}/{ETCD_DIR}/{file}")
 }
 
 fn url(number: usize, port: u16) -> String {
-    format!("https://{}:{port}", layout::address(number))
+    format!("https://{}:{port}", layout::node_address(number))
 }
 
-fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
+fn member_arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
     let all = members.iter().enumerate().map(|(number, name)| format!("{name}={}", url(number, PEER_PORT)));
     let all: Vec<String> = all.collect();
     let clients = format!("{},https://127.0.0.1:{CLIENT_PORT}", url(number, CLIENT_PORT));
     let flags = [
         ("--name", members[number].clone()),
-        ("--data-dir", inside("data")),
+        ("--data-dir", path_in_node("data")),
         ("--listen-peer-urls", url(number, PEER_PORT)),
         ("--initial-advertise-peer-urls", url(number, PEER_PORT)),
         ("--listen-client-urls", clients),
@@ -96,12 +96,12 @@ fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
         // The members are on one machine: a lost leader is replaced within a second, split votes included.
         ("--heartbeat-interval", "100".to_owned()),
         ("--election-timeout", "500".to_owned()),
-        ("--cert-file", inside(MEMBER)),
-        ("--key-file", inside(MEMBER)),
-        ("--trusted-ca-file", inside(CA)),
-        ("--peer-cert-file", inside(MEMBER)),
-        ("--peer-key-file", inside(MEMBER)),
-        ("--peer-trusted-ca-file", inside(CA)),
+        ("--cert-file", path_in_node(MEMBER)),
+        ("--key-file", path_in_node(MEMBER)),
+        ("--trusted-ca-file", path_in_node(CA)),
+        ("--peer-cert-file", path_in_node(MEMBER)),
+        ("--peer-key-file", path_in_node(MEMBER)),
+        ("--peer-trusted-ca-file", path_in_node(CA)),
     ];
     let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
     let switches = ["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned);
@@ -114,9 +114,9 @@ pub fn server_arguments(servers: usize, number: usize) -> Vec<String> {
     let members: Vec<String> = members.collect();
     let flags = [
         ("--datastore-endpoint", members.join(",")),
-        ("--datastore-cafile", inside(CA)),
-        ("--datastore-certfile", inside(CLIENT)),
-        ("--datastore-keyfile", inside(CLIENT)),
+        ("--datastore-cafile", path_in_node(CA)),
+        ("--datastore-certfile", path_in_node(CLIENT)),
+        ("--datastore-keyfile", path_in_node(CLIENT)),
     ];
     flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn members_list_all_peers_and_servers_prefer_the_local_one() {
         let members = ["node-1", "node-2", "node-3"].map(str::to_owned);
-        let words = arguments("dev", &members, 1).join(" ");
+        let words = member_arguments("dev", &members, 1).join(" ");
         let all =
             "node-1=https://172.30.0.2:2380,node-2=https://172.30.0.3:2380,node-3=https://172.30.0.4:2380";
         assert!(words.starts_with("etcd --name node-2 ") && words.contains(all), "{words}");

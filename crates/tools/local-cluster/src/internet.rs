@@ -37,7 +37,7 @@ struct Uplink {
 }
 
 pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
-    let name = name(layout);
+    let name = uplink_name(layout);
     let _lock = lock_egress().await?;
     let links = links::all().await.context("cannot list network interfaces")?;
     // The link is brought up last.
@@ -47,40 +47,40 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
         return Ok(());
     }
     links::apply([Change::DeleteLink(name.clone())]).await?;
-    let veth = Uplink::new(name, layout.mark(), &links)?;
-    veth.lay(switch).await.context("cannot create the switch's uplink")?;
-    let tables = tables().await?;
+    let veth = Uplink::new(name, layout.directory_hash(), &links)?;
+    veth.create_veth(switch).await.context("cannot create the switch's uplink")?;
+    let tables = list_cluster_tables().await?;
     let link_names: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect_btree();
     let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
     let was_forwarding_off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
-    let guard = if was_forwarding_off { veth.guard(&link_names) } else { String::new() };
+    let guard = if was_forwarding_off { veth.guard_script(&link_names) } else { String::new() };
     // Passed as an argument, so that `close` finds the command if this process is killed.
-    run("nft", &[&format!("{}{guard}", veth.rules())])
+    run("nft", &[&format!("{}{guard}", veth.nat_script())])
         .await
         .context("cannot install the egress NAT rules")?;
-    forward(true)?;
+    set_ip_forwarding(true)?;
     links::apply([Change::SetUp(veth.name)]).await.context("cannot bring the uplink up")?;
     Ok(())
 }
 
 /// Removes whatever exists of the egress setup. Idempotent.
 pub async fn close(layout: &Layout) -> Result<()> {
-    let name = name(layout);
+    let name = uplink_name(layout);
     let _lock = lock_egress().await?;
     let is_our_command = |words: &[String]| {
         let program = words.first().is_some_and(|program| program == "nft");
         program && words.iter().any(|word| word.contains(&name))
     };
     // Commands left by an `open` that was killed.
-    for leftover in host::machines::find(is_our_command).context("cannot read /proc")? {
-        crate::process::gone(leftover, "an egress setup command").await?;
+    for leftover in host::machines::find_processes(is_our_command).context("cannot read /proc")? {
+        crate::process::wait_for_exit(leftover, "an egress setup command").await?;
     }
     links::apply([Change::DeleteLink(name.clone())]).await.context("cannot delete the uplink")?;
-    let tables = tables().await?;
+    let tables = list_cluster_tables().await?;
     let guard = format!("{name}{GUARD}");
     let guards = tables.iter().filter(|table| table.ends_with(GUARD));
     if tables.contains(&guard) && guards.count() == 1 {
-        forward(false)?;
+        set_ip_forwarding(false)?;
     }
     for table in [name, guard].iter().filter(|table| tables.contains(*table)) {
         run("nft", &["delete", "table", "ip", table]).await.context("cannot remove an nftables table")?;
@@ -90,7 +90,7 @@ pub async fn close(layout: &Layout) -> Result<()> {
 
 /// Sets up forwarding and masquerading in the switch's namespace, and drops inbound connections.
 pub async fn prepare_switch(bridge: &str) -> Result<()> {
-    forward(true)?;
+    set_ip_forwarding(true)?;
     // Traffic between nodes must bypass the filter.
     let bridged = Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables");
     if bridged.exists() {
@@ -131,7 +131,7 @@ impl Uplink {
     }
 
     /// Creates and configures the veth pair, but leaves this machine's end down.
-    async fn lay(&self, switch: Identity) -> Result<()> {
+    async fn create_veth(&self, switch: Identity) -> Result<()> {
         let Uplink { name, host_address, switch_address } = self;
         links::apply([
             Change::AddVeth { name: name.clone(), peer: UPLINK.into(), peer_pid: switch.pid.try_into()? },
@@ -147,7 +147,7 @@ impl Uplink {
     }
 
     /// An nftables script that replaces the cluster's table.
-    fn rules(&self) -> String {
+    fn nat_script(&self) -> String {
         let Uplink { name, switch_address, .. } = self;
         format!(
             "table ip {name}; delete table ip {name}
@@ -164,7 +164,7 @@ impl Uplink {
 
     /// A table that records that forwarding was off, and keeps dropping new connections from the links that existed
     /// then.
-    fn guard(&self, links: &BTreeSet<&str>) -> String {
+    fn guard_script(&self, links: &BTreeSet<&str>) -> String {
         let name = format!("{}{GUARD}", self.name);
         let before = links.iter().filter(|link| **link != "lo" && !link.starts_with(PREFIX));
         let before: Vec<String> = before.map(|link| format!("\"{link}\"")).collect();
@@ -188,8 +188,8 @@ impl Uplink {
 }
 
 /// The name of the link on this machine, within the kernel's limit of 15 bytes.
-fn name(layout: &Layout) -> String {
-    format!("{PREFIX}{:07x}", layout.mark() & 0xfff_ffff)
+fn uplink_name(layout: &Layout) -> String {
+    format!("{PREFIX}{:07x}", layout.directory_hash() & 0xfff_ffff)
 }
 
 /// Serialises egress changes of all clusters, since the last to close disables forwarding.
@@ -203,14 +203,14 @@ async fn lock_egress() -> Result<File> {
     lock.await.context("a thread failed")?.context("cannot lock the network namespace")
 }
 
-async fn tables() -> Result<BTreeSet<String>> {
+async fn list_cluster_tables() -> Result<BTreeSet<String>> {
     let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list nftables tables")?;
     let text = String::from_utf8_lossy(&listed.stdout);
     let names = text.lines().filter_map(|line| line.strip_prefix("table ip "));
     Ok(names.filter(|name| name.starts_with(PREFIX)).map(str::to_owned).collect_btree())
 }
 
-fn forward(on: bool) -> Result<()> {
+fn set_ip_forwarding(on: bool) -> Result<()> {
     std::fs::write(FORWARDING, if on { "1" } else { "0" }).context("cannot set net.ipv4.ip_forward")
 }
 
@@ -248,15 +248,15 @@ mod tests {
     #[test]
     fn the_guard_covers_existing_links_except_uplinks() {
         let veth = Uplink::new("cluster-1".to_owned(), 0, &[]).expect("there is room");
-        let rules = veth.guard(&BTreeSet::from(["lo", "eth0", "wlan0", "cluster-2"]));
+        let rules = veth.guard_script(&BTreeSet::from(["lo", "eth0", "wlan0", "cluster-2"]));
         assert!(rules.contains("table ip cluster-1-guard {"), "{rules}");
         assert!(rules.contains(r#"iifname { "eth0", "wlan0" } drop"#), "{rules}");
-        assert!(!veth.guard(&BTreeSet::from(["lo"])).contains("drop"));
+        assert!(!veth.guard_script(&BTreeSet::from(["lo"])).contains("drop"));
     }
 
     #[test]
     fn uplink_names_fit_the_kernels_limit() {
-        let of = |root: &str| name(&Layout::new(Path::new(root), "dev").expect("fine"));
+        let of = |root: &str| uplink_name(&Layout::new(Path::new(root), "dev").expect("fine"));
         assert!(of("/a").len() <= 15 && of("/a").starts_with(PREFIX), "{}", of("/a"));
         assert_ne!(of("/a"), of("/b"));
     }

@@ -23,7 +23,8 @@ pub async fn write(layout: &Layout, server: &str) -> Result<()> {
     wait_for_file(&file).await?;
     let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     let port = switch::port(layout).context("cannot read the switch's port file")?;
-    let text = redirected(&text, &url(port)).with_context(|| format!("no server in {}", file.display()))?;
+    let text =
+        with_server_url(&text, &url(port)).with_context(|| format!("no server in {}", file.display()))?;
     let ours = layout.kubeconfig();
     host::files::write_atomic(&ours, text.as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", ours.display()))
@@ -46,13 +47,13 @@ pub async fn wait_for_file(file: &Path) -> Result<()> {
     }
 }
 
-pub fn text(layout: &Layout) -> Result<String> {
+pub fn read(layout: &Layout) -> Result<String> {
     let ours = layout.kubeconfig();
     std::fs::read_to_string(&ours).with_context(|| format!("cannot read {}", ours.display()))
 }
 
 /// The same kubeconfig with another server.
-fn redirected(text: &str, url: &str) -> Option<String> {
+fn with_server_url(text: &str, url: &str) -> Option<String> {
     let begin = text.find("https://")?;
     let length = text[begin..].find(|letter: char| letter.is_whitespace() || letter == '"' || letter == '\'');
     let end = length.map_or(text.len(), |length| begin + length);
@@ -72,7 +73,7 @@ mod tests {
             ("nothing", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(redirected(text, &url(7)).as_deref(), expected, "{text}");
+            assert_eq!(with_server_url(text, &url(7)).as_deref(), expected, "{text}");
         }
     }
 }

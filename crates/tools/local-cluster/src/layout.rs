@@ -55,7 +55,7 @@ fn one() -> usize {
 impl Description {
     /// Where nodes reach the API servers.
     pub fn endpoint(&self) -> String {
-        let host = if self.servers > 1 { SWITCH } else { address(0) };
+        let host = if self.servers > 1 { SWITCH } else { node_address(0) };
         format!("https://{host}:{SERVER_PORT}")
     }
 }
@@ -69,7 +69,7 @@ pub fn root(given: Option<PathBuf>) -> Result<PathBuf> {
     root.canonicalize().with_context(|| format!("cannot find {}", root.display()))
 }
 
-pub fn clusters(root: &Path) -> Result<Vec<String>> {
+pub fn list_clusters(root: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(root).with_context(|| format!("cannot read {}", root.display()))? {
         let entry = entry?;
@@ -82,12 +82,12 @@ pub fn clusters(root: &Path) -> Result<Vec<String>> {
 }
 
 /// A node's index, from 0.
-pub fn number(known: &[String], node: &str) -> Result<usize> {
+pub fn node_index(known: &[String], node: &str) -> Result<usize> {
     let index = known.iter().position(|known| known == node);
     index.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
 }
 
-pub fn address(number: usize) -> Ipv4Addr {
+pub fn node_address(number: usize) -> Ipv4Addr {
     // At most 100 nodes.
     Ipv4Addr::new(172, 30, 0, u8::try_from(number + 2).unwrap_or(u8::MAX))
 }
@@ -161,11 +161,11 @@ impl Layout {
 
     /// The cgroup below which those of the nodes are; no other cluster of this machine has it.
     pub fn cgroup(&self) -> String {
-        format!("/skiff-{}-{:016x}", self.name, self.mark())
+        format!("/skiff-{}-{:016x}", self.name, self.directory_hash())
     }
 
     /// A hash of the cluster's directory, for short names that are unique on this machine.
-    pub fn mark(&self) -> u64 {
+    pub fn directory_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.directory.hash(&mut hasher);
         hasher.finish()
@@ -173,7 +173,8 @@ impl Layout {
 }
 
 pub fn create_private_dir(directory: &Path) -> Result<()> {
-    host::files::make_dir(directory, 0o700).with_context(|| format!("cannot create {}", directory.display()))
+    host::files::create_dir(directory, 0o700)
+        .with_context(|| format!("cannot create {}", directory.display()))
 }
 
 #[cfg(test)]
@@ -200,8 +201,8 @@ mod tests {
     #[test]
     fn nodes_are_known_by_name_and_place() {
         let known = ["node-1".to_owned(), "node-2".to_owned()];
-        assert_eq!(address(number(&known, "node-2").expect("known")), Ipv4Addr::new(172, 30, 0, 3));
-        let error = number(&known, "node-9").expect_err("unknown").to_string();
+        assert_eq!(node_address(node_index(&known, "node-2").expect("known")), Ipv4Addr::new(172, 30, 0, 3));
+        let error = node_index(&known, "node-9").expect_err("unknown").to_string();
         assert_eq!(error, r#"node "node-9" not found; the nodes are node-1, node-2"#);
     }
 }

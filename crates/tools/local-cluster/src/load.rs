@@ -16,12 +16,12 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn load(layout: &Layout, all_nodes: &[String], file: &Path) -> Result<()> {
     let name = archive_name(file)?;
     for node in all_nodes {
-        let copy_path = put(layout, node, file, &format!("{name}.new"))?;
+        let copy_path = copy_archive(layout, node, file, &format!("{name}.new"))?;
         if let Some(init) = nodes::init_process(layout, node)? {
             let inside = format!("{DATA_DIR}/agent/images/{name}.new");
             let socket = format!("{DATA_DIR}/agent/containerd/containerd.sock");
             let words = ["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside];
-            let command = host::machines::inside(init, words).limit(IMPORT_TIMEOUT);
+            let command = host::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT);
             if let Err(error) = LinuxRunner.run(&command).await {
                 std::fs::remove_file(&copy_path)
                     .with_context(|| format!("cannot remove {}", copy_path.display()))?;
@@ -36,8 +36,8 @@ pub async fn load(layout: &Layout, all_nodes: &[String], file: &Path) -> Result<
 }
 
 /// Puts an archive where a node that starts will find it.
-pub fn provide(layout: &Layout, node: &str, file: &Path) -> Result<()> {
-    put(layout, node, file, &archive_name(file)?).map(drop)
+pub fn stage_archive(layout: &Layout, node: &str, file: &Path) -> Result<()> {
+    copy_archive(layout, node, file, &archive_name(file)?).map(drop)
 }
 
 fn archive_name(file: &Path) -> Result<String> {
@@ -48,7 +48,7 @@ fn archive_name(file: &Path) -> Result<String> {
     Ok(name.to_owned())
 }
 
-fn put(layout: &Layout, node: &str, file: &Path, name: &str) -> Result<PathBuf> {
+fn copy_archive(layout: &Layout, node: &str, file: &Path, name: &str) -> Result<PathBuf> {
     let directory = layout.data_dir(node).join("agent/images");
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let copy_path = directory.join(name);

@@ -10,7 +10,7 @@ use host::process::Identity;
 
 use crate::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
-use crate::process::{gone, has_link, run_daemon};
+use crate::process::{has_link, run_daemon, wait_for_exit};
 use crate::{etcd, switch};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
@@ -24,19 +24,19 @@ fn init_arguments(layout: &Layout, node: &str) -> [String; 4] {
 
 pub fn init_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
     let wanted = init_arguments(layout, node);
-    let found = host::machines::find(|words| words.get(1..) == Some(&wanted[..]));
+    let found = host::machines::find_processes(|words| words.get(1..) == Some(&wanted[..]));
     Ok(found.context("cannot read /proc")?.into_iter().next())
 }
 
 /// A node's init process, which must be running.
-pub fn running(layout: &Layout, node: &str) -> Result<Identity> {
+pub fn require_running(layout: &Layout, node: &str) -> Result<Identity> {
     init_process(layout, node)?
         .with_context(|| format!("node {node} is not running (skiff cluster start {node})"))
 }
 
 /// Starts a node and Skiff on it, unless they are running.
 pub async fn start(layout: &Layout, switch: Identity, all_nodes: &[String], node: &str) -> Result<()> {
-    let number = layout::number(all_nodes, node)?;
+    let number = layout::node_index(all_nodes, node)?;
     let description = layout.description()?;
     let init = power_on(layout, switch, all_nodes, node).await?;
     let role = if number < description.servers { "server" } else { "agent" };
@@ -45,7 +45,7 @@ pub async fn start(layout: &Layout, switch: Identity, all_nodes: &[String], node
         words.first().is_some_and(|program| program == PROGRAM)
             && words.get(1).is_some_and(|word| word == role)
     };
-    let others = host::machines::others_of(init).context("cannot read /proc")?;
+    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
     if others.iter().any(is_skiff) {
         return Ok(());
     }
@@ -59,9 +59,9 @@ pub async fn power_on(
     all_nodes: &[String],
     node: &str,
 ) -> Result<Identity> {
-    let number = layout::number(all_nodes, node)?;
+    let number = layout::node_index(all_nodes, node)?;
     let init = match init_process(layout, node)? {
-        Some(init) if has_link(switch, &switch::link(number))? && has_link(init, switch::NODE_LINK)? => {
+        Some(init) if has_link(switch, &switch::link_name(number))? && has_link(init, switch::NODE_LINK)? => {
             return Ok(init);
         }
         // The switch was restarted, or a start was interrupted.
@@ -79,16 +79,23 @@ pub async fn power_on(
 /// Its parent exits after all of them.
 async fn wait_for_power_off(layout: &Layout, node: &str) -> Result<()> {
     let wanted = init_arguments(layout, node);
-    for parent in host::machines::find(|words| words.ends_with(&wanted)).context("cannot read /proc")? {
-        gone(parent, node).await?;
+    for parent in
+        host::machines::find_processes(|words| words.ends_with(&wanted)).context("cannot read /proc")?
+    {
+        wait_for_exit(parent, node).await?;
     }
     Ok(())
 }
 
 /// Starts a node's member of the etcd, if it has one that does not run.
-pub async fn start_store(layout: &Layout, switch: Identity, all_nodes: &[String], node: &str) -> Result<()> {
+pub async fn start_etcd_member(
+    layout: &Layout,
+    switch: Identity,
+    all_nodes: &[String],
+    node: &str,
+) -> Result<()> {
     let servers = layout.description()?.servers;
-    if servers == 1 || layout::number(all_nodes, node)? >= servers {
+    if servers == 1 || layout::node_index(all_nodes, node)? >= servers {
         return Ok(());
     }
     let init = power_on(layout, switch, all_nodes, node).await?;
@@ -130,7 +137,7 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     if contents != PREPARED {
         bail!("node {node}: {contents}");
     }
-    running(layout, node)
+    require_running(layout, node)
 }
 
 async fn run_skiff(
@@ -142,7 +149,7 @@ async fn run_skiff(
 ) -> Result<()> {
     let network = clap::ValueEnum::to_possible_value(&description.pod_network);
     let network = network.map(|value| value.get_name().to_owned()).unwrap_or_default();
-    let address = layout::address(number).to_string();
+    let address = layout::node_address(number).to_string();
     let cgroup = format!("{}/{node}", layout.cgroup());
     let common_flags = [
         // The host's config.yaml is not meant for these nodes.
@@ -159,14 +166,14 @@ async fn run_skiff(
         "--pod-network",
         &network,
     ];
-    let words = [PROGRAM.to_owned()].into_iter().chain(role(description, number));
+    let words = [PROGRAM.to_owned()].into_iter().chain(role_arguments(description, number));
     let words = words.chain(common_flags.map(str::to_owned)).collect();
     let log = format!("{DATA_DIR}/{LOG}");
     run_daemon(init, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
 }
 
 /// A node's command, `server` or `agent`, with the flags of that role.
-fn role(description: &Description, number: usize) -> Vec<String> {
+fn role_arguments(description: &Description, number: usize) -> Vec<String> {
     let endpoint = description.endpoint();
     if number >= description.servers {
         let token = format!("{DATA_DIR}/{TOKEN}");
@@ -184,13 +191,13 @@ fn role(description: &Description, number: usize) -> Vec<String> {
 pub async fn kill(layout: &Layout, node: &str) -> Result<()> {
     let Some(init) = init_process(layout, node)? else { return Ok(()) };
     init.kill().with_context(|| format!("cannot kill {node}"))?;
-    gone(init, node).await
+    wait_for_exit(init, node).await
 }
 
 /// Sends SIGTERM to a node's processes, and kills the node after they exit or time out.
 pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     let Some(init) = init_process(layout, node)? else { return Ok(()) };
-    let others = host::machines::others_of(init).context("cannot read /proc")?;
+    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
     for other in &others {
         other.terminate().with_context(|| format!("cannot terminate a process of {node}"))?;
     }
@@ -218,9 +225,9 @@ pub async fn heal(layout: &Layout, all_nodes: &[String], node: &str) -> Result<(
 }
 
 async fn set_bridge(layout: &Layout, all_nodes: &[String], node: &str, bridge: Option<&str>) -> Result<()> {
-    let number = layout::number(all_nodes, node)?;
-    let switch = switch::process(layout)?.context("the cluster is not running (skiff cluster start)")?;
-    running(layout, node)?;
-    let change = Change::SetMaster(switch::link(number), bridge.map(Into::into));
+    let number = layout::node_index(all_nodes, node)?;
+    let switch = switch::find_process(layout)?.context("the cluster is not running (skiff cluster start)")?;
+    require_running(layout, node)?;
+    let change = Change::SetMaster(switch::link_name(number), bridge.map(Into::into));
     links::apply_in(switch, [change]).await.context("cannot change the node's bridge port")
 }

@@ -15,18 +15,18 @@ pub async fn run_daemon(init: Identity, log: &str, arguments: Vec<String>) -> Re
     let unset =
         host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
     let environment = std::iter::once("env".to_owned()).chain(unset);
-    let command = host::machines::inside(init, environment.chain(shell).chain(arguments));
-    LinuxRunner.run(&command.limit(Duration::from_secs(60))).await?;
+    let command = host::machines::command_inside(init, environment.chain(shell).chain(arguments));
+    LinuxRunner.run(&command.timeout(Duration::from_secs(60))).await?;
     Ok(())
 }
 
 /// Whether the network namespace of a process has this link.
 pub fn has_link(process: Identity, name: &str) -> Result<bool> {
-    let links = host::network::traffic(Some(process.pid.try_into()?));
+    let links = host::network::link_stats(Some(process.pid.try_into()?));
     Ok(links.context("cannot list the links of a node or the switch")?.iter().any(|link| link.link == name))
 }
 
-pub async fn gone(process: Identity, what: &str) -> Result<()> {
+pub async fn wait_for_exit(process: Identity, what: &str) -> Result<()> {
     let ended = tokio::time::timeout(KILL_TIMEOUT, process.exited()).await;
     ended
         .with_context(|| format!("{what} did not exit after SIGKILL"))?

@@ -19,19 +19,19 @@ const CGROUP_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn remove(layout: &Layout) -> Result<()> {
     // Nodes and switch first, so that their parents reap them. Then the rest: a parent may have started another node
     // meanwhile.
-    let first = processes(layout, |words| words.get(1).is_some_and(|word| word == "cluster"))?;
+    let first = find_processes(layout, |words| words.get(1).is_some_and(|word| word == "cluster"))?;
     let networks = Networks::of(&first).context("cannot open the nodes' network namespaces")?;
-    end(&first).await?;
+    kill_all(&first).await?;
     // A parent may fork between the search and its own end, so search until nothing is left.
     loop {
-        let rest = processes(layout, |_| true)?;
+        let rest = find_processes(layout, |_| true)?;
         if rest.is_empty() {
             break;
         }
-        end(&rest).await?;
+        kill_all(&rest).await?;
     }
     // Commands that were entering a node when their parent was killed.
-    end(&networks.into_processes().context("cannot read /proc")?).await?;
+    kill_all(&networks.into_processes().context("cannot read /proc")?).await?;
     remove_cgroups(layout).await?;
     // Also if cluster.json is damaged.
     if layout.description_file().exists() && layout.description().map_or(true, |known| known.internet) {
@@ -43,18 +43,18 @@ pub async fn remove(layout: &Layout) -> Result<()> {
         .with_context(|| format!("cannot remove {}", layout.directory.display()))
 }
 
-async fn end(processes: &[Identity]) -> Result<()> {
+async fn kill_all(processes: &[Identity]) -> Result<()> {
     for process in processes {
         process.kill().context("cannot kill a process of the cluster")?;
     }
     for process in processes {
-        crate::process::gone(*process, "a process of the cluster").await?;
+        crate::process::wait_for_exit(*process, "a process of the cluster").await?;
     }
     Ok(())
 }
 
 /// The switch, the nodes' init processes and their parents. All other processes terminate with these.
-fn processes(layout: &Layout, filter: impl Fn(&[String]) -> bool) -> Result<Vec<Identity>> {
+fn find_processes(layout: &Layout, filter: impl Fn(&[String]) -> bool) -> Result<Vec<Identity>> {
     let directory = layout.directory.to_string_lossy();
     let is_of_cluster = |words: &[String]| {
         let part = |command: &[String]| {
@@ -63,7 +63,7 @@ fn processes(layout: &Layout, filter: impl Fn(&[String]) -> bool) -> Result<Vec<
         };
         words.windows(3).any(part) && filter(words)
     };
-    host::machines::find(is_of_cluster).context("cannot read /proc")
+    host::machines::find_processes(is_of_cluster).context("cannot read /proc")
 }
 
 async fn remove_cgroups(layout: &Layout) -> Result<()> {

@@ -44,7 +44,7 @@ pub fn run(directory: &Path) -> Result<()> {
     host::network::isolate().context("cannot create a network namespace")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the async runtime")?;
-    runtime.block_on(make_bridge())?;
+    runtime.block_on(create_bridge())?;
     if let Some(host_runtime) = &host_runtime {
         runtime.block_on(internet::prepare_switch(BRIDGE))?;
         // Listens in the switch's namespace, and queries from this machine's.
@@ -57,7 +57,7 @@ pub fn run(directory: &Path) -> Result<()> {
         let port_written =
             host::files::write_atomic(&directory.join(PORT), port.to_string().as_bytes(), 0o600);
         port_written.context("cannot write the switch's port file")?;
-        let servers = (0..description.servers).map(|number| IpAddr::V4(layout::address(number)));
+        let servers = (0..description.servers).map(|number| IpAddr::V4(layout::node_address(number)));
         let balancer = Balancer::new(servers, SERVER_PORT);
         tokio::select! {
             outcome = balancer.run(vec![listener, bridge_listener]) => outcome,
@@ -66,7 +66,7 @@ pub fn run(directory: &Path) -> Result<()> {
     })
 }
 
-async fn make_bridge() -> Result<()> {
+async fn create_bridge() -> Result<()> {
     let changes = [
         Change::SetUp("lo".into()),
         Change::AddBridge(BRIDGE.into()),
@@ -80,7 +80,7 @@ async fn forward_dns() -> Result<()> {
     let listen = SocketAddr::from((SWITCH, 53));
     let upstreams = Upstreams::of_this_machine(SWITCH.into());
     let config = dns::Config { listen, domain: String::from("cluster.local"), upstreams };
-    let zone = Arc::new(RwLock::new(Arc::new(Zone::not_yet(&config.domain))));
+    let zone = Arc::new(RwLock::new(Arc::new(Zone::unsynced(&config.domain))));
     let server = Server::bind(&config, zone, Entropy::from_os()).await?;
     server.start(&TaskTracker::new(), &CancellationToken::new());
     Ok(())
@@ -91,17 +91,17 @@ pub fn port(layout: &Layout) -> Option<u16> {
     std::fs::read_to_string(layout.directory.join(PORT)).ok()?.trim().parse().ok()
 }
 
-pub fn process(layout: &Layout) -> Result<Option<Identity>> {
+pub fn find_process(layout: &Layout) -> Result<Option<Identity>> {
     let directory = layout.directory.to_string_lossy();
     let is_switch = |words: &[String]| {
         words.get(1..) == Some(&["cluster", "run-switch", &directory].map(str::to_owned)[..])
     };
-    Ok(host::machines::find(is_switch).context("cannot read /proc")?.into_iter().next())
+    Ok(host::machines::find_processes(is_switch).context("cannot read /proc")?.into_iter().next())
 }
 
 /// Starts the switch unless it is running, and sets up egress if the cluster has it.
-pub async fn ensure(layout: &Layout) -> Result<Identity> {
-    let switch = match process(layout)? {
+pub async fn ensure_running(layout: &Layout) -> Result<Identity> {
+    let switch = match find_process(layout)? {
         Some(running) => running,
         None => start(layout).await?,
     };
@@ -118,13 +118,13 @@ async fn start(layout: &Layout) -> Result<Identity> {
     let words = ["cluster".into(), "run-switch".into(), layout.directory.clone().into_os_string()];
     // Read before the switch starts: it may write the file before this process runs again.
     let port = layout.directory.join(PORT);
-    let before = written(&port);
+    let before = file_version(&port);
     let switch = Daemon::new(program, &log).args(words).spawn().context("cannot start the switch")?;
     let failed = || {
         let words = std::fs::read_to_string(&log).unwrap_or_default();
         format!("the switch did not start: {}", words.trim())
     };
-    while written(&port) == before {
+    while file_version(&port) == before {
         tokio::select! {
             seen = watch.changed() => seen.context("cannot watch the cluster's directory")?,
             ended = switch.exited() => {
@@ -137,19 +137,19 @@ async fn start(layout: &Layout) -> Result<Identity> {
 }
 
 /// Changes whenever the file is rewritten.
-fn written(path: &Path) -> Option<(u64, std::time::SystemTime)> {
+fn file_version(path: &Path) -> Option<(u64, std::time::SystemTime)> {
     use std::os::unix::fs::MetadataExt;
     let found = std::fs::metadata(path).ok()?;
     Some((found.ino(), found.modified().ok()?))
 }
 
 /// The switch's end of a node's veth pair.
-pub fn link(number: usize) -> String {
+pub fn link_name(number: usize) -> String {
     format!("node{}", number + 1)
 }
 
 pub async fn connect(switch: Identity, number: usize, node: Identity, internet: bool) -> Result<()> {
-    let link = link(number);
+    let link = link_name(number);
     // The kernel removes the links of a killed node or switch in the background, possibly seconds after its last process.
     links::apply_in(node, [Change::DeleteLink(NODE_LINK.into())]).await.context("cannot unplug the node")?;
     let port = [
@@ -159,7 +159,7 @@ pub async fn connect(switch: Identity, number: usize, node: Identity, internet: 
         Change::SetUp(link),
     ];
     links::apply_in(switch, port).await.context("cannot connect the node to the switch")?;
-    let address = IpNet::new(layout::address(number).into(), 24)?;
+    let address = IpNet::new(layout::node_address(number).into(), 24)?;
     let mut changes = vec![
         Change::SetUp("lo".into()),
         Change::ReplaceAddress(NODE_LINK.into(), address),

@@ -53,7 +53,7 @@ const KNOWN_ERRORS: [KnownError; 8] = [
 ];
 
 /// Why the API server rejected an object that a controller tried to create.
-pub fn explained(message: &str) -> Cause {
+pub fn explain_rejection(message: &str) -> Cause {
     let known = KNOWN_ERRORS.iter().find(|known| message.contains(known.phrase));
     let api_error = Cause::new(format!("API error: {}", message.trim()));
     let webhook =

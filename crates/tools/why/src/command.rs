@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster;
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
-use crate::query::{ObjectQuery, add_cluster_problems, explain_object, survey};
+use crate::query::{ObjectQuery, add_cluster_problems, explain_object, find_unhealthy};
 use crate::reader::{self, Error};
 
 /// Flags of `skiff why`.
@@ -48,8 +48,11 @@ enum Output {
 pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
     let Session { client, namespace, address } = flags.kubeconfig.connect(flags.namespace, data_dir)?;
     let output = match flags.object.as_slice() {
-        [] => list(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output).await,
-        words => one(&client, &namespace, &words.join("/"), flags.output).await,
+        [] => {
+            report_problems(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output)
+                .await
+        }
+        words => report_object(&client, &namespace, &words.join("/"), flags.output).await,
     };
     let output = match output {
         Err(error @ Error::Api(kube::Error::Service(_))) => {
@@ -69,7 +72,12 @@ pub fn print(output: &str) -> Result<()> {
     }
 }
 
-async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> Result<String, Error> {
+async fn report_object(
+    client: &Client,
+    namespace: &str,
+    object: &str,
+    output: Output,
+) -> Result<String, Error> {
     let explanation = match explain_object(client, namespace, &ObjectQuery::parse(object)?).await {
         Err(error) if error.is_not_found() => {
             require_namespace(client, namespace).await?;
@@ -83,14 +91,14 @@ async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> 
     })
 }
 
-async fn list(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
+async fn report_problems(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
     let mut unseen = Vec::new();
     let problems = cluster::problems(client, &mut unseen).await;
     let mut found = Vec::new();
     if cluster::is_store_down(&problems) {
         unseen.push("the workloads while the store is down".to_owned());
     } else {
-        let (troubled, also_unseen) = survey(client, namespace).await?;
+        let (troubled, also_unseen) = find_unhealthy(client, namespace).await?;
         found = troubled;
         unseen.extend(also_unseen);
     }

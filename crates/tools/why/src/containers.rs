@@ -30,25 +30,25 @@ pub fn cause(
         let message = waiting.message.as_deref().unwrap_or_default();
         return Some(match reason {
             reason if IMAGE_PULL_REASONS.contains(&reason) => {
-                image(snapshot, pod, container, reason, message)
+                image_pull_cause(snapshot, pod, container, reason, message)
             }
-            "CrashLoopBackOff" => crash(snapshot, pod, container, status),
+            "CrashLoopBackOff" => crash_loop_cause(snapshot, pod, container, status),
             "CreateContainerConfigError" => {
                 Cause::new(format!("its configuration cannot be resolved: {message}"))
                     .fix("If a Secret or ConfigMap is missing, create it or mark the reference as optional.")
             }
-            "PodInitializing" | "ContainerCreating" => return preparing(snapshot, pod, container),
+            "PodInitializing" | "ContainerCreating" => return setup_cause(snapshot, pod, container),
             _ => Cause::new(format!("it cannot be started: {reason}: {message}")),
         });
     }
     if let Some(terminated) = &state.terminated {
-        return (terminated.exit_code != 0).then(|| ending(pod, container, terminated));
+        return (terminated.exit_code != 0).then(|| termination_cause(pod, container, terminated));
     }
     if is_init_container || status.ready {
         return None;
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let failing = snapshot.warning(uid, |reason| reason == "Unhealthy").map(event_text);
+    let failing = snapshot.latest_warning(uid, |reason| reason == "Unhealthy").map(event_text);
     let probe = if status.started == Some(false) { "startup" } else { "readiness" };
     Some(match failing {
         Some(message) => Cause::new(format!("it is running, but its {probe} probe fails: {message}"))
@@ -57,10 +57,16 @@ pub fn cause(
     })
 }
 
-fn image(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container, reason: &str, message: &str) -> Cause {
+fn image_pull_cause(
+    snapshot: &ClusterSnapshot,
+    pod: &Pod,
+    container: &Container,
+    reason: &str,
+    message: &str,
+) -> Cause {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     // During the backoff, some kubelets leave the registry's error to an event.
-    let failure = snapshot.latest(uid, |event| {
+    let failure = snapshot.latest_event(uid, |event| {
         let about = event.involved_object.field_path.as_deref().unwrap_or_default();
         about.ends_with(&format!("{{{}}}", container.name))
             && event.message.as_ref().is_some_and(|text| text.starts_with("Failed to pull image"))
@@ -131,11 +137,11 @@ const VOLUME_FIXES: [(&str, &str); 5] = [
 ];
 
 /// Why a container is not created yet: its image, volumes, network or runtime.
-fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Option<Cause> {
+fn setup_cause(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Option<Cause> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     // The image pull is the last step.
     let path_suffix = format!("{{{}}}", container.name);
-    let last = snapshot.latest(uid, |event| {
+    let last = snapshot.latest_event(uid, |event| {
         let about = event.involved_object.field_path.as_deref().unwrap_or_default();
         about.ends_with(&path_suffix)
     });
@@ -144,7 +150,7 @@ fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Op
         return Some(Cause::new(format!("its image is being pulled: {message}")));
     }
     let event =
-        snapshot.warning(uid, |reason| reason.starts_with("Failed") || reason == "NetworkNotReady")?;
+        snapshot.latest_warning(uid, |reason| reason.starts_with("Failed") || reason == "NetworkNotReady")?;
     let cause = Cause::new(format!("its setup fails: {}", event_text(event)));
     Some(match event.reason.as_deref() {
         Some("FailedMount" | "FailedAttachVolume") => {
@@ -158,18 +164,23 @@ fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Op
     })
 }
 
-fn crash(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container, status: &ContainerStatus) -> Cause {
+fn crash_loop_cause(
+    snapshot: &ClusterSnapshot,
+    pod: &Pod,
+    container: &Container,
+    status: &ContainerStatus,
+) -> Cause {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     let mut because: Vec<Cause> =
-        last.map(|terminated| ending(pod, container, terminated)).into_iter().collect();
-    let killed = snapshot.warning(uid, |reason| reason == "Unhealthy").map(event_text);
+        last.map(|terminated| termination_cause(pod, container, terminated)).into_iter().collect();
+    let killed = snapshot.latest_warning(uid, |reason| reason == "Unhealthy").map(event_text);
     because.extend(killed.filter(|message| message.contains("Liveness")).map(Cause::new));
     let restarts = status.restart_count;
     Cause::new(format!("it is in CrashLoopBackOff (restarts: {restarts})")).because(because)
 }
 
-fn ending(pod: &Pod, container: &Container, terminated: &ContainerStateTerminated) -> Cause {
+fn termination_cause(pod: &Pod, container: &Container, terminated: &ContainerStateTerminated) -> Cause {
     let limit = container.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let logs = format!("Check its last output: kubectl logs {name} -c {} --previous", container.name);

@@ -6,7 +6,7 @@ use pod_rules::{status, volumes};
 use serde_json::Value;
 
 use crate::explanation::{Cause, Reference};
-use crate::snapshot::{ClusterSnapshot, typed};
+use crate::snapshot::{ClusterSnapshot, decode_as};
 
 /// Standard finalizers, and what each waits for.
 const STANDARD_FINALIZERS: [(&str, &str); 6] = [
@@ -33,7 +33,11 @@ pub fn is_blocked(snapshot: &ClusterSnapshot, object: &Value) -> bool {
 }
 
 /// What a deleted object waits for; `None` if it is not being deleted. `dependents` gives the problems of what it owns.
-pub fn of(snapshot: &ClusterSnapshot, object: &Value, dependents: &dyn Fn() -> Vec<Cause>) -> Option<Cause> {
+pub fn pending_cause(
+    snapshot: &ClusterSnapshot,
+    object: &Value,
+    dependents: &dyn Fn() -> Vec<Cause>,
+) -> Option<Cause> {
     let since = object.str_at("/metadata/deletionTimestamp");
     if since.is_empty() {
         return None;
@@ -41,20 +45,20 @@ pub fn of(snapshot: &ClusterSnapshot, object: &Value, dependents: &dyn Fn() -> V
     let finalizers = object.array_at("/metadata/finalizers").iter();
     let mut because: Vec<Cause> = finalizers
         .filter_map(Value::as_str)
-        .map(|finalizer| waits_for(snapshot, object, finalizer, dependents))
+        .map(|finalizer| finalizer_cause(snapshot, object, finalizer, dependents))
         .collect();
     if object.str_at("/kind") == "Namespace" {
-        because.extend(contents(object));
+        because.extend(remaining_contents(object));
     }
     if because.is_empty()
-        && let Some(pod) = typed::<Pod>(object).filter(|_| object.str_at("/kind") == "Pod")
+        && let Some(pod) = decode_as::<Pod>(object).filter(|_| object.str_at("/kind") == "Pod")
     {
-        because.push(pod_ends(snapshot, &pod));
+        because.push(pod_termination_cause(snapshot, &pod));
     }
     Some(Cause::new(format!("its deletionTimestamp is {since}")).because(because))
 }
 
-fn waits_for(
+fn finalizer_cause(
     snapshot: &ClusterSnapshot,
     object: &Value,
     finalizer: &str,
@@ -62,8 +66,9 @@ fn waits_for(
 ) -> Cause {
     let cause = Cause::new(format!("it waits for its finalizer {finalizer}"));
     if finalizer == "kubernetes.io/pvc-protection" {
-        let uses =
-            |pod: &Pod| volumes::uses(pod).iter().any(|used| used.claim == object.str_at("/metadata/name"));
+        let uses = |pod: &Pod| {
+            volumes::pvcs_of(pod).iter().any(|used| used.claim == object.str_at("/metadata/name"))
+        };
         let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses(pod));
         let because = users.map(|pod| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -72,7 +77,7 @@ fn waits_for(
             Cause::new("uses it").about(format!("Pod {name}")).because(terminating.into_iter().collect())
         });
         let because = because.collect();
-        return cause.because(crate::explanation::merged(because)).fix("Delete the pods that use it.");
+        return cause.because(crate::explanation::merge_causes(because)).fix("Delete the pods that use it.");
     }
     if let Some((_, reason)) = STANDARD_FINALIZERS.iter().find(|(known, _)| *known == finalizer) {
         let because = match finalizer {
@@ -99,7 +104,7 @@ fn waits_for(
 }
 
 /// The remaining contents of a namespace, from its conditions.
-fn contents(namespace: &Value) -> Vec<Cause> {
+fn remaining_contents(namespace: &Value) -> Vec<Cause> {
     let conditions = namespace.array_at("/status/conditions").iter();
     let trouble = conditions.filter(|condition| condition["status"] == "True");
     let name = namespace["metadata"]["name"].str_or_empty();
@@ -121,7 +126,7 @@ fn contents(namespace: &Value) -> Vec<Cause> {
     trouble.filter_map(cause).collect()
 }
 
-fn pod_ends(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
+fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
     let node = status::node_name(pod);
     match snapshot.nodes.iter().find(|known| known.metadata.name.as_deref() == Some(node)) {
         _ if node.is_empty() => Cause::new("it was never scheduled and is removed immediately"),

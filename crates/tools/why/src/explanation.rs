@@ -64,12 +64,15 @@ impl From<Reference> for Cause {
 }
 
 /// Replaces each placeholder in a tree with any number of causes.
-pub(crate) fn substitute(causes: &mut Vec<Cause>, replacement: &mut impl FnMut(Reference) -> Vec<Cause>) {
+pub(crate) fn replace_placeholders(
+    causes: &mut Vec<Cause>,
+    replacement: &mut impl FnMut(Reference) -> Vec<Cause>,
+) {
     for mut cause in std::mem::take(causes) {
         match cause.reference.take() {
             Some(reference) => causes.extend(replacement(reference)),
             None => {
-                substitute(&mut cause.because, replacement);
+                replace_placeholders(&mut cause.because, replacement);
                 causes.push(cause);
             }
         }
@@ -95,7 +98,7 @@ impl Cause {
 }
 
 /// Merges causes that differ only in the objects concerned.
-pub(crate) fn merged(causes: Vec<Cause>) -> Vec<Cause> {
+pub(crate) fn merge_causes(causes: Vec<Cause>) -> Vec<Cause> {
     let mut merged: Vec<Cause> = Vec::new();
     for cause in causes {
         let same = |known: &&mut Cause| {
@@ -144,8 +147,11 @@ impl Explanation {
 
     /// Converts it to a cause in the explanation of an object in `namespace`.
     pub(crate) fn into_cause(self, namespace: &str) -> Cause {
-        let label =
-            label(&self.kind, if self.namespace == namespace { "" } else { &self.namespace }, &self.name);
+        let label = object_label(
+            &self.kind,
+            if self.namespace == namespace { "" } else { &self.namespace },
+            &self.name,
+        );
         Cause::new(self.state).about(label).because(self.causes)
     }
 
@@ -165,7 +171,7 @@ impl Explanation {
 }
 
 /// How a cause names an object: `Service shop/web`.
-pub(crate) fn label(kind: &str, namespace: &str, name: &str) -> String {
+pub(crate) fn object_label(kind: &str, namespace: &str, name: &str) -> String {
     if namespace.is_empty() { format!("{kind} {name}") } else { format!("{kind} {namespace}/{name}") }
 }
 

@@ -8,7 +8,7 @@ use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
 
-use crate::explanation::{Cause, Explanation, Reference, label, merged, substitute};
+use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
 use crate::reader::{self, BuiltInResource, Error, ResourcePath};
 use crate::snapshot::ClusterSnapshot;
 use crate::{generic, rules};
@@ -84,7 +84,7 @@ impl<'a> Follower<'a> {
         let mut earlier = BTreeSet::new();
         for _ in 0..MAX_DEPTH {
             let mut level = BTreeSet::new();
-            substitute(&mut causes, &mut |reference| {
+            replace_placeholders(&mut causes, &mut |reference| {
                 level.insert(reference.clone());
                 if earlier.contains(&reference) { Vec::new() } else { vec![reference.into()] }
             });
@@ -102,11 +102,13 @@ impl<'a> Follower<'a> {
                     }
                 }
             }
-            substitute(&mut causes, &mut |reference| found.get(&reference).cloned().unwrap_or_default());
+            replace_placeholders(&mut causes, &mut |reference| {
+                found.get(&reference).cloned().unwrap_or_default()
+            });
             earlier.extend(level);
         }
         // The placeholders beyond the maximum depth are dropped.
-        substitute(&mut causes, &mut |_| Vec::new());
+        replace_placeholders(&mut causes, &mut |_| Vec::new());
         causes.dedup();
         explanation.add_causes(causes);
         explanation
@@ -143,7 +145,7 @@ impl<'a> Follower<'a> {
                     Err(error) if error.is_not_found() => {
                         let missing = Cause::new(format!(
                             "{} does not exist",
-                            label(&resource_path.kind, namespace, name)
+                            object_label(&resource_path.kind, namespace, name)
                         ));
                         Ok(vec![missing.fix("Create it, or correct the reference to it.")])
                     }
@@ -166,9 +168,10 @@ impl<'a> Follower<'a> {
             for configuration in reader::read_collection(self.client, resource, None).await? {
                 let mut webhooks = configuration["webhooks"].array_or_empty().iter();
                 let Some(webhook) = webhooks.find(|webhook| webhook["name"] == name) else { continue };
-                let cause = Cause::new(format!("has the webhook {name}"))
-                    .because(generic::service(&webhook["clientConfig"]["service"]).into_iter().collect());
-                causes.push(cause.about(label(
+                let cause = Cause::new(format!("has the webhook {name}")).because(
+                    generic::service_reference(&webhook["clientConfig"]["service"]).into_iter().collect(),
+                );
+                causes.push(cause.about(object_label(
                     configuration.str_at("/kind"),
                     "",
                     configuration.str_at("/metadata/name"),
@@ -186,7 +189,7 @@ impl<'a> Follower<'a> {
                 causes.push(explanation.into_cause(""));
             }
         }
-        merged(causes)
+        merge_causes(causes)
     }
 
     /// `namespace` comes from an object and goes into a URL.

@@ -26,11 +26,13 @@ const FAILURE_CONDITIONS: [&str; 4] = ["Failed", "Degraded", "Stalled", "Denied"
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Cause>) -> Diagnosis {
     // A Gateway API route has conditions for each of its parents.
     let statuses = [&object["status"]].into_iter().chain(object["status"]["parents"].array_or_empty());
-    let mut causes: Vec<Cause> =
-        statuses.flat_map(|status| status["conditions"].array_or_empty()).filter_map(failing).collect();
+    let mut causes: Vec<Cause> = statuses
+        .flat_map(|status| status["conditions"].array_or_empty())
+        .filter_map(failing_condition)
+        .collect();
     // An autoscaler's conditions are current; its warnings from before the first metrics are not.
     if causes.is_empty() && object["kind"] != "HorizontalPodAutoscaler" {
-        let warning = snapshot.warning(object["metadata"]["uid"].str_or_empty(), |_| true);
+        let warning = snapshot.latest_warning(object["metadata"]["uid"].str_or_empty(), |_| true);
         causes.extend(warning.map(|event| Cause::new(event_text(event))));
     }
     causes.extend(dependents);
@@ -39,7 +41,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Caus
     (state.to_owned(), causes)
 }
 
-fn failing(condition: &Value) -> Option<Cause> {
+fn failing_condition(condition: &Value) -> Option<Cause> {
     let kind = condition["type"].str_or_empty();
     let status = condition["status"].str_or_empty();
     let fails = (HEALTHY_CONDITIONS.contains(&kind) && status == "False")
@@ -50,7 +52,7 @@ fn failing(condition: &Value) -> Option<Cause> {
 }
 
 /// The Service of an APIService or a webhook; `None` if it has a URL instead.
-pub fn service(reference: &Value) -> Option<Cause> {
+pub fn service_reference(reference: &Value) -> Option<Cause> {
     Some(Reference::object("services", reference["namespace"].as_str()?, reference["name"].as_str()?))
 }
 
@@ -67,11 +69,13 @@ fn references(object: &Value, fails: bool) -> Vec<Cause> {
             let resource = format!("{}.{}", target["kind"].str_or_empty(), group(target));
             vec![Reference::object(&resource, namespace, target["name"].str_or_empty())]
         }
-        ("apiregistration.k8s.io", "APIService") if fails => service(&spec["service"]).into_iter().collect(),
+        ("apiregistration.k8s.io", "APIService") if fails => {
+            service_reference(&spec["service"]).into_iter().collect()
+        }
         ("admissionregistration.k8s.io", _) => object["webhooks"]
             .array_or_empty()
             .iter()
-            .filter_map(|webhook| service(&webhook["clientConfig"]["service"]))
+            .filter_map(|webhook| service_reference(&webhook["clientConfig"]["service"]))
             .collect(),
         ("gateway.networking.k8s.io", _) => {
             let backends =

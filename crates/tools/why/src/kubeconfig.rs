@@ -73,7 +73,7 @@ impl KubeconfigFlags {
         let (source, mut config) = match (&self.kubeconfig, variable("KUBECONFIG")) {
             (Some(path), _) => (path.clone(), read(path).context("--kubeconfig")?),
             (None, Some(list)) => (list.clone().into(), merge(std::env::split_paths(&list))?),
-            (None, None) => fallback(variable, local)?,
+            (None, None) => default_kubeconfig(variable, local)?,
         };
         ensure!(has_cluster(&config), "{}: the kubeconfig is missing or has no cluster", source.display());
         if let Some(context) = &self.context {
@@ -88,7 +88,7 @@ impl KubeconfigFlags {
 }
 
 /// `~/.kube/config`, a pod's service account, or the local server's kubeconfig.
-fn fallback(
+fn default_kubeconfig(
     variable: impl Fn(&str) -> Option<OsString>,
     local: impl FnOnce() -> Result<PathBuf>,
 ) -> Result<(PathBuf, Value)> {

@@ -32,7 +32,7 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
-pub use query::{ObjectQuery, explain_object, troubled};
+pub use query::{ObjectQuery, explain_object, explain_unhealthy};
 pub use reader::Error;
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

@@ -31,12 +31,12 @@ struct Evaluator<'a> {
     dns: PolicyPod,
 }
 
-fn key(metadata: &ObjectMeta) -> (&str, &str) {
+fn namespace_and_name(metadata: &ObjectMeta) -> (&str, &str) {
     (metadata.namespace.as_deref().unwrap_or_default(), metadata.name.as_deref().unwrap_or_default())
 }
 
 fn full_name(metadata: &ObjectMeta) -> String {
-    let (namespace, name) = key(metadata);
+    let (namespace, name) = namespace_and_name(metadata);
     format!("{namespace}/{name}")
 }
 
@@ -49,7 +49,10 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
         _ => return Vec::new(),
     };
     let labels = view.namespaces.iter().map(|namespace| {
-        (key(&namespace.metadata).1.to_owned(), namespace.metadata.labels.clone().unwrap_or_default())
+        (
+            namespace_and_name(&namespace.metadata).1.to_owned(),
+            namespace.metadata.labels.clone().unwrap_or_default(),
+        )
     });
     let evaluator = Evaluator {
         view,
@@ -61,12 +64,13 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
             .collect_btree(),
         dns: PolicyPod::cluster_dns([0_u8; 4]),
     };
-    let mut clients: Vec<_> = view.pods.iter().filter(|pod| !is_pod || key(&pod.metadata) == own).collect();
+    let mut clients: Vec<_> =
+        view.pods.iter().filter(|pod| !is_pod || namespace_and_name(&pod.metadata) == own).collect();
     let mut services: Vec<_> =
-        view.services.iter().filter(|one| is_pod || key(&one.metadata) == own).collect();
+        view.services.iter().filter(|one| is_pod || namespace_and_name(&one.metadata) == own).collect();
     // The text names only the first few objects of a cause: start with the object's own namespace.
     clients.stable_sort_by_key(|pod| pod.namespace() != own.0);
-    services.stable_sort_by_key(|service| key(&service.metadata).0 != own.0);
+    services.stable_sort_by_key(|service| namespace_and_name(&service.metadata).0 != own.0);
     let mut causes = Vec::new();
     for service in services {
         let backends = evaluator.backends(service);
@@ -77,8 +81,9 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
                 format!("Pod {}", full_name(&client.metadata))
             };
             for direction in [Direction::Egress, Direction::Ingress] {
-                causes
-                    .extend(evaluator.blocked(client, &backends, direction).map(|cause| cause.about(&other)));
+                causes.extend(
+                    evaluator.blocking_cause(client, &backends, direction).map(|cause| cause.about(&other)),
+                );
             }
         }
     }
@@ -86,12 +91,12 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
 }
 
 impl Evaluator<'_> {
-    fn isolating(&self, pod: &PolicyPod, direction: Direction) -> Vec<&Policy> {
+    fn isolating_policies(&self, pod: &PolicyPod, direction: Direction) -> Vec<&Policy> {
         self.view.policies.iter().filter(|policy| policy.isolates(pod, direction)).collect()
     }
 
     fn backends(&self, service: &Service) -> Vec<Backend<'_>> {
-        let (namespace, name) = key(&service.metadata);
+        let (namespace, name) = namespace_and_name(&service.metadata);
         if (namespace, name) == (DNS_NAMESPACE, DNS_NAME)
             && let Some(spec) = service.spec.as_ref().filter(|spec| spec.selector.is_none())
             && let Some(address) = spec.cluster_ip.as_ref().and_then(|address| address.parse().ok())
@@ -103,7 +108,7 @@ impl Evaluator<'_> {
         }
         let slices = self.view.slices.iter().filter(|slice| {
             let owner = slice.metadata.labels.as_ref().and_then(|all| all.get("kubernetes.io/service-name"));
-            key(&slice.metadata).0 == namespace && owner.is_some_and(|owner| owner == name)
+            namespace_and_name(&slice.metadata).0 == namespace && owner.is_some_and(|owner| owner == name)
         });
         let endpoints =
             slices.flat_map(|slice| slice.endpoints.iter().flatten().map(move |one| (slice, one)));
@@ -123,14 +128,21 @@ impl Evaluator<'_> {
             Some(Backend {
                 endpoint: Endpoint { address, pod },
                 port: (Protocol::parse(port.protocol.as_deref())?, u16::try_from(port.port?).ok()?),
-                ingress_policies: pod.map(|pod| self.isolating(pod, Direction::Ingress)).unwrap_or_default(),
+                ingress_policies: pod
+                    .map(|pod| self.isolating_policies(pod, Direction::Ingress))
+                    .unwrap_or_default(),
             })
         });
         backends.take(MAX_BACKENDS).collect()
     }
 
-    fn blocked(&self, client: &PolicyPod, backends: &[Backend<'_>], direction: Direction) -> Option<Cause> {
-        let egress_policies = self.isolating(client, Direction::Egress);
+    fn blocking_cause(
+        &self,
+        client: &PolicyPod,
+        backends: &[Backend<'_>],
+        direction: Direction,
+    ) -> Option<Cause> {
+        let egress_policies = self.isolating_policies(client, Direction::Egress);
         let mut names = BTreeSet::new();
         let mut blocked = BTreeSet::new();
         let mut open = BTreeSet::new();
@@ -151,7 +163,7 @@ impl Evaluator<'_> {
             }
             uncertain |= self.namespaces.is_empty()
                 && policies.iter().any(|one| one.has_namespace_selector(direction));
-            names.extend(policies.iter().map(|policy| key(&policy.metadata)));
+            names.extend(policies.iter().map(|policy| namespace_and_name(&policy.metadata)));
             blocked.insert(backend.port);
         }
         if blocked.is_empty() {

@@ -4,12 +4,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use pod_rules::{status, volumes};
 use scheduler::volumes::Conflict;
 
-use crate::explanation::{Cause, Diagnosis, Reference, merged};
+use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::snapshot::{ClusterSnapshot, event_text};
 
 pub const NOT_BOUND: &str = "is not bound";
 
-fn find<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolumeClaim> {
+fn pvc_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolumeClaim> {
     snapshot.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name)).map(|claim| &**claim)
 }
 
@@ -22,14 +22,15 @@ fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a Per
 }
 
 /// The PVCs of a pod that keep it from running on any node.
-pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let uid = pod.metadata.uid.as_deref();
     let namespace = pod.metadata.namespace.as_deref();
-    let causes = volumes::uses(pod).into_iter().filter_map(|used| {
-        let cause = match find(snapshot, &used.claim) {
+    let causes = volumes::pvcs_of(pod).into_iter().filter_map(|used| {
+        let cause = match pvc_named(snapshot, &used.claim) {
             None if !snapshot.has_listed("persistentvolumeclaims") => return None,
             None if used.ephemeral => {
-                let failure = snapshot.warning(uid.unwrap_or_default(), |reason| reason == "FailedBinding");
+                let failure =
+                    snapshot.latest_warning(uid.unwrap_or_default(), |reason| reason == "FailedBinding");
                 Cause::new("has not been created for the ephemeral volume yet")
                     .because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect())
             }
@@ -44,7 +45,7 @@ pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                     Cause::new(format!("its PVC {} is being deleted", used.claim)).because(vec![because]),
                 );
             }
-            Some(claim) => match of_claim(snapshot, claim) {
+            Some(claim) => match diagnose_pvc(snapshot, claim) {
                 Some((_, causes)) if causes.is_empty() => return None,
                 Some((state, causes)) => Cause::new(state).because(causes),
                 None if status::node_name(pod).is_empty() => return None,
@@ -58,7 +59,7 @@ pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 }
 
 /// The state of a PVC; `None` if it only waits for a pod to be scheduled.
-pub fn of_claim(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Diagnosis> {
+pub fn diagnose_pvc(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Diagnosis> {
     Some(match claim.status.as_ref().and_then(|status| status.phase.as_deref()) {
         Some("Bound") => ("is bound".to_owned(), Vec::new()),
         Some("Lost") => {
@@ -66,11 +67,11 @@ pub fn of_claim(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Op
                 Cause::new("its PersistentVolume was deleted").fix("Delete the PVC and create it again.");
             ("has lost its volume".to_owned(), vec![lost])
         }
-        _ => (NOT_BOUND.to_owned(), vec![unbound(snapshot, claim)?]),
+        _ => (NOT_BOUND.to_owned(), vec![unbound_cause(snapshot, claim)?]),
     })
 }
 
-fn unbound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
+fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
     if let Some(name) = volumes::volume_name(claim) {
         return Some(named_volume(snapshot, claim, name));
     }
@@ -81,15 +82,16 @@ fn unbound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<
                 .fix(
                     "Set storageClassName (kubectl get storageclass), or create a matching PersistentVolume.",
                 );
-        return Some(cause.because(candidates(snapshot, claim)));
+        return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
     let known = snapshot.classes.iter().find(|known| known.metadata.name.as_deref() == Some(class));
     if known.is_none() && snapshot.has_listed("storageclasses") {
         let cause = Cause::new(format!("its StorageClass {class} does not exist"))
             .fix("Use an existing one (kubectl get storageclass), or create it.");
-        return Some(cause.because(candidates(snapshot, claim)));
+        return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
-    if let Some(event) = snapshot.warning(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true) {
+    if let Some(event) = snapshot.latest_warning(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true)
+    {
         return Some(Cause::new(format!("provisioning failed: {}", event_text(event))));
     }
     let Some(known) = known else {
@@ -114,15 +116,15 @@ fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name:
             return missing.fix("Create it, or create the PVC without volumeName.");
         }
         volume => volume
-            .and_then(|volume| unsuitable(claim, volume))
+            .and_then(|volume| mismatch_cause(claim, volume))
             .unwrap_or_else(|| Cause::new("is not bound yet")),
     };
     cause.about(format!("PersistentVolume {name}"))
 }
 
-fn unsuitable(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
+fn mismatch_cause(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
     let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let Some(holder) = holder.filter(|_| !volumes::is_promised(volume, claim)) else {
+    let Some(holder) = holder.filter(|_| !volumes::is_prebound_to(volume, claim)) else {
         return volumes::mismatch(claim, volume).map(Cause::new);
     };
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
@@ -135,23 +137,23 @@ fn unsuitable(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Optio
 }
 
 /// Why the PersistentVolumes of a PVC's class that are not in use do not suit it.
-fn candidates(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Vec<Cause> {
+fn rejected_volumes(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Vec<Cause> {
     let unused = snapshot.volumes.iter().filter(|volume| {
         volumes::class_of_volume(volume) == volumes::class_of_claim(claim)
             && volume.status.as_ref().is_none_or(|status| status.phase.as_deref() != Some("Bound"))
     });
     let causes = unused.filter_map(|volume| {
-        let cause = unsuitable(claim, volume).or_else(|| node_affinity(volume))?;
+        let cause = mismatch_cause(claim, volume).or_else(|| node_affinity(volume))?;
         Some(cause.about(format!("PersistentVolume {}", volume.metadata.name.as_deref()?)))
     });
-    merged(causes.collect())
+    merge_causes(causes.collect())
 }
 
 fn no_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Cause {
     let class = volumes::class_of_claim(claim);
     Cause::new(format!("no PersistentVolume of StorageClass {class} matches, and none can be provisioned"))
         .fix("Create a matching PersistentVolume, or use another StorageClass.")
-        .because(candidates(snapshot, claim))
+        .because(rejected_volumes(snapshot, claim))
 }
 
 fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
@@ -168,14 +170,14 @@ fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
 
 /// The PVCs behind a conflict that the scheduler found on a node.
 pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: Conflict) -> Vec<Cause> {
-    let causes = volumes::uses(pod).into_iter().filter_map(|used| {
-        let claim = find(snapshot, &used.claim)?;
+    let causes = volumes::pvcs_of(pod).into_iter().filter_map(|used| {
+        let claim = pvc_named(snapshot, &used.claim)?;
         let cause = match (conflict, volumes::volume_name(claim)) {
-            (Conflict::Exclusive, _) if volumes::is_exclusive(claim) => {
+            (Conflict::Exclusive, _) if volumes::is_read_write_once_pod(claim) => {
                 let holder = snapshot.pods.iter().find(|other| {
                     !status::node_name(*other).is_empty()
                         && !status::is_terminal(*other)
-                        && volumes::uses(*other).iter().any(|theirs| theirs.claim == used.claim)
+                        && volumes::pvcs_of(*other).iter().any(|theirs| theirs.claim == used.claim)
                 })?;
                 Cause::new(format!(
                     "is ReadWriteOncePod, and Pod {} uses it",

@@ -10,7 +10,7 @@ use crate::snapshot::{ClusterSnapshot, event_text};
 use crate::{containers, nodes, pod_volumes, scheduling};
 
 /// A pod's label in the causes of other objects.
-pub fn name(pod: &Pod) -> String {
+pub fn pod_label(pod: &Pod) -> String {
     format!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default())
 }
 
@@ -18,9 +18,9 @@ pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
     let phase = status::phase(pod);
     let causes = match phase {
         "Succeeded" => Vec::new(),
-        "Failed" => failed(pod),
+        "Failed" => failure_causes(pod),
         _ if status::node_name(pod).is_empty() => scheduling::causes(snapshot, pod),
-        _ => on_node(snapshot, pod),
+        _ => scheduled_pod_causes(snapshot, pod),
     };
     let state = match phase {
         "Succeeded" => "has completed",
@@ -33,7 +33,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
     (state.to_owned(), causes)
 }
 
-fn failed(pod: &Pod) -> Vec<Cause> {
+fn failure_causes(pod: &Pod) -> Vec<Cause> {
     let status = pod.status.as_ref();
     let text = |field: Option<&String>| field.cloned().unwrap_or_default();
     let reason = text(status.and_then(|status| status.reason.as_ref()));
@@ -48,10 +48,10 @@ fn failed(pod: &Pod) -> Vec<Cause> {
             _ => cause,
         }];
     }
-    of_containers(&ClusterSnapshot::default(), pod)
+    container_causes(&ClusterSnapshot::default(), pod)
 }
 
-fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let node_name = status::node_name(pod);
     if status::is_ready(pod) {
         return Vec::new();
@@ -70,8 +70,8 @@ fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         return vec![missing.fix("Correct spec.nodeName, or leave it to the scheduler (kubectl get nodes).")];
     }
     let mut causes =
-        if status::phase(pod) == "Pending" { pod_volumes::blocking(snapshot, pod) } else { Vec::new() };
-    causes.extend(of_containers(snapshot, pod));
+        if status::phase(pod) == "Pending" { pod_volumes::blocking_pvcs(snapshot, pod) } else { Vec::new() };
+    causes.extend(container_causes(snapshot, pod));
     let gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
     for gate in gates {
         if status::condition(pod, &gate.condition_type).is_none_or(|condition| condition.status != "True") {
@@ -86,7 +86,7 @@ fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     }
     if causes.is_empty() {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        causes.extend(snapshot.warning(uid, |_| true).map(|event| Cause::new(event_text(event))));
+        causes.extend(snapshot.latest_warning(uid, |_| true).map(|event| Cause::new(event_text(event))));
     }
     if causes.is_empty() {
         causes.push(Cause::new("it is starting, with no errors so far"));
@@ -117,7 +117,7 @@ fn running_init_container(pod: &Pod) -> Option<Cause> {
 }
 
 /// The first failing init container, or else all failing containers.
-fn of_containers(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+fn container_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return Vec::new() };
     let first = spec.init_containers.iter().flatten().find_map(|container| {
         let reported = status
@@ -143,8 +143,9 @@ fn of_containers(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
     let causes = pods.iter().filter(|pod| !status::is_deleting(pod)).filter_map(|pod| {
         let (state, because) = diagnose(snapshot, pod);
-        (!because.is_empty())
-            .then(|| Cause::new(state).about(name(pod)).because(crate::explanation::merged(because)))
+        (!because.is_empty()).then(|| {
+            Cause::new(state).about(pod_label(pod)).because(crate::explanation::merge_causes(because))
+        })
     });
-    crate::explanation::merged(causes.collect())
+    crate::explanation::merge_causes(causes.collect())
 }

@@ -8,7 +8,7 @@ use crate::snapshot::ClusterSnapshot;
 use crate::{pod_volumes, pods};
 
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
-    if let Some(diagnosis) = pod_volumes::of_claim(snapshot, claim) {
+    if let Some(diagnosis) = pod_volumes::diagnose_pvc(snapshot, claim) {
         return diagnosis;
     }
     let name = claim.metadata.name.as_deref().unwrap_or_default();
@@ -16,7 +16,9 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
     let users: Vec<_> = snapshot
         .pods
         .iter()
-        .filter(|pod| !status::is_terminal(pod) && volumes::uses(pod).iter().any(|used| used.claim == name))
+        .filter(|pod| {
+            !status::is_terminal(pod) && volumes::pvcs_of(pod).iter().any(|used| used.claim == name)
+        })
         .cloned()
         .collect();
     let cause = if users.is_empty() {
@@ -29,7 +31,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
     (pod_volumes::NOT_BOUND.to_owned(), vec![cause])
 }
 
-pub fn volume(volume: &PersistentVolume) -> Diagnosis {
+pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {
     let status = volume.status.clone().unwrap_or_default();
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
     let namespace = claim.namespace.unwrap_or_default();

@@ -83,7 +83,7 @@ pub async fn explain_object(
     }
     let mut explanation = follower.complete(diagnose(&snapshot, &object)).await;
     if object["apiVersion"] == "v1" && explanation.kind == "Namespace" && explanation.causes.is_empty() {
-        match survey(client, Some(&query.name)).await {
+        match find_unhealthy(client, Some(&query.name)).await {
             Ok((found, _)) => {
                 explanation.add_causes(found.into_iter().map(|one| one.into_cause(&query.name)))
             }
@@ -98,8 +98,11 @@ pub async fn explain_object(
 ///
 /// # Errors
 /// A list request failed.
-pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(String, Explanation)>, Error> {
-    let (mut found, mut unseen) = survey(client, namespace).await?;
+pub async fn explain_unhealthy(
+    client: &Client,
+    namespace: Option<&str>,
+) -> Result<Vec<(String, Explanation)>, Error> {
+    let (mut found, mut unseen) = find_unhealthy(client, namespace).await?;
     if namespace.is_none() {
         add_cluster_problems(&mut found, cluster::problems(client, &mut unseen).await);
     }
@@ -117,7 +120,7 @@ pub fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanat
 }
 
 /// The explanations of the objects that have a problem, and what could not be read.
-pub async fn survey(
+pub async fn find_unhealthy(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<(Vec<Explanation>, Vec<String>), Error> {
@@ -142,7 +145,7 @@ pub async fn survey(
     let mut snapshots = cluster_snapshot.split_by_namespace();
     let mut found = Vec::new();
     let mut follower = Follower::new(client);
-    for (namespace, objects) in uncovered(&all, &cluster_snapshot) {
+    for (namespace, objects) in top_level_objects(&all, &cluster_snapshot) {
         let snapshot = snapshots.remove(namespace).unwrap_or_else(|| cluster_snapshot.cluster_scoped());
         for object in objects {
             let explanation = follower.complete(diagnose(&snapshot, object)).await;
@@ -159,7 +162,10 @@ pub async fn survey(
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.
-fn uncovered<'a>(all: &'a [Value], cluster_snapshot: &ClusterSnapshot) -> BTreeMap<&'a str, Vec<&'a Value>> {
+fn top_level_objects<'a>(
+    all: &'a [Value],
+    cluster_snapshot: &ClusterSnapshot,
+) -> BTreeMap<&'a str, Vec<&'a Value>> {
     let namespaced = all.iter().filter(|object| object["metadata"]["namespace"].is_string());
     let listed: BTreeSet<&str> =
         namespaced.filter_map(|object| object["metadata"]["uid"].as_str()).collect_btree();

@@ -257,7 +257,7 @@ async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> V
     }
 }
 
-fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
+fn into_arcs<K>(all: Vec<K>) -> Vec<Arc<K>> {
     all.into_iter().map(Arc::new).collect()
 }
 
@@ -274,21 +274,21 @@ pub async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterS
     }
     let mut unseen = Vec::new();
     let mut snapshot = ClusterSnapshot {
-        pods: shared(list(scoped_api(client, namespace), "pods", &mut unseen).await),
+        pods: into_arcs(list(scoped_api(client, namespace), "pods", &mut unseen).await),
         replica_sets: list(scoped_api(client, namespace), "replicasets", &mut unseen).await,
         jobs: list(scoped_api(client, namespace), "jobs", &mut unseen).await,
         services: list(scoped_api(client, namespace), "services", &mut unseen).await,
         slices: list(scoped_api(client, namespace), "endpointslices", &mut unseen).await,
-        claims: shared(list(scoped_api(client, namespace), "persistentvolumeclaims", &mut unseen).await),
+        claims: into_arcs(list(scoped_api(client, namespace), "persistentvolumeclaims", &mut unseen).await),
         events: list(scoped_api(client, namespace), "events", &mut unseen).await,
-        classes: shared(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
-        nodes: shared(list(Api::all(client.clone()), "nodes", &mut unseen).await),
+        classes: into_arcs(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
+        nodes: into_arcs(list(Api::all(client.clone()), "nodes", &mut unseen).await),
         unseen,
         ..ClusterSnapshot::default()
     };
     if snapshot.needs_volumes() {
         snapshot.volumes =
-            shared(list(Api::all(client.clone()), "persistentvolumes", &mut snapshot.unseen).await);
+            into_arcs(list(Api::all(client.clone()), "persistentvolumes", &mut snapshot.unseen).await);
     }
     read_scheduling_inputs(client, namespace, &mut snapshot).await;
     snapshot
@@ -330,12 +330,12 @@ async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<Str
         None => list(Api::all(client.clone()), "resourceclaims", unseen).await,
     };
     DraView {
-        claims: shared(claims),
-        classes: shared(list(Api::all(client.clone()), "deviceclasses", unseen).await),
-        slices: shared(list(Api::all(client.clone()), "resourceslices", unseen).await),
+        claims: into_arcs(claims),
+        classes: into_arcs(list(Api::all(client.clone()), "deviceclasses", unseen).await),
+        slices: into_arcs(list(Api::all(client.clone()), "resourceslices", unseen).await),
         is_partial: unseen.len() > before,
         // Older API servers do not have them.
-        taint_rules: shared(list(Api::all(client.clone()), "devicetaintrules", unseen).await),
+        taint_rules: into_arcs(list(Api::all(client.clone()), "devicetaintrules", unseen).await),
     }
 }
 
@@ -352,7 +352,7 @@ async fn read_scheduling_inputs(client: &Client, namespace: Option<&str>, snapsh
     {
         snapshot.dra = read_dra(client, namespace, unseen).await;
     }
-    snapshot.namespaces = shared(list(Api::all(client.clone()), "namespaces", unseen).await);
+    snapshot.namespaces = into_arcs(list(Api::all(client.clone()), "namespaces", unseen).await);
     if let Some(namespace) = namespace {
         let everywhere = list::<Pod>(Api::all(client.clone()), "pods of other namespaces", unseen).await;
         let others =

@@ -36,7 +36,7 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         resource_claims::entries(pod).iter().filter_map(|entry| match ClaimReference::of(pod, entry) {
             ClaimReference::Pending => {
                 let template = entry.resource_claim_template_name.as_deref().unwrap_or_default();
-                let failure = snapshot.warning(uid, |reason| reason == "FailedResourceClaimCreation");
+                let failure = snapshot.latest_warning(uid, |reason| reason == "FailedResourceClaimCreation");
                 let cause =
                     Cause::new(format!("no ResourceClaim has been created from the template {template}"));
                 let cause =

@@ -3,7 +3,7 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::explanation::{Diagnosis, Explanation, merged, substitute};
+use crate::explanation::{Diagnosis, Explanation, merge_causes, replace_placeholders};
 use crate::snapshot::{self, ClusterSnapshot};
 use crate::{deletion, generic, network_policies, nodes, pods, pvcs, services, workloads};
 
@@ -13,7 +13,7 @@ const MAX_OWNER_DEPTH: usize = 3;
 /// Explains an object, as far as the snapshot goes.
 pub fn explain(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
     let mut explanation = diagnose(snapshot, object);
-    substitute(&mut explanation.causes, &mut |_| Vec::new());
+    replace_placeholders(&mut explanation.causes, &mut |_| Vec::new());
     explanation
 }
 
@@ -28,9 +28,11 @@ fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> 
         let owned = if depth == 0 { Vec::new() } else { snapshot.dependents(&text("/metadata/uid")) };
         let explained = owned.iter().map(|owned| with_dependents(snapshot, owned, depth - 1));
         let troubled = explained.filter(|explanation| !explanation.causes.is_empty());
-        merged(troubled.map(|explanation| explanation.into_cause(&text("/metadata/namespace"))).collect())
+        merge_causes(
+            troubled.map(|explanation| explanation.into_cause(&text("/metadata/namespace"))).collect(),
+        )
     };
-    let (state, mut causes) = match deletion::of(snapshot, object, &dependents) {
+    let (state, mut causes) = match deletion::pending_cause(snapshot, object, &dependents) {
         Some(ending) => ("is being deleted".to_owned(), vec![ending]),
         None => {
             by_kind(snapshot, object).unwrap_or_else(|| generic::diagnose(snapshot, object, dependents()))
@@ -43,7 +45,7 @@ fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> 
         namespace: text("/metadata/namespace"),
         name: text("/metadata/name"),
         state,
-        causes: merged(causes),
+        causes: merge_causes(causes),
         unseen: snapshot.unseen.clone(),
     }
 }
@@ -52,17 +54,17 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
     let text = |field: &str| object[field].str_or_empty();
     let group = text("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
     match (group, text("kind")) {
-        ("", "Pod") => snapshot::typed(object).map(|pod| pods::diagnose(snapshot, &pod)),
+        ("", "Pod") => snapshot::decode_as(object).map(|pod| pods::diagnose(snapshot, &pod)),
         ("", "PersistentVolumeClaim") => {
-            snapshot::typed(object).map(|claim| pvcs::diagnose(snapshot, &claim))
+            snapshot::decode_as(object).map(|claim| pvcs::diagnose(snapshot, &claim))
         }
-        ("", "PersistentVolume") => snapshot::typed(object).map(|volume| pvcs::volume(&volume)),
+        ("", "PersistentVolume") => snapshot::decode_as(object).map(|volume| pvcs::diagnose_volume(&volume)),
         ("policy", "PodDisruptionBudget") => {
-            snapshot::typed(object).map(|budget| workloads::disruption_budget(snapshot, &budget))
+            snapshot::decode_as(object).map(|budget| workloads::diagnose_disruption_budget(snapshot, &budget))
         }
-        ("", "Service") => snapshot::typed(object).map(|service| services::diagnose(snapshot, &service)),
-        ("", "Node") => snapshot::typed(object).map(|node| nodes::diagnose(&node)),
-        ("networking.k8s.io", "Ingress") => Some(services::ingress(snapshot, object)),
+        ("", "Service") => snapshot::decode_as(object).map(|service| services::diagnose(snapshot, &service)),
+        ("", "Node") => snapshot::decode_as(object).map(|node| nodes::diagnose(&node)),
+        ("networking.k8s.io", "Ingress") => Some(services::diagnose_ingress(snapshot, object)),
         ("apps", "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet")
         | ("", "ReplicationController")
         | ("batch", "Job" | "CronJob") => Some(workloads::diagnose(snapshot, object)),

@@ -14,7 +14,7 @@ use scheduler::pod_info::{PendingPod, PodInfo};
 use scheduler::profile::{NAME, Profile};
 use scheduler::reject::{PodConflict, Reject};
 
-use crate::explanation::{Cause, merged};
+use crate::explanation::{Cause, merge_causes};
 use crate::snapshot::ClusterSnapshot;
 use crate::{nodes, pod_volumes, resource_claims};
 
@@ -29,7 +29,7 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         ];
     }
     let mut missing = resource_claims::missing(snapshot, pod);
-    missing.extend(pod_volumes::blocking(snapshot, pod));
+    missing.extend(pod_volumes::blocking_pvcs(snapshot, pod));
     if !missing.is_empty() {
         return missing;
     }
@@ -69,7 +69,7 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 
 /// Why each node rejects the pod, grouped by reason. Empty if any node is feasible.
 fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<Cause>> {
-    let mut cache = cache(snapshot)?;
+    let mut cache = build_cache(snapshot)?;
     let pending = PendingPod::of(Arc::new(pod.try_into()?), Arc::new(Profile::new(NAME)));
     if pending.claims_devices && snapshot.dra.is_partial {
         // The scheduler's own message is more reliable.
@@ -82,14 +82,20 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
     }
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
-        let reason = group(&cache, slot, &pending, &reject);
+        let reason = grouping_key(&cache, slot, &pending, &reject);
         let (slots, _) = groups.entry(reason).or_insert_with(|| (Vec::new(), reject));
         slots.push(slot);
     }
     let causes = groups.into_values().map(|(slots, reject)| {
-        let mut cause = explained(&cache, &slots, &pending, &reject);
+        let mut cause = explain_rejection(&cache, &slots, &pending, &reject);
         let names: Vec<&str> = slots.iter().map(|slot| cache.node_name(*slot)).collect();
-        cause.because.extend(underlying(snapshot, pod, &names, &reject, &taint(&cache, slots[0], &pending)));
+        cause.because.extend(underlying_causes(
+            snapshot,
+            pod,
+            &names,
+            &reject,
+            &untolerated_taint(&cache, slots[0], &pending),
+        ));
         cause.objects = slots.iter().map(|slot| format!("Node {}", cache.node_name(*slot))).collect();
         cause
     });
@@ -97,7 +103,7 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
 }
 
 /// The objects behind the rejection of these nodes.
-fn underlying(
+fn underlying_causes(
     snapshot: &ClusterSnapshot,
     pod: &Pod,
     names: &[&str],
@@ -110,7 +116,7 @@ fn underlying(
                 let name = node.metadata.name.as_deref().filter(|name| names.contains(name))?;
                 Some(nodes::problems(node).into_iter().map(move |cause| cause.about(format!("Node {name}"))))
             });
-            merged(named.flatten().collect())
+            merge_causes(named.flatten().collect())
         }
         Reject::Volumes(conflict) => pod_volumes::conflicts(snapshot, pod, *conflict),
         Reject::Ports => {
@@ -126,7 +132,7 @@ fn underlying(
                         .about(format!("Pod {}/{}", key.namespace, key.name)),
                 )
             });
-            merged(holders.collect())
+            merge_causes(holders.collect())
         }
         _ => Vec::new(),
     }
@@ -142,7 +148,7 @@ fn host_ports(pod: &Pod) -> Vec<(i32, &str)> {
         .collect()
 }
 
-fn cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
+fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
     let mut cache = SchedulerCache::default();
     for node in &snapshot.nodes {
         cache.set_node(node.metadata.name.as_deref().unwrap_or_default(), node.clone());
@@ -179,7 +185,7 @@ fn cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
     Ok(cache)
 }
 
-fn taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
+fn untolerated_taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
     let found = taints::untolerated(&pending.pod, cache.taints(slot), &hard);
     found.map_or_else(String::new, |taint| {
@@ -194,22 +200,27 @@ fn taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
 }
 
 /// The key by which nodes with the same reason are grouped.
-fn group(cache: &SchedulerCache, slot: usize, pending: &PendingPod, reject: &Reject) -> String {
+fn grouping_key(cache: &SchedulerCache, slot: usize, pending: &PendingPod, reject: &Reject) -> String {
     match reject {
-        Reject::Taint => format!("taint {}", taint(cache, slot, pending)),
+        Reject::Taint => format!("taint {}", untolerated_taint(cache, slot, pending)),
         Reject::Devices(shortfall) => format!("{shortfall:?}"),
         reject => reject.reasons(pending).join(", "),
     }
 }
 
-fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reject: &Reject) -> Cause {
+fn explain_rejection(
+    cache: &SchedulerCache,
+    slots: &[usize],
+    pending: &PendingPod,
+    reject: &Reject,
+) -> Cause {
     let slot = slots[0];
     match reject {
         Reject::PreFilter(why) => Cause::new(why.clone()),
         Reject::Unschedulable => {
             Cause::new("is cordoned").fix(format!("kubectl uncordon {}", cache.node_name(slot)))
         }
-        Reject::Taint => tainted(&taint(cache, slot, pending)),
+        Reject::Taint => taint_cause(&untolerated_taint(cache, slot, pending)),
         Reject::NotNamed | Reject::Affinity | Reject::Enforced => {
             let wanted = pending.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
             let wanted: Vec<String> =
@@ -222,7 +233,7 @@ fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reje
         Reject::Ports => Cause::new("has another pod with the same hostPort")
             .fix("Use a Service instead of hostPort, or another port."),
         Reject::Resources(shortage) => {
-            let short: Vec<String> = short(cache, slots, pending).into_iter().collect();
+            let short: Vec<String> = insufficient_resources(cache, slots, pending).into_iter().collect();
             let short = if short.is_empty() { reject.reasons(pending).join(", ") } else { short.join("; ") };
             let fix = if shortage.exceeds_allocatable {
                 "Lower the requests, or add a larger node."
@@ -243,7 +254,7 @@ fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reje
     }
 }
 
-fn tainted(taint: &str) -> Cause {
+fn taint_cause(taint: &str) -> Cause {
     let cause = Cause::new(format!("has the untolerated taint {taint}"));
     match taint.split([':', '=']).next() {
         Some("node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable") => {
@@ -260,7 +271,7 @@ fn tainted(taint: &str) -> Cause {
 }
 
 /// An amount of memory or storage. From 1Mi on it is rounded down to whole mebibytes.
-fn bytes(amount: i64) -> String {
+fn format_bytes(amount: i64) -> String {
     let unit = if amount >= 1 << 20 { 1 << 20 } else { 1 << 10 };
     match amount / unit * unit {
         ..=0 => format!("{} bytes", amount.max(0)),
@@ -280,7 +291,7 @@ struct ResourceFit<'a> {
 }
 
 /// The resources that all these nodes lack, each with the request and the largest free amount.
-fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
+fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
     let requests = &pending.info.requests;
     let most_free = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
     let milli = |amount: i64| format!("{}m", amount.max(0));
@@ -296,13 +307,13 @@ fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<S
             name: "memory",
             requested: requests.memory,
             free: most_free(&|slot| cache.resources.memory.free(slot)),
-            format: &bytes,
+            format: &format_bytes,
         },
         ResourceFit {
             name: "ephemeral-storage",
             requested: requests.ephemeral_storage,
             free: most_free(&|slot| cache.resources.ephemeral.free(slot)),
-            format: &bytes,
+            format: &format_bytes,
         },
         ResourceFit {
             name: "pods",
@@ -313,7 +324,7 @@ fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<S
     ];
     for (name, amount) in &requests.extended {
         let free = |slot| cache.resources.extended.get(name).map_or(0, |column| column.free(slot));
-        let format: FormatAmount<'_> = if name.starts_with("hugepages-") { &bytes } else { &plain };
+        let format: FormatAmount<'_> = if name.starts_with("hugepages-") { &format_bytes } else { &plain };
         all.push(ResourceFit { name, requested: *amount, free: most_free(&free), format });
     }
     let short = all.into_iter().filter(|fit| fit.requested > 0 && fit.requested > fit.free);

@@ -41,7 +41,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, service: &Service) -> Diagnosis {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     if spec.type_.as_deref() == Some("LoadBalancer") && balancer.is_none_or(Vec::is_empty) {
         let cause = Cause::new("no load balancer controller has assigned it an address");
-        causes.push(match snapshot.warning(service.metadata.uid.as_deref().unwrap_or_default(), |_| true) {
+        causes.push(match snapshot.latest_warning(service.metadata.uid.as_deref().unwrap_or_default(), |_| true) {
             Some(event) => cause.because(vec![Cause::new(event_text(event))]),
             None => cause.fix(
                 "Enable servicelb or --load-balancer-pool on the server, or run your cloud's controller manager.",
@@ -77,8 +77,13 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
         };
     }
     if selected_pods.iter().any(status::is_ready) {
-        let ports: Vec<String> =
-            spec.ports.iter().flatten().filter_map(|port| port.target_port.as_ref()).map(port).collect();
+        let ports: Vec<String> = spec
+            .ports
+            .iter()
+            .flatten()
+            .filter_map(|port| port.target_port.as_ref())
+            .map(format_target_port)
+            .collect();
         return Cause::new(format!("its ready pods do not have its target ports: {}", ports.join(", ")))
             .fix("Set targetPort to the name or number of a container port.");
     }
@@ -86,7 +91,7 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
         .because(workloads::pod_problems(snapshot, &selected_pods))
 }
 
-fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> String {
+fn format_target_port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> String {
     use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
     match port {
         IntOrString::Int(number) => number.to_string(),
@@ -94,7 +99,7 @@ fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> Str
     }
 }
 
-pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
+pub fn diagnose_ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let mut causes = Vec::new();
     let class = ingress.pointer("/spec/ingressClassName").and_then(Value::as_str);
     let annotated = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
@@ -112,7 +117,7 @@ pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
                 .fix("Set spec.ingressClassName (kubectl get ingressclass)."),
         });
     }
-    for (name, ports) in backends(ingress) {
+    for (name, ports) in ingress_backends(ingress) {
         let service = snapshot.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
         let mut found: Vec<Cause> =
             service.iter().flat_map(|service| missing_ports(service, &ports)).collect();
@@ -150,7 +155,7 @@ fn missing_ports(service: &Service, wanted: &[&Value]) -> Vec<Cause> {
 }
 
 /// The Services that an Ingress names, with the ports that it uses.
-fn backends(ingress: &Value) -> BTreeMap<&str, Vec<&Value>> {
+fn ingress_backends(ingress: &Value) -> BTreeMap<&str, Vec<&Value>> {
     let rules = ingress.array_at("/spec/rules").iter();
     let paths = rules.flat_map(|rule| rule.array_at("/http/paths"));
     let backends =

@@ -88,7 +88,7 @@ pub struct NetworkView {
 }
 
 /// Decodes an object; `None` if it is not of this kind.
-pub fn typed<K: Decode>(object: &Value) -> Option<K> {
+pub fn decode_as<K: Decode>(object: &Value) -> Option<K> {
     K::decode(&object.to_string()).ok()
 }
 
@@ -99,7 +99,7 @@ pub fn event_text(event: &Event) -> String {
 }
 
 /// Moves objects into the snapshots of their namespaces.
-fn sort<T>(
+fn move_by_namespace<T>(
     all: &mut Vec<T>,
     snapshots: &mut BTreeMap<String, ClusterSnapshot>,
     metadata: fn(&T) -> &ObjectMeta,
@@ -146,23 +146,38 @@ impl ClusterSnapshot {
     pub(crate) fn split_by_namespace(&mut self) -> BTreeMap<String, ClusterSnapshot> {
         let everywhere = self.pods.clone();
         let mut snapshots = BTreeMap::new();
-        sort(&mut self.pods, &mut snapshots, |pod| &pod.metadata, |snapshot| &mut snapshot.pods);
-        sort(
+        move_by_namespace(&mut self.pods, &mut snapshots, |pod| &pod.metadata, |snapshot| &mut snapshot.pods);
+        move_by_namespace(
             &mut self.replica_sets,
             &mut snapshots,
             |set| &set.metadata,
             |snapshot| &mut snapshot.replica_sets,
         );
-        sort(&mut self.jobs, &mut snapshots, |job| &job.metadata, |snapshot| &mut snapshot.jobs);
-        sort(
+        move_by_namespace(&mut self.jobs, &mut snapshots, |job| &job.metadata, |snapshot| &mut snapshot.jobs);
+        move_by_namespace(
             &mut self.services,
             &mut snapshots,
             |service| &service.metadata,
             |snapshot| &mut snapshot.services,
         );
-        sort(&mut self.slices, &mut snapshots, |slice| &slice.metadata, |snapshot| &mut snapshot.slices);
-        sort(&mut self.claims, &mut snapshots, |claim| &claim.metadata, |snapshot| &mut snapshot.claims);
-        sort(&mut self.events, &mut snapshots, |event| &event.metadata, |snapshot| &mut snapshot.events);
+        move_by_namespace(
+            &mut self.slices,
+            &mut snapshots,
+            |slice| &slice.metadata,
+            |snapshot| &mut snapshot.slices,
+        );
+        move_by_namespace(
+            &mut self.claims,
+            &mut snapshots,
+            |claim| &claim.metadata,
+            |snapshot| &mut snapshot.claims,
+        );
+        move_by_namespace(
+            &mut self.events,
+            &mut snapshots,
+            |event| &event.metadata,
+            |snapshot| &mut snapshot.events,
+        );
         for workload in self.workloads.drain(..) {
             let namespace = workload["metadata"]["namespace"].str_or_empty().to_owned();
             snapshots.entry(namespace).or_default().workloads.push(workload);
@@ -187,14 +202,14 @@ impl ClusterSnapshot {
     }
 
     /// The latest warning event of an object with a matching reason.
-    pub fn warning(&self, uid: &str, wanted: impl Fn(&str) -> bool) -> Option<&Event> {
-        self.latest(uid, |event| {
+    pub fn latest_warning(&self, uid: &str, wanted: impl Fn(&str) -> bool) -> Option<&Event> {
+        self.latest_event(uid, |event| {
             event.type_.as_deref() == Some("Warning") && wanted(event.reason.as_deref().unwrap_or_default())
         })
     }
 
     /// The latest matching event of an object. Events of the same second are ordered by name.
-    pub fn latest(&self, uid: &str, wanted: impl Fn(&Event) -> bool) -> Option<&Event> {
+    pub fn latest_event(&self, uid: &str, wanted: impl Fn(&Event) -> bool) -> Option<&Event> {
         let about = self.events.iter().filter(|event| {
             !uid.is_empty() && event.involved_object.uid.as_deref() == Some(uid) && wanted(event)
         });

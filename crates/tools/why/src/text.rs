@@ -15,7 +15,7 @@ impl Display for Explanation {
         let place = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
         writeln!(out, "{}", escape(&format!("{kind} {place}{name} {state}.")))?;
         for cause in causes {
-            line(cause, 1, out)?;
+            write_cause(cause, 1, out)?;
         }
         for unseen in unseen {
             writeln!(out, "Could not list {}, so this explanation may be incomplete.", escape(unseen))?;
@@ -24,11 +24,11 @@ impl Display for Explanation {
     }
 }
 
-fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
+fn write_cause(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
     let indent = "  ".repeat(depth);
     write!(out, "{indent}")?;
     if !cause.objects.is_empty() {
-        write!(out, "{}: ", escape(&listed(&cause.objects)))?;
+        write!(out, "{}: ", escape(&format_object_list(&cause.objects)))?;
     }
     // Quoted messages can have many lines.
     let mut lines = cause.what.lines().map(escape);
@@ -37,7 +37,7 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
         writeln!(out, "{indent}  {more}")?;
     }
     for because in &cause.because {
-        line(because, depth + 1, out)?;
+        write_cause(because, depth + 1, out)?;
     }
     if let Some(fix) = &cause.fix {
         writeln!(out, "{indent}-> {}", escape(fix))?;
@@ -45,7 +45,7 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
     Ok(())
 }
 
-fn listed(objects: &[String]) -> String {
+fn format_object_list(objects: &[String]) -> String {
     let named = objects.iter().take(MAX_NAMED_OBJECTS).map(String::as_str).collect::<Vec<_>>().join(", ");
     match objects.len().saturating_sub(MAX_NAMED_OBJECTS) {
         0 => named,

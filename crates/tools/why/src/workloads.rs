@@ -10,7 +10,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
 use serde_json::Value;
 
-use crate::explanation::{Cause, Diagnosis, merged};
+use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::snapshot::{ClusterSnapshot, owned_by};
 use crate::{admission, deletion, pods};
 
@@ -18,7 +18,7 @@ use crate::{admission, deletion, pods};
 struct Workload<'a>(&'a Value);
 
 impl Workload<'_> {
-    fn number(&self, pointer: &str) -> i64 {
+    fn number_at(&self, pointer: &str) -> i64 {
         self.0.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
     }
 
@@ -26,7 +26,7 @@ impl Workload<'_> {
         self.0.str_at(pointer)
     }
 
-    fn is(&self, pointer: &str) -> bool {
+    fn is_true(&self, pointer: &str) -> bool {
         self.0.pointer(pointer) == Some(&Value::Bool(true))
     }
 
@@ -56,53 +56,56 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
     let workload = Workload(object);
     let kind = workload.text("/kind");
     let (desired, available) = match kind {
-        "CronJob" => return cron_job(snapshot, &workload),
-        "Job" => return job(snapshot, &workload),
-        "DaemonSet" => {
-            (workload.number("/status/desiredNumberScheduled"), workload.number("/status/numberAvailable"))
-        }
+        "CronJob" => return diagnose_cron_job(snapshot, &workload),
+        "Job" => return diagnose_job(snapshot, &workload),
+        "DaemonSet" => (
+            workload.number_at("/status/desiredNumberScheduled"),
+            workload.number_at("/status/numberAvailable"),
+        ),
         _ => {
             let desired = object.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(1);
-            (desired, workload.number("/status/availableReplicas"))
+            (desired, workload.number_at("/status/availableReplicas"))
         }
     };
     let state = format!("has {available} of {desired} pods available");
-    if kind == "DaemonSet" && desired == 0 && workload.number("/status/observedGeneration") > 0 {
+    if kind == "DaemonSet" && desired == 0 && workload.number_at("/status/observedGeneration") > 0 {
         let cause = Cause::new("no node matches its nodeSelector, affinity and tolerations");
         return (state, vec![cause.fix("If that is not intended, label a node or change the pod template.")]);
     }
     let updated = match kind {
         // Old pods keep it available while the new ones fail.
         "Deployment" => {
-            workload.number("/status/updatedReplicas") >= desired.max(workload.number("/status/replicas"))
+            workload.number_at("/status/updatedReplicas")
+                >= desired.max(workload.number_at("/status/replicas"))
         }
-        "DaemonSet" => workload.number("/status/updatedNumberScheduled") >= desired,
+        "DaemonSet" => workload.number_at("/status/updatedNumberScheduled") >= desired,
         _ => true,
     };
     if available >= desired && updated {
         return (state, Vec::new());
     }
-    if workload.is("/spec/paused") {
+    if workload.is_true("/spec/paused") {
         let name = workload.text("/metadata/name");
         let paused =
             Cause::new("its rollout is paused").fix(format!("kubectl rollout resume deployment/{name}"));
         return (state, vec![paused]);
     }
-    if workload.number("/status/observedGeneration") < workload.number("/metadata/generation") {
+    if workload.number_at("/status/observedGeneration") < workload.number_at("/metadata/generation") {
         let behind = Cause::new("the controller manager has not observed its latest generation yet")
             .fix("If this persists, check that the controller manager is running.");
         return (state, vec![behind]);
     }
-    (state, causes(snapshot, &workload, desired))
+    (state, unavailability_causes(snapshot, &workload, desired))
 }
 
 /// Why pods are missing, and the problems of the existing ones.
-fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, desired: i64) -> Vec<Cause> {
+fn unavailability_causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, desired: i64) -> Vec<Cause> {
     let owners = workload.owners(snapshot);
     let pods: Vec<_> = owners.iter().flat_map(|owner| snapshot.pods_of(owner)).collect();
     let mut causes = Vec::new();
     let active = pods.iter().filter(|pod| status::is_active(*pod)).count();
-    let refused = owners.iter().find_map(|owner| snapshot.warning(owner, |reason| reason == "FailedCreate"));
+    let refused =
+        owners.iter().find_map(|owner| snapshot.latest_warning(owner, |reason| reason == "FailedCreate"));
     // The event outlasts the failure; the condition does not, and also covers a rollout beside old pods.
     let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < desired);
     let message = workload.condition("ReplicaFailure", "True").or_else(|| refused?.message.as_deref());
@@ -112,7 +115,7 @@ fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, desired: i64) -> 
         } else {
             "its new pods cannot be created".to_owned()
         };
-        Cause::new(what).because(vec![admission::explained(message)])
+        Cause::new(what).because(vec![admission::explain_rejection(message)])
     }));
     causes.extend(pod_problems(snapshot, &pods));
     if causes.is_empty() {
@@ -133,10 +136,10 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
         return problems;
     }
     let terminating = pods.iter().filter(|pod| status::is_deleting(*pod)).filter_map(|pod| {
-        let cause = deletion::of(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
-        Some(Cause::new("is being deleted").about(pods::name(pod)).because(cause.because))
+        let cause = deletion::pending_cause(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
+        Some(Cause::new("is being deleted").about(pods::pod_label(pod)).because(cause.because))
     });
-    merged(terminating.collect())
+    merge_causes(terminating.collect())
 }
 
 /// Why the workloads whose pods would have these labels have none.
@@ -161,7 +164,7 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String
 }
 
 /// A budget has a problem if it has fewer healthy pods than it requires.
-pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
+pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
     let known = to_json_value(&budget.status).unwrap_or_default();
     let number = |field: &str| known[field].as_i64().unwrap_or(0);
     let healthy = number("currentHealthy");
@@ -179,11 +182,11 @@ pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudge
     )
 }
 
-fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
+fn diagnose_job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
     let state = format!(
         "has {} succeeded and {} failed pods",
-        job.number("/status/succeeded"),
-        job.number("/status/failed")
+        job.number_at("/status/succeeded"),
+        job.number_at("/status/failed")
     );
     if job.condition("Complete", "True").is_some() {
         return ("has completed".to_owned(), Vec::new());
@@ -193,25 +196,29 @@ fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
         let failed = Cause::new(format!("it has failed: {message}")).because(pods::problems(snapshot, &pods));
         return (state, vec![failed]);
     }
-    if job.is("/spec/suspend") {
+    if job.is_true("/spec/suspend") {
         let name = job.text("/metadata/name");
         let fix = format!("kubectl patch job {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
         return (state, vec![Cause::new("it is suspended").fix(fix)]);
     }
     let pods = snapshot.pods_of(job.text("/metadata/uid"));
     let has_active_pods = pods.iter().any(status::is_active);
-    let causes = if has_active_pods { pods::problems(snapshot, &pods) } else { causes(snapshot, job, 1) };
+    let causes = if has_active_pods {
+        pods::problems(snapshot, &pods)
+    } else {
+        unavailability_causes(snapshot, job, 1)
+    };
     (state, causes)
 }
 
-fn cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {
+fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {
     let last = cron.text("/status/lastScheduleTime");
     let state = if last.is_empty() {
         "has not been scheduled yet".to_owned()
     } else {
         format!("was last scheduled at {last}")
     };
-    if cron.is("/spec/suspend") {
+    if cron.is_true("/spec/suspend") {
         let name = cron.text("/metadata/name");
         let fix =
             format!("kubectl patch cronjob {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
@@ -223,11 +230,12 @@ fn cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {
     let about = |job: &k8s_openapi::api::batch::v1::Job| {
         let name = job.metadata.name.clone().unwrap_or_default();
         let value = to_json_value(job).ok()?;
-        let (state, causes) = self::job(snapshot, &Workload(&value));
+        let (state, causes) = self::diagnose_job(snapshot, &Workload(&value));
         (!causes.is_empty()).then(|| Cause::new(state).about(format!("Job {name}")).because(causes))
     };
     let mut causes: Vec<Cause> = newest.and_then(about).into_iter().collect();
-    causes
-        .extend(snapshot.warning(uid, |_| true).map(|event| Cause::new(crate::snapshot::event_text(event))));
+    causes.extend(
+        snapshot.latest_warning(uid, |_| true).map(|event| Cause::new(crate::snapshot::event_text(event))),
+    );
     (state, causes)
 }

@@ -22,7 +22,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.admissionregistration.v1";
     let group_version = GroupVersion { arena, group: GROUP, version: "v1", package };
     let webhooks = columns(&[
-        column("Webhooks", "integer", computed(|object, _: Timestamp| count(&object["webhooks"]))),
+        column("Webhooks", "integer", computed(|object, _: Timestamp| length_cell(&object["webhooks"]))),
         column("Age", "string", Cell::Age),
     ]);
     let mutating = Rules {
@@ -35,11 +35,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         validate: webhook::validate_validating,
         ..Rules::default()
     };
-    let mut all = policies(&group_version);
+    let mut all = policy_resources(&group_version);
     all.extend([
         Resource {
             columns: webhooks.clone(),
-            ..configuration(
+            ..admission_resource(
                 &group_version,
                 "MutatingWebhookConfiguration",
                 "mutatingwebhookconfigurations",
@@ -48,7 +48,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         },
         Resource {
             columns: webhooks,
-            ..configuration(
+            ..admission_resource(
                 &group_version,
                 "ValidatingWebhookConfiguration",
                 "validatingwebhookconfigurations",
@@ -59,7 +59,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all
 }
 
-fn configuration(
+fn admission_resource(
     group_version: &GroupVersion,
     kind: &'static str,
     plural: &'static str,
@@ -74,26 +74,26 @@ fn configuration(
 }
 
 /// Policies and their bindings. Validating policies have a status with the result of type checking.
-fn policies(group_version: &GroupVersion) -> Vec<Resource> {
+fn policy_resources(group_version: &GroupVersion) -> Vec<Resource> {
     let policy_columns = |heading, cell| {
         columns(&[
             column(heading, "integer", cell),
-            column("ParamKind", "string", computed(|policy, _| policy::shown_kind(policy))),
+            column("ParamKind", "string", computed(|policy, _| policy::param_kind_cell(policy))),
             column("Age", "string", Cell::Age),
         ])
     };
     let policy = |kind, plural, validate: fn(&Value, &mut Errors)| {
         let rules = Rules { default: policy::default_policy, validate, ..Rules::default() };
-        configuration(group_version, kind, plural, rules)
+        admission_resource(group_version, kind, plural, rules)
     };
     let binding = |kind, plural, validate: fn(&Value, &mut Errors)| {
         let rules = Rules { default: policy::default_binding, validate, ..Rules::default() };
         let columns = columns(&[
             column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
-            column("ParamRef", "string", computed(|binding, _| policy::shown_ref(binding))),
+            column("ParamRef", "string", computed(|binding, _| policy::param_ref_cell(binding))),
             column("Age", "string", Cell::Age),
         ]);
-        Resource { columns, ..configuration(group_version, kind, plural, rules) }
+        Resource { columns, ..admission_resource(group_version, kind, plural, rules) }
     };
     let mutating =
         policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies", policy::validate_mutating_policy);
@@ -101,7 +101,10 @@ fn policies(group_version: &GroupVersion) -> Vec<Resource> {
         policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies", policy::validate_policy);
     vec![
         Resource {
-            columns: policy_columns("Mutations", computed(|policy, _| count(&policy["spec"]["mutations"]))),
+            columns: policy_columns(
+                "Mutations",
+                computed(|policy, _| length_cell(&policy["spec"]["mutations"])),
+            ),
             ..mutating
         },
         binding(
@@ -118,7 +121,7 @@ fn policies(group_version: &GroupVersion) -> Vec<Resource> {
             },
             columns: policy_columns(
                 "Validations",
-                computed(|policy, _| count(&policy["spec"]["validations"])),
+                computed(|policy, _| length_cell(&policy["spec"]["validations"])),
             ),
             ..validating
         },
@@ -130,6 +133,6 @@ fn policies(group_version: &GroupVersion) -> Vec<Resource> {
     ]
 }
 
-fn count(list: &Value) -> Value {
+fn length_cell(list: &Value) -> Value {
     list.as_array().map_or(0, Vec::len).into()
 }

@@ -49,7 +49,7 @@ fn default_resources(resources: Option<&mut Value>) {
 pub fn validate_policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
-    constraints(&spec, errors);
+    validate_common_spec(&spec, errors);
     let validations = spec.get("validations");
     let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
@@ -57,10 +57,10 @@ pub fn validate_policy(policy: &Value, errors: &mut Errors) {
         annotations.required(errors, NO_VALIDATIONS);
     }
     for one in validations.items() {
-        validation(&one, errors);
+        validate_validation_rule(&one, errors);
     }
-    audit_annotations(root.get("metadata").get("name").text(), &annotations, errors);
-    compile(&spec, errors);
+    validate_audit_annotations(root.get("metadata").get("name").text(), &annotations, errors);
+    compile_expressions(&spec, errors);
 }
 
 pub fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
@@ -77,27 +77,27 @@ pub fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
 pub fn validate_mutating_policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
-    constraints(&spec, errors);
-    operations(&spec.get("matchConstraints").get("resourceRules"), errors);
+    validate_common_spec(&spec, errors);
+    validate_mutable_operations(&spec.get("matchConstraints").get("resourceRules"), errors);
     let mutations = spec.get("mutations");
     if mutations.is_empty() {
         mutations.required(errors, "mutations must contain at least one item");
     }
     for one in mutations.items() {
-        mutation(&one, errors);
+        validate_mutation(&one, errors);
     }
     check::required_one_of(&spec.get("reinvocationPolicy"), &["IfNeeded", "Never"], errors);
-    compile(&spec, errors);
+    compile_expressions(&spec, errors);
 }
 
-fn compile(spec: &At, errors: &mut Errors) {
+fn compile_expressions(spec: &At, errors: &mut Errors) {
     if let Some(value) = spec.value() {
         Policy::compile(value, &Path::new("spec"), errors);
     }
 }
 
 /// DELETE cannot be mutated. Upstream's path names no particular rule.
-fn operations(rules: &At, errors: &mut Errors) {
+fn validate_mutable_operations(rules: &At, errors: &mut Errors) {
     let place = rules.get("operations");
     for rule in rules.items() {
         for operation in rule.get("operations").texts().filter(|word| !MUTABLE.contains(word)) {
@@ -106,7 +106,7 @@ fn operations(rules: &At, errors: &mut Errors) {
     }
 }
 
-fn mutation(one: &At, errors: &mut Errors) {
+fn validate_mutation(one: &At, errors: &mut Errors) {
     let kind = one.get("patchType");
     let (own, other) = match kind.text() {
         "JSONPatch" => ("jsonPatch", "applyConfiguration"),
@@ -127,20 +127,20 @@ fn mutation(one: &At, errors: &mut Errors) {
     }
 }
 
-fn constraints(spec: &At, errors: &mut Errors) {
+fn validate_common_spec(spec: &At, errors: &mut Errors) {
     check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], errors);
     let kind = spec.get("paramKind");
     if kind.is_set() {
-        param_kind(&kind, errors);
+        validate_param_kind(&kind, errors);
     }
     let constraints = spec.get("matchConstraints");
     if constraints.is_set() {
-        match_resources(&constraints, errors);
+        validate_match_resources(&constraints, errors);
         constraints.get("resourceRules").must_be_set(errors);
     } else {
         constraints.required(errors, "");
     }
-    webhook::condition_names(&spec.get("matchConditions"), errors);
+    webhook::validate_condition_names(&spec.get("matchConditions"), errors);
     for variable in spec.get("variables").items() {
         let name = variable.get("name");
         if name.text().trim().is_empty() {
@@ -148,11 +148,11 @@ fn constraints(spec: &At, errors: &mut Errors) {
         } else if !is_identifier(name.text()) {
             name.invalid(errors, "must be a valid CEL identifier");
         }
-        said(&variable.get("expression"), "expression", errors);
+        require_expression(&variable.get("expression"), "expression", errors);
     }
 }
 
-fn said(expression: &At, field: &str, errors: &mut Errors) {
+fn require_expression(expression: &At, field: &str, errors: &mut Errors) {
     if expression.text().trim().is_empty() {
         expression.required(errors, &format!("{field} is not specified"));
     }
@@ -167,7 +167,7 @@ fn is_identifier(name: &str) -> bool {
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
 }
 
-fn param_kind(kind: &At, errors: &mut Errors) {
+fn validate_param_kind(kind: &At, errors: &mut Errors) {
     let version = kind.get("apiVersion");
     if version.must_be_set(errors) {
         let (group, word) = version.text().rsplit_once('/').unwrap_or(("", version.text()));
@@ -198,7 +198,7 @@ fn param_kind(kind: &At, errors: &mut Errors) {
     }
 }
 
-fn match_resources(resources: &At, errors: &mut Errors) {
+fn validate_match_resources(resources: &At, errors: &mut Errors) {
     check::supported(&resources.get("matchPolicy"), &["Equivalent", "Exact"], errors);
     for field in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(field);
@@ -222,8 +222,8 @@ fn match_resources(resources: &At, errors: &mut Errors) {
     }
 }
 
-fn validation(one: &At, errors: &mut Errors) {
-    said(&one.get("expression"), "expression", errors);
+fn validate_validation_rule(one: &At, errors: &mut Errors) {
+    require_expression(&one.get("expression"), "expression", errors);
     let expression = one.get("messageExpression");
     let message = one.get("message");
     if !expression.is_empty() && expression.text().trim().is_empty() {
@@ -238,7 +238,7 @@ fn validation(one: &At, errors: &mut Errors) {
     check::one_of(&one.get("reason"), &REASONS, errors);
 }
 
-fn audit_annotations(policy: &str, list: &At, errors: &mut Errors) {
+fn validate_audit_annotations(policy: &str, list: &At, errors: &mut Errors) {
     if list.len() > MAX_ANNOTATIONS {
         list.invalid(errors, format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations"));
     }
@@ -253,7 +253,7 @@ fn audit_annotations(policy: &str, list: &At, errors: &mut Errors) {
         if value.text().trim().len() > MAX_BYTES {
             value.required(errors, &format!("must not exceed {MAX_BYTES} bytes in length"));
         }
-        said(&value, "valueExpression", errors);
+        require_expression(&value, "valueExpression", errors);
         if !seen.insert(key.text()) {
             key.duplicate(errors);
         }
@@ -261,34 +261,34 @@ fn audit_annotations(policy: &str, list: &At, errors: &mut Errors) {
 }
 
 pub fn validate_binding(binding: &Value, errors: &mut Errors) {
-    bound(binding, errors);
+    validate_binding_spec(binding, errors);
     let root = At::root(binding);
     let spec = root.get("spec");
-    validation_actions(&spec.get("validationActions"), errors);
+    validate_validation_actions(&spec.get("validationActions"), errors);
 }
 
 pub fn validate_mutating_binding(binding: &Value, errors: &mut Errors) {
-    bound(binding, errors);
+    validate_binding_spec(binding, errors);
     let root = At::root(binding);
     let spec = root.get("spec");
-    operations(&spec.get("matchResources").get("resourceRules"), errors);
+    validate_mutable_operations(&spec.get("matchResources").get("resourceRules"), errors);
 }
 
-fn bound(binding: &Value, errors: &mut Errors) {
+fn validate_binding_spec(binding: &Value, errors: &mut Errors) {
     let root = At::root(binding);
     let spec = root.get("spec");
     check::required_name(&spec.get("policyName"), names::is_dns1123_subdomain, errors);
     let reference = spec.get("paramRef");
     if reference.is_set() {
-        param_ref(&reference, errors);
+        validate_param_ref(&reference, errors);
     }
     let resources = spec.get("matchResources");
     if resources.is_set() {
-        match_resources(&resources, errors);
+        validate_match_resources(&resources, errors);
     }
 }
 
-fn param_ref(reference: &At, errors: &mut Errors) {
+fn validate_param_ref(reference: &At, errors: &mut Errors) {
     let name = reference.get("name");
     let selector = reference.get("selector");
     let exclusive = "name and selector are mutually exclusive";
@@ -308,7 +308,7 @@ fn param_ref(reference: &At, errors: &mut Errors) {
     check::required_one_of(&reference.get("parameterNotFoundAction"), &["Deny", "Allow"], errors);
 }
 
-fn validation_actions(actions: &At, errors: &mut Errors) {
+fn validate_validation_actions(actions: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for action in actions.items() {
         if !ACTIONS.contains(&action.text()) {
@@ -327,7 +327,7 @@ fn validation_actions(actions: &At, errors: &mut Errors) {
     }
 }
 
-pub fn shown_kind(policy: &Value) -> Value {
+pub fn param_kind_cell(policy: &Value) -> Value {
     let kind = &policy["spec"]["paramKind"];
     if !kind.is_object() {
         return "<unset>".into();
@@ -336,7 +336,7 @@ pub fn shown_kind(policy: &Value) -> Value {
     format!("{}/{}", text("apiVersion"), text("kind")).into()
 }
 
-pub fn shown_ref(binding: &Value) -> Value {
+pub fn param_ref_cell(binding: &Value) -> Value {
     let reference = &binding["spec"]["paramRef"];
     let text = |field: &str| reference[field].str_or_empty();
     let selector = reference.get("selector").filter(|selector| selector.is_object());

@@ -12,22 +12,22 @@ const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 
 pub fn validate(rule: &At, errors: &mut Errors) {
     let operations = rule.get("operations");
-    alone(&operations, "operations", errors);
+    validate_wildcard_list(&operations, "operations", errors);
     for operation in operations.items().filter(|operation| !OPERATIONS.contains(&operation.text())) {
         operation.not_supported(errors, &OPERATIONS);
     }
-    alone(&rule.get("apiGroups"), "API groups", errors);
+    validate_wildcard_list(&rule.get("apiGroups"), "API groups", errors);
     let versions = rule.get("apiVersions");
-    alone(&versions, "API versions", errors);
+    validate_wildcard_list(&versions, "API versions", errors);
     for version in versions.items() {
         version.must_be_set(errors);
     }
-    resources(&rule.get("resources"), errors);
+    validate_resources(&rule.get("resources"), errors);
     check::one_of(&rule.get("scope"), &SCOPES, errors);
 }
 
 /// A list is not empty, and `*` is its only element if it is one.
-fn alone(list: &At, what: &str, errors: &mut Errors) {
+fn validate_wildcard_list(list: &At, what: &str, errors: &mut Errors) {
     list.must_be_set(errors);
     if list.len() > 1 && list.texts().any(|text| text == "*") {
         list.invalid(errors, format!("if '*' is present, must not specify other {what}"));
@@ -35,7 +35,7 @@ fn alone(list: &At, what: &str, errors: &mut Errors) {
 }
 
 /// No resource or subresource may be covered by another entry's wildcard.
-fn resources(list: &At, errors: &mut Errors) {
+fn validate_resources(list: &At, errors: &mut Errors) {
     list.must_be_set(errors);
     let mut with_any_subresource = BTreeSet::new();
     let mut with_any_resource = BTreeSet::new();

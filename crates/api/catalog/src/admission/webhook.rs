@@ -63,8 +63,8 @@ fn validate(configuration: &Value, mutating: bool, errors: &mut Errors) {
     let root = At::root(configuration);
     let mut names = BTreeSet::new();
     for webhook in root.get("webhooks").items() {
-        one(&webhook, mutating, errors);
-        review_versions(&webhook.get("admissionReviewVersions"), errors);
+        validate_webhook(&webhook, mutating, errors);
+        validate_review_versions(&webhook.get("admissionReviewVersions"), errors);
         let name = webhook.get("name");
         if !name.is_empty() && !names.insert(name.text()) {
             name.duplicate(errors);
@@ -72,8 +72,8 @@ fn validate(configuration: &Value, mutating: bool, errors: &mut Errors) {
     }
 }
 
-fn one(webhook: &At, mutating: bool, errors: &mut Errors) {
-    qualified(&webhook.get("name"), errors);
+fn validate_webhook(webhook: &At, mutating: bool, errors: &mut Errors) {
+    validate_webhook_name(&webhook.get("name"), errors);
     for item in webhook.get("rules").items() {
         rule::validate(&item, errors);
     }
@@ -94,12 +94,12 @@ fn one(webhook: &At, mutating: bool, errors: &mut Errors) {
     if mutating {
         check::one_of(&webhook.get("reinvocationPolicy"), &["IfNeeded", "Never"], errors);
     }
-    client(&webhook.get("clientConfig"), errors);
-    match_conditions(&webhook.get("matchConditions"), errors);
+    validate_client_config(&webhook.get("clientConfig"), errors);
+    validate_match_conditions(&webhook.get("matchConditions"), errors);
 }
 
 /// A name of at least three segments.
-fn qualified(name: &At, errors: &mut Errors) {
+fn validate_webhook_name(name: &At, errors: &mut Errors) {
     if !name.must_be_set(errors) {
         return;
     }
@@ -111,7 +111,7 @@ fn qualified(name: &At, errors: &mut Errors) {
     }
 }
 
-fn review_versions(versions: &At, errors: &mut Errors) {
+fn validate_review_versions(versions: &At, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(errors, &format!("must specify one of {REVIEWS_TEXT}"));
     }
@@ -128,7 +128,7 @@ fn review_versions(versions: &At, errors: &mut Errors) {
     }
 }
 
-pub fn client(client: &At, errors: &mut Errors) {
+pub fn validate_client_config(client: &At, errors: &mut Errors) {
     let url = client.get("url");
     let service = client.get("service");
     match (url.is_set(), service.is_set()) {
@@ -176,7 +176,7 @@ enum UrlSyntaxError {
 }
 
 impl<'a> UrlParts<'a> {
-    fn of(url: &'a str) -> Result<UrlParts<'a>, UrlError> {
+    fn parse(url: &'a str) -> Result<UrlParts<'a>, UrlError> {
         let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
         let parts =
             UrlParts::without_fragment(rest).map_err(|reason| UrlError { url: rest.to_owned(), reason })?;
@@ -249,7 +249,7 @@ fn is_scheme(text: &str) -> bool {
 }
 
 fn validate_url(url: &At, errors: &mut Errors) {
-    let parts = match UrlParts::of(url.text()) {
+    let parts = match UrlParts::parse(url.text()) {
         Ok(parts) => parts,
         Err(error) => return url.required(errors, &format!("url must be a valid URL: {error}{URL_FORMAT}")),
     };
@@ -274,7 +274,7 @@ fn validate_url(url: &At, errors: &mut Errors) {
 fn validate_service(service: &At, errors: &mut Errors) {
     // Upstream's errors name the other field of the two.
     for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
-        service.at(shown, service.get(field).value()).must_be_set(errors);
+        service.child_with_value(shown, service.get(field).value()).must_be_set(errors);
     }
     let port = service.get("port");
     let number = port.int().unwrap_or(443);
@@ -282,10 +282,10 @@ fn validate_service(service: &At, errors: &mut Errors) {
     if !messages.is_empty() {
         port.invalid_as(errors, number, format!("port is not valid: {}", messages.join(", ")));
     }
-    service_path(&service.get("path"), errors);
+    validate_service_path(&service.get("path"), errors);
 }
 
-fn service_path(path: &At, errors: &mut Errors) {
+fn validate_service_path(path: &At, errors: &mut Errors) {
     let text = path.text();
     if matches!(text, "" | "/") {
         return;
@@ -309,17 +309,17 @@ fn service_path(path: &At, errors: &mut Errors) {
     }
 }
 
-fn match_conditions(list: &At, errors: &mut Errors) {
+fn validate_match_conditions(list: &At, errors: &mut Errors) {
     if list.len() <= MAX_CONDITIONS
         && let Some(value) = list.value()
     {
         Conditions::compile(value, &CONDITIONS, &Path::new(&list.path()), errors);
     }
-    condition_names(list, errors);
+    validate_condition_names(list, errors);
 }
 
 /// The names of the conditions; the expressions are compiled elsewhere.
-pub fn condition_names(list: &At, errors: &mut Errors) {
+pub fn validate_condition_names(list: &At, errors: &mut Errors) {
     if list.len() > MAX_CONDITIONS {
         return list.too_many(errors, list.len(), MAX_CONDITIONS);
     }

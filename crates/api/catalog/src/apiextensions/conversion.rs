@@ -37,12 +37,12 @@ pub fn validate(conversion: &Value, old: Option<&Value>, errors: &mut Errors) {
         return;
     }
     if client.is_set() {
-        webhook::client(&client, errors);
+        webhook::validate_client_config(&client, errors);
         // Only a valid bundle must stay valid: a CRD may be created before its CA is injected.
         let before = old.map(|old| old["webhook"]["clientConfig"]["caBundle"].str_or_empty());
-        if before.is_some_and(|before| authorities(before).is_ok()) {
+        if before.is_some_and(|before| check_ca_bundle(before).is_ok()) {
             let bundle = client.get("caBundle");
-            if let Err(error) = authorities(bundle.text()) {
+            if let Err(error) = check_ca_bundle(bundle.text()) {
                 bundle.invalid(errors, format!("unable to load root certificates: {error}"));
             }
         }
@@ -50,12 +50,12 @@ pub fn validate(conversion: &Value, old: Option<&Value>, errors: &mut Errors) {
         client.required(errors, "required when strategy is set to Webhook");
     }
     let before = old.map(|old| &old["webhook"]["conversionReviewVersions"]);
-    review_versions(&reviews, before.is_none_or(is_known_or_empty), errors);
+    validate_review_versions(&reviews, before.is_none_or(is_known_or_empty), errors);
 }
 
 /// Whether a CRD's conversion webhook has a usable CA bundle, or none. A CRD does not become Established otherwise.
 pub fn has_valid_ca_bundle(crd: &Value) -> bool {
-    authorities(crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"].str_or_empty()).is_ok()
+    check_ca_bundle(crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"].str_or_empty()).is_ok()
 }
 
 /// An unusable CA bundle, with client-go's message.
@@ -70,7 +70,7 @@ enum CaBundleError {
 }
 
 /// Checks that a CA bundle is empty or has a certificate.
-fn authorities(bundle: &str) -> Result<(), CaBundleError> {
+fn check_ca_bundle(bundle: &str) -> Result<(), CaBundleError> {
     if bundle.is_empty() {
         return Ok(());
     }
@@ -91,7 +91,7 @@ fn is_known_or_empty(versions: &Value) -> bool {
     versions.is_empty() || versions.iter().any(|version| REVIEW_VERSIONS.iter().any(|known| version == known))
 }
 
-fn review_versions(versions: &At, must_be_known: bool, errors: &mut Errors) {
+fn validate_review_versions(versions: &At, must_be_known: bool, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(errors, "");
     }

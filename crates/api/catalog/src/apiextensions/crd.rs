@@ -14,7 +14,7 @@ use crate::at::At;
 use crate::check;
 
 const APPROVAL: &str = "api-approved.kubernetes.io";
-const REVIEW: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
+const APPROVAL_HELP: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 
 pub fn validate_create(crd: &Value, errors: &mut Errors) {
     let root = At::root(crd);
@@ -27,7 +27,7 @@ pub fn validate_create(crd: &Value, errors: &mut Errors) {
         }
     }
     validate(crd, None, errors);
-    approval(&root, None, errors);
+    validate_approval(&root, None, errors);
 }
 
 pub fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
@@ -44,17 +44,17 @@ pub fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
     check::immutable(&spec.get("group"), &old_spec.get("group"), errors);
     check::immutable(&names.get("plural"), &old_names.get("plural"), errors);
-    accepted(&root, errors);
-    approval(&root, Some(&old_root), errors);
+    validate_accepted_names(&root, errors);
+    validate_approval(&root, Some(&old_root), errors);
 }
 
 pub fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
-    accepted(&At::root(new), errors);
+    validate_accepted_names(&At::root(new), errors);
 }
 
-fn accepted(crd: &At, errors: &mut Errors) {
+fn validate_accepted_names(crd: &At, errors: &mut Errors) {
     let status = crd.get("status");
-    kind_names(&status.get("acceptedNames"), errors);
+    validate_kind_names(&status.get("acceptedNames"), errors);
 }
 
 fn is_established(crd: &Value) -> bool {
@@ -65,7 +65,7 @@ fn is_established(crd: &Value) -> bool {
 fn validate(crd: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(crd);
     let spec = root.get("spec");
-    group(&spec.get("group"), errors);
+    validate_group(&spec.get("group"), errors);
     let scope = spec.get("scope");
     if scope.must_be_set(errors) {
         check::one_of(&scope, &["Cluster", "Namespaced"], errors);
@@ -76,14 +76,14 @@ fn validate(crd: &Value, old: Option<&Value>, errors: &mut Errors) {
     for field in ["plural", "singular", "kind", "listKind"] {
         names.get(field).must_be_set(errors);
     }
-    kind_names(&names, errors);
+    validate_kind_names(&names, errors);
     let old_spec = old.map(|old| &old["spec"]);
     conversion::validate(
         &crd["spec"]["conversion"],
         old_spec.map(|old_spec| &old_spec["conversion"]),
         errors,
     );
-    stored_versions(&root, errors);
+    validate_stored_versions(&root, errors);
     let preserve_unknown = spec.get("preserveUnknownFields");
     let has_default = |version: &Value| schema::has_default(&At::root(&version["schema"]["openAPIV3Schema"]));
     if preserve_unknown.flag() && versions.array().iter().any(has_default) {
@@ -100,7 +100,7 @@ fn validate(crd: &Value, old: Option<&Value>, errors: &mut Errors) {
     }
 }
 
-fn group(group: &At, errors: &mut Errors) {
+fn validate_group(group: &At, errors: &mut Errors) {
     if !group.must_be_set(errors) {
         return;
     }
@@ -112,7 +112,7 @@ fn group(group: &At, errors: &mut Errors) {
     }
 }
 
-fn kind_names(names: &At, errors: &mut Errors) {
+fn validate_kind_names(names: &At, errors: &mut Errors) {
     let label = |at: &At, shown: &str, intro: &str, errors: &mut Errors| {
         let messages = names::is_dns1035_label(shown);
         if !at.is_empty() && !messages.is_empty() {
@@ -142,7 +142,7 @@ fn kind_names(names: &At, errors: &mut Errors) {
     }
 }
 
-fn stored_versions(crd: &At, errors: &mut Errors) {
+fn validate_stored_versions(crd: &At, errors: &mut Errors) {
     let spec = crd.get("spec");
     let status = crd.get("status");
     let versions = spec.get("versions");
@@ -197,7 +197,7 @@ impl Approval {
     }
 }
 
-fn approval(crd: &At, old: Option<&At>, errors: &mut Errors) {
+fn validate_approval(crd: &At, old: Option<&At>, errors: &mut Errors) {
     let spec = crd.get("spec");
     let metadata = crd.get("metadata");
     let group = spec.get("group").text();
@@ -216,10 +216,11 @@ fn approval(crd: &At, old: Option<&At>, errors: &mut Errors) {
     }
     let wanted = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     match state {
-        Approval::Missing => annotation.required(errors, &format!("{wanted}, {REVIEW}")),
+        Approval::Missing => annotation.required(errors, &format!("{wanted}, {APPROVAL_HELP}")),
         Approval::Invalid => {
-            let detail =
-                format!("{wanted} with either a URL or a reason starting with \"unapproved\", {REVIEW}");
+            let detail = format!(
+                "{wanted} with either a URL or a reason starting with \"unapproved\", {APPROVAL_HELP}"
+            );
             annotation.invalid(errors, detail);
         }
         Approval::Bypassed | Approval::Approved => {}

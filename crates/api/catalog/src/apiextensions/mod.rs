@@ -36,12 +36,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             validate_status_update: crd::validate_status_update,
             prepare_create: |crd| {
                 drop_status(crd);
-                note_stored(crd);
+                record_storage_version(crd);
             },
             prepare_update: |new, old| {
                 keep_status(new, old);
                 default(new);
-                note_stored(new);
+                record_storage_version(new);
             },
             cleanup: Some("customresourcecleanup.apiextensions.k8s.io"),
             allow_unconditional_update: false,
@@ -78,7 +78,7 @@ fn default(crd: &mut Value) {
 }
 
 /// Adds the storage version to `status.storedVersions`.
-fn note_stored(crd: &mut Value) {
+fn record_storage_version(crd: &mut Value) {
     let versions = crd["spec"]["versions"].array_or_empty().iter();
     let stored = versions.clone().find(|version| version["storage"] == true);
     let Some(stored) = stored.and_then(|version| version["name"].as_str()).map(str::to_owned) else { return };

@@ -25,7 +25,7 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
     let Some(value) = schema.value() else { return };
     let mut schema_errors = Errors::new();
     if version["subresources"]["status"].is_object() {
-        root_with_status(validation, &schema, &mut schema_errors);
+        validate_root_with_status(validation, &schema, &mut schema_errors);
     }
     if schema.get("nullable").flag() {
         schema.get("nullable").forbidden(&mut schema_errors, "nullable cannot be true at the root");
@@ -39,7 +39,7 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
         }
     }
     let mut node_errors = Errors::new();
-    walk(&schema, Context { root: true, ..Context::default() }, &mut node_errors);
+    validate_node(&schema, Context { root: true, ..Context::default() }, &mut node_errors);
     let is_structural = unsupported.is_none() && structural_errors.is_empty();
     let cel_errors =
         if is_structural { rule_errors(value, &schema.path(), &node_errors) } else { Vec::new() };
@@ -63,7 +63,7 @@ fn rule_errors(schema: &Value, path: &str, node_errors: &Errors) -> Vec<FieldErr
     errors.into_vec().into_iter().filter(is_sound).collect()
 }
 
-fn root_with_status(validation: &At, schema: &At, errors: &mut Errors) {
+fn validate_root_with_status(validation: &At, schema: &At, errors: &mut Errors) {
     let kind = schema.get("type");
     // Upstream reports the first keyword that is not allowed, and these precede `type`.
     let precedes = ["id", "$schema", "$ref"].iter().any(|field| schema.get(field).is_set());
@@ -101,7 +101,7 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
     }
     let first_in = |wanted: &str| {
         let mut found = None;
-        below(schema, &mut |inner, field| {
+        visit_children(schema, &mut |inner, field| {
             if field == wanted && found.is_none() {
                 found = unsupported_keyword(inner);
             }
@@ -125,7 +125,7 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
 /// Whether a schema or one below it has a default.
 pub(super) fn has_default(schema: &At) -> bool {
     let mut found = schema.get("default").is_set();
-    below(schema, &mut |inner, _| found = found || has_default(inner));
+    visit_children(schema, &mut |inner, _| found = found || has_default(inner));
     found
 }
 
@@ -140,7 +140,7 @@ struct Context<'a> {
 }
 
 /// The child schemas, with what they inherit.
-fn below<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
+fn visit_children<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     for field in ["items", "additionalProperties", "not"] {
         let inner = schema.get(field);
         if inner.object().is_some() {
@@ -161,11 +161,11 @@ fn below<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     }
 }
 
-fn walk(schema: &At, context: Context, errors: &mut Errors) {
-    unsupported(schema, context, errors);
-    extensions(schema, errors);
-    lists(schema, errors);
-    validations(schema, errors);
+fn validate_node(schema: &At, context: Context, errors: &mut Errors) {
+    forbid_unsupported_keywords(schema, context, errors);
+    validate_extensions(schema, errors);
+    validate_list_type(schema, errors);
+    validate_cel_rule_fields(schema, errors);
     let embedded = schema.get("x-kubernetes-embedded-resource").flag();
     let properties = schema.get("properties");
     if properties.len_of_map() > 0 && schema.get("additionalProperties").is_set() {
@@ -178,9 +178,13 @@ fn walk(schema: &At, context: Context, errors: &mut Errors) {
         let metadata = (context.root || embedded) && matches!(name, "metadata" | "kind" | "apiVersion");
         let reason = format!("in top-level {name}");
         let no_default = if metadata && context.root { Some(reason.as_str()) } else { context.no_default };
-        walk(&inner, Context { root: false, metadata: context.metadata || metadata, no_default }, errors);
+        validate_node(
+            &inner,
+            Context { root: false, metadata: context.metadata || metadata, no_default },
+            errors,
+        );
     }
-    below(schema, &mut |inner, field| {
+    visit_children(schema, &mut |inner, field| {
         let map = context.metadata && field == "additionalProperties";
         let no_default = if map {
             Some("inside additionalProperties applying to object metadata")
@@ -188,12 +192,12 @@ fn walk(schema: &At, context: Context, errors: &mut Errors) {
             context.no_default
         };
         if field != "properties" {
-            walk(inner, Context { root: false, no_default, ..context }, errors);
+            validate_node(inner, Context { root: false, no_default, ..context }, errors);
         }
     });
 }
 
-fn unsupported(schema: &At, context: Context, errors: &mut Errors) {
+fn forbid_unsupported_keywords(schema: &At, context: Context, errors: &mut Errors) {
     let kind = schema.get("type");
     if !kind.is_empty() && !TYPES.contains(&kind.text()) {
         kind.not_supported(errors, &TYPES);
@@ -225,7 +229,7 @@ fn unsupported(schema: &At, context: Context, errors: &mut Errors) {
 }
 
 /// Checks the `type` that another keyword requires.
-fn must_be(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bool {
+fn require_type(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bool {
     let kind = schema.get("type");
     let detail = format!("must be {wanted} if {why} is specified");
     match kind.text() {
@@ -236,29 +240,29 @@ fn must_be(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bool {
     false
 }
 
-fn extensions(schema: &At, errors: &mut Errors) {
+fn validate_extensions(schema: &At, errors: &mut Errors) {
     let keep = schema.get("x-kubernetes-preserve-unknown-fields");
     if keep.value() == Some(&Value::Bool(false)) {
         keep.invalid(errors, "must be true or undefined");
     }
     let map = schema.get("x-kubernetes-map-type");
     if map.is_set() {
-        must_be(schema, "object", "x-kubernetes-map-type", errors);
+        require_type(schema, "object", "x-kubernetes-map-type", errors);
         if !matches!(map.text(), "atomic" | "granular") {
             map.not_supported(errors, &["atomic", "granular"]);
         }
     }
 }
 
-fn lists(schema: &At, errors: &mut Errors) {
+fn validate_list_type(schema: &At, errors: &mut Errors) {
     let list = schema.get("x-kubernetes-list-type");
     let keys = schema.get("x-kubernetes-list-map-keys");
     let items = schema.get("items");
     let must_be_map = "must be map if x-kubernetes-list-map-keys is non-empty";
     if list.is_set() {
-        let is_list = must_be(schema, "array", "x-kubernetes-list-type", errors);
+        let is_list = require_type(schema, "array", "x-kubernetes-list-type", errors);
         if is_list && list.text() == "set" {
-            set_items(&items, errors);
+            validate_set_items(&items, errors);
         }
         if !matches!(list.text(), "atomic" | "set" | "map") {
             list.not_supported(errors, &["atomic", "set", "map"]);
@@ -270,18 +274,18 @@ fn lists(schema: &At, errors: &mut Errors) {
         list.required(errors, must_be_map);
     }
     if list.text() == "map" {
-        keyed_items(&keys, &items, errors);
+        validate_keyed_items(&keys, &items, errors);
     }
     if matches!(list.text(), "map" | "set") && items.get("nullable").flag() {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", list.text());
         items.get("nullable").forbidden(errors, &detail);
     }
     if list.text() == "map" {
-        keys_are_present(&keys, &items, errors);
+        require_map_keys(&keys, &items, errors);
     }
 }
 
-fn set_items(items: &At, errors: &mut Errors) {
+fn validate_set_items(items: &At, errors: &mut Errors) {
     let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let list = items.get("x-kubernetes-list-type");
     let map = items.get("x-kubernetes-map-type");
@@ -295,7 +299,7 @@ fn set_items(items: &At, errors: &mut Errors) {
     }
 }
 
-fn keyed_items(keys: &At, items: &At, errors: &mut Errors) {
+fn validate_keyed_items(keys: &At, items: &At, errors: &mut Errors) {
     if keys.is_empty() {
         keys.required(errors, "must not be empty if x-kubernetes-list-type is map");
     }
@@ -334,7 +338,7 @@ fn keyed_items(keys: &At, items: &At, errors: &mut Errors) {
 }
 
 /// Every item of a map list has a value for each key.
-fn keys_are_present(keys: &At, items: &At, errors: &mut Errors) {
+fn require_map_keys(keys: &At, items: &At, errors: &mut Errors) {
     let properties = items.get("properties");
     let required = items.get("required");
     for key in keys.texts() {
@@ -353,7 +357,7 @@ fn keys_are_present(keys: &At, items: &At, errors: &mut Errors) {
 }
 
 /// The fields of `x-kubernetes-validations`. Rules are compiled once the rest is valid.
-fn validations(schema: &At, errors: &mut Errors) {
+fn validate_cel_rule_fields(schema: &At, errors: &mut Errors) {
     let all = schema.get("x-kubernetes-validations");
     for rule in all.items() {
         let source = rule.get("rule");

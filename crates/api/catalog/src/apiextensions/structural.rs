@@ -21,41 +21,41 @@ const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 pub fn validate(schema: &At, errors: &mut Errors) {
     let mut violations = Errors::new();
     invariants(schema, Level::Root, &mut violations);
-    junctors_are_declared(schema, schema, &mut violations);
+    require_junctors_declared(schema, schema, &mut violations);
     let mut violations = violations.into_vec();
     violations.stable_sort_by_cached_key(ToString::to_string);
     errors.extend(violations);
 }
 
 /// Checks that `schema` declares every field and item that the junctors of `checks` restrict.
-fn junctors_are_declared(checks: &At, schema: &At, errors: &mut Errors) {
-    is_declared(&checks.get("not"), schema, errors);
+fn require_junctors_declared(checks: &At, schema: &At, errors: &mut Errors) {
+    require_declared(&checks.get("not"), schema, errors);
     for junctor in JUNCTORS {
         for one in checks.get(junctor).items() {
-            is_declared(&one, schema, errors);
+            require_declared(&one, schema, errors);
         }
     }
 }
 
-fn is_declared(checks: &At, schema: &At, errors: &mut Errors) {
+fn require_declared(checks: &At, schema: &At, errors: &mut Errors) {
     if checks.object().is_none() {
         return;
     }
     if schema.object().is_none() {
         return schema.required(errors, &format!("because it is defined in {}", checks.path()));
     }
-    junctors_are_declared(checks, schema, errors);
-    is_declared(&checks.get("items"), &schema.get("items"), errors);
+    require_junctors_declared(checks, schema, errors);
+    require_declared(&checks.get("items"), &schema.get("items"), errors);
     for (name, property) in checks.get("properties").entries() {
-        is_declared(&property, &schema.get("properties").key(name), errors);
+        require_declared(&property, &schema.get("properties").key(name), errors);
     }
 }
 
-fn flag(schema: &At, extension: &str) -> bool {
+fn has_extension(schema: &At, extension: &str) -> bool {
     schema.get(&format!("x-kubernetes-{extension}")).flag()
 }
 
-fn invariants(schema: &At, level: Level, errors: &mut Errors) {
+fn validate_invariants(schema: &At, level: Level, errors: &mut Errors) {
     let kind = schema.get("type");
     let items = schema.get("items");
     let properties = schema.get("properties");
@@ -63,33 +63,33 @@ fn invariants(schema: &At, level: Level, errors: &mut Errors) {
         items.required(errors, "must be specified");
     }
     if items.object().is_some() {
-        invariants(&items, Level::Item, errors);
+        validate_invariants(&items, Level::Item, errors);
     }
     for (_, property) in properties.entries() {
-        invariants(&property, Level::Field, errors);
+        validate_invariants(&property, Level::Field, errors);
     }
     let values = schema.get("additionalProperties");
     if values.is_set() && level == Level::Root {
         values.forbidden(errors, "must not be used at the root");
     }
     if values.object().is_some() {
-        invariants(&values, Level::Field, errors);
+        validate_invariants(&values, Level::Field, errors);
     }
-    let preserves_unknown = flag(schema, "preserve-unknown-fields");
-    let embedded = flag(schema, "embedded-resource");
-    let is_int_or_string = flag(schema, "int-or-string");
+    let preserves_unknown = has_extension(schema, "preserve-unknown-fields");
+    let embedded = has_extension(schema, "embedded-resource");
+    let is_int_or_string = has_extension(schema, "int-or-string");
     for extension in ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"] {
         if is_int_or_string && schema.get(extension).flag() {
             schema.get(extension).invalid(errors, "must be false if x-kubernetes-int-or-string is true");
         }
     }
-    values_of(schema, exception(schema), level, errors);
-    type_is_declared(schema, level, errors);
+    validate_value_validations(schema, int_or_string_exception(schema), level, errors);
+    require_type(schema, level, errors);
     if embedded && values.is_set() {
         values.forbidden(errors, "must not be used if x-kubernetes-embedded-resource is set");
     }
     if level == Level::Root || embedded {
-        metadata(&properties, level, errors);
+        validate_metadata(&properties, level, errors);
     }
     if embedded && !preserves_unknown && properties.len_of_map() == 0 {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
@@ -98,16 +98,19 @@ fn invariants(schema: &At, level: Level, errors: &mut Errors) {
     }
 }
 
-fn type_is_declared(schema: &At, level: Level, errors: &mut Errors) {
+fn require_type(schema: &At, level: Level, errors: &mut Errors) {
     let kind = schema.get("type");
-    if flag(schema, "embedded-resource") && kind.text() != "object" {
+    if has_extension(schema, "embedded-resource") && kind.text() != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
         if kind.is_empty() {
             kind.required(errors, detail);
         } else {
             kind.invalid(errors, detail);
         }
-    } else if kind.is_empty() && !flag(schema, "int-or-string") && !flag(schema, "preserve-unknown-fields") {
+    } else if kind.is_empty()
+        && !has_extension(schema, "int-or-string")
+        && !has_extension(schema, "preserve-unknown-fields")
+    {
         kind.required(
             errors,
             match level {
@@ -123,7 +126,7 @@ fn type_is_declared(schema: &At, level: Level, errors: &mut Errors) {
 }
 
 /// `kind`, `apiVersion` and `metadata` can hardly be restricted.
-fn metadata(properties: &At, level: Level, errors: &mut Errors) {
+fn validate_metadata(properties: &At, level: Level, errors: &mut Errors) {
     for (field, wanted) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
         let property = properties.key(field);
         if property.is_set() && property.get("type").text() != wanted {
@@ -157,33 +160,43 @@ fn is_specified(keyword: &str, value: &At) -> bool {
 
 /// Where a junctor may hold the int-or-string pattern, although it sets `type`.
 #[derive(Clone, Copy, Default)]
-struct Exception {
+struct IntOrStringException {
     any_of: bool,
     first_all_of: bool,
 }
 
-fn exception(schema: &At) -> Exception {
+fn int_or_string_exception(schema: &At) -> IntOrStringException {
     let pattern = json!([{"type": "integer"}, {"type": "string"}]);
     let all = schema.get("allOf");
     let any_of = schema.get("anyOf").value() == Some(&pattern);
     let first_all_of = all.index(0).get("anyOf").value() == Some(&pattern);
-    Exception { any_of, first_all_of }
+    IntOrStringException { any_of, first_all_of }
 }
 
 /// The value validations: junctors and `pattern`.
-fn values_of(schema: &At, exception: Exception, level: Level, errors: &mut Errors) {
+fn validate_value_validations(
+    schema: &At,
+    exception: IntOrStringException,
+    level: Level,
+    errors: &mut Errors,
+) {
     for junctor in JUNCTORS {
         let all = schema.get(junctor);
         for (index, one) in all.items().enumerate() {
             if junctor != "anyOf" || !exception.any_of {
                 let any_of = exception.first_all_of && (junctor, index) == ("allOf", 0);
-                nested(&one, Exception { any_of, first_all_of: false }, level, errors);
+                validate_inside_junctor(
+                    &one,
+                    IntOrStringException { any_of, first_all_of: false },
+                    level,
+                    errors,
+                );
             }
         }
     }
     let not = schema.get("not");
     if not.is_set() {
-        nested(&not, Exception::default(), level, errors);
+        validate_inside_junctor(&not, IntOrStringException::default(), level, errors);
     }
     let pattern = schema.get("pattern");
     if let Err(error) = Pattern::new(pattern.text()) {
@@ -208,15 +221,15 @@ const FORBIDDEN: [(&str, &str); 13] = [
     ("x-kubernetes-map-type", "must be undefined to be structural"),
 ];
 
-fn nested(schema: &At, exception: Exception, level: Level, errors: &mut Errors) {
-    values_of(schema, exception, level, errors);
+fn validate_inside_junctor(schema: &At, exception: IntOrStringException, level: Level, errors: &mut Errors) {
+    validate_value_validations(schema, exception, level, errors);
     let items = schema.get("items");
     if items.object().is_some() {
-        nested(&items, Exception::default(), level, errors);
+        validate_inside_junctor(&items, IntOrStringException::default(), level, errors);
     }
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        nested(&property, Exception::default(), Level::Field, errors);
+        validate_inside_junctor(&property, IntOrStringException::default(), Level::Field, errors);
         if name == "metadata" {
             property.forbidden(errors, "must not be specified in a nested context");
         }

@@ -28,21 +28,21 @@ const VERSION_FIELDS: [VersionField; 3] = [
     VersionField {
         name: "subresources",
         shared_path: "spec.subresources",
-        validate: |at, _, errors| subresources(at, errors),
+        validate: |at, _, errors| validate_subresources(at, errors),
     },
     VersionField {
         name: "additionalPrinterColumns",
         shared_path: "spec.additionalPrinterColumns",
-        validate: |at, _, errors| columns(at, errors),
+        validate: |at, _, errors| validate_columns(at, errors),
     },
 ];
 const SELECTABLE: VersionField = VersionField {
     name: "selectableFields",
     shared_path: "spec.selectableFields",
-    validate: selectable_fields,
+    validate: validate_selectable_fields,
 };
 const SELECTABLE_WITHOUT_SCHEMA: VersionField = VersionField {
-    validate: |fields, _, errors| selectable_fields(fields, &Value::Null, errors),
+    validate: |fields, _, errors| validate_selectable_fields(fields, &Value::Null, errors),
     ..SELECTABLE
 };
 
@@ -62,7 +62,7 @@ pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
         if !messages.is_empty() {
             name.invalid_text(errors, messages.join(","));
         }
-        deprecation(&version, errors);
+        validate_deprecation(&version, errors);
     }
     // Upstream names the first version a second time.
     let first = versions.array().first().map(|first| first["name"].str_or_empty());
@@ -71,15 +71,15 @@ pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
         errors.invalid(&Path::new("spec.version"), first, messages.join(","));
     }
     for field in VERSION_FIELDS {
-        each(versions, old, field, errors);
+        validate_version_field(versions, old, field, errors);
     }
     // Upstream looks for the schema of selectable fields only at their own level, in the version or at the top of
     // `spec`. A stored CRD that has them at different levels may keep that.
     let stored = old.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    if are_apart(versions.array()) && !are_apart(stored) {
-        each(versions, None, SELECTABLE_WITHOUT_SCHEMA, errors);
+    if is_selectable_apart_from_schema(versions.array()) && !is_selectable_apart_from_schema(stored) {
+        validate_version_field(versions, None, SELECTABLE_WITHOUT_SCHEMA, errors);
     } else {
-        each(versions, old, SELECTABLE, errors);
+        validate_version_field(versions, old, SELECTABLE, errors);
     }
     if !unique {
         versions.invalid(errors, "must contain unique version names");
@@ -95,12 +95,12 @@ fn is_shared(versions: &[Value], field: &str) -> bool {
 }
 
 /// Whether there are selectable fields, and either they or the schema are shared, but not both.
-fn are_apart(versions: &[Value]) -> bool {
+fn is_selectable_apart_from_schema(versions: &[Value]) -> bool {
     versions.iter().any(|version| version["selectableFields"].is_array())
         && is_shared(versions, "selectableFields") != is_shared(versions, "schema")
 }
 
-fn each(versions: &At, old: Option<&Value>, field: VersionField, errors: &mut Errors) {
+fn validate_version_field(versions: &At, old: Option<&Value>, field: VersionField, errors: &mut Errors) {
     let VersionField { name: field, shared_path, validate: check } = field;
     let all = versions.array();
     let same_in_all = is_shared(all, field);
@@ -126,7 +126,7 @@ fn each(versions: &At, old: Option<&Value>, field: VersionField, errors: &mut Er
     }
 }
 
-fn deprecation(version: &At, errors: &mut Errors) {
+fn validate_deprecation(version: &At, errors: &mut Errors) {
     let warning = version.get("deprecationWarning");
     if !warning.is_set() {
         return;
@@ -149,7 +149,7 @@ fn deprecation(version: &At, errors: &mut Errors) {
 }
 
 /// Reports a path that does not look like `.a.b`, and returns whether it does.
-fn is_simple_path(path: &At, errors: &mut Errors) -> bool {
+fn validate_simple_path(path: &At, errors: &mut Errors) -> bool {
     if !path.must_be_set(errors) {
         return false;
     }
@@ -160,26 +160,26 @@ fn is_simple_path(path: &At, errors: &mut Errors) -> bool {
     simple
 }
 
-fn subresources(subresources: &At, errors: &mut Errors) {
+fn validate_subresources(subresources: &At, errors: &mut Errors) {
     let scale = subresources.get("scale");
     if !scale.is_set() {
         return;
     }
     for (field, below) in [("specReplicasPath", ".spec"), ("statusReplicasPath", ".status")] {
         let path = scale.get(field);
-        if is_simple_path(&path, errors) && !path.text().starts_with(&format!("{below}.")) {
+        if validate_simple_path(&path, errors) && !path.text().starts_with(&format!("{below}.")) {
             path.invalid(errors, format!("should be a json path under {below}"));
         }
     }
     let selector = scale.get("labelSelectorPath");
     let text = selector.text();
     let below = text.starts_with(".spec.") || text.starts_with(".status.");
-    if !text.is_empty() && is_simple_path(&selector, errors) && !below {
+    if !text.is_empty() && validate_simple_path(&selector, errors) && !below {
         selector.invalid(errors, "should be a json path under either .spec or .status");
     }
 }
 
-fn columns(columns: &At, errors: &mut Errors) {
+fn validate_columns(columns: &At, errors: &mut Errors) {
     for column in columns.items() {
         column.get("name").must_be_set(errors);
         let kind = column.get("type");
@@ -195,11 +195,11 @@ fn columns(columns: &At, errors: &mut Errors) {
             format.invalid(errors, format!("must be one of {COLUMN_FORMATS}"));
         }
         // Upstream's name of the field.
-        is_simple_path(&column.at("JSONPath", path.value()), errors);
+        validate_simple_path(&column.child_with_value("JSONPath", path.value()), errors);
     }
 }
 
-fn selectable_fields(fields: &At, version: &Value, errors: &mut Errors) {
+fn validate_selectable_fields(fields: &At, version: &Value, errors: &mut Errors) {
     let schema = &version["schema"]["openAPIV3Schema"];
     if fields.is_empty() {
         return;
@@ -222,7 +222,7 @@ fn selectable_fields(fields: &At, version: &Value, errors: &mut Errors) {
         if !path.must_be_set(errors) {
             continue;
         }
-        let found = match found(schema, path.text()) {
+        let found = match resolve_json_path(schema, path.text()) {
             Ok(found) => found,
             Err(problem) => {
                 path.invalid(errors, format!("is an invalid path: {problem}"));
@@ -260,7 +260,7 @@ enum JsonPathError {
 }
 
 /// The schema at a path of `.name` steps, each a property or a key of a map.
-fn found<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, JsonPathError> {
+fn resolve_json_path<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, JsonPathError> {
     fn token(path: &str) -> (&str, &str) {
         path.split_at(path.find(['.', '[', ']']).map_or(path.len(), |end| end.max(1)))
     }

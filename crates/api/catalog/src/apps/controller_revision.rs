@@ -12,13 +12,13 @@ use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        column("Controller", "string", computed(|revision, _| controller(revision))),
+        column("Controller", "string", computed(|revision, _| controller_cell(revision))),
         column("Revision", "string", Cell::Path(".revision".into())),
         column("Age", "string", Cell::Age),
     ])
 }
 
-fn controller(revision: &Value) -> Value {
+fn controller_cell(revision: &Value) -> Value {
     let Some(owner) = api_machinery::meta::controller(revision) else { return Value::from(NONE) };
     let kind = text(owner, "kind").to_lowercase();
     // The kind with its group, as kubectl names it: `statefulset.apps/web`.

@@ -9,30 +9,34 @@ use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, fill, object_at, set, set_if_absent, text};
-use crate::print::{container_names, images, labels, number, selector};
+use crate::print::{container_names, images, integer_or_zero, labels, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
         column(
             "Desired",
             "integer",
-            computed(|set, _| Value::from(number(&set["status"]["desiredNumberScheduled"]))),
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["desiredNumberScheduled"]))),
         ),
         column(
             "Current",
             "integer",
-            computed(|set, _| Value::from(number(&set["status"]["currentNumberScheduled"]))),
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["currentNumberScheduled"]))),
         ),
-        column("Ready", "integer", computed(|set, _| Value::from(number(&set["status"]["numberReady"])))),
+        column(
+            "Ready",
+            "integer",
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberReady"]))),
+        ),
         column(
             "Up-to-date",
             "integer",
-            computed(|set, _| Value::from(number(&set["status"]["updatedNumberScheduled"]))),
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["updatedNumberScheduled"]))),
         ),
         column(
             "Available",
             "integer",
-            computed(|set, _| Value::from(number(&set["status"]["numberAvailable"]))),
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberAvailable"]))),
         ),
         column(
             "Node Selector",
@@ -135,7 +139,7 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     validate_template_generation(set, errors);
     let root = At::root(set);
     let spec = root.get("spec");
-    super::selector_and_template(&spec, "DaemonSet", errors);
+    super::validate_selector_and_template(&spec, "DaemonSet", errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     check::not_negative(&spec.get("revisionHistoryLimit"), errors);
     let strategy = spec.get("updateStrategy");
@@ -144,18 +148,18 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
         "RollingUpdate" if !strategy.get("rollingUpdate").is_set() => {
             strategy.get("rollingUpdate").required(errors, "")
         }
-        "RollingUpdate" => rolling_update(&strategy.get("rollingUpdate"), errors),
+        "RollingUpdate" => validate_rolling_update(&strategy.get("rollingUpdate"), errors),
         _ => strategy.not_supported_as(errors, strategy.value().cloned(), &["RollingUpdate", "OnDelete"]),
     }
 }
 
 /// Exactly one of `maxUnavailable` and `maxSurge` is in use.
-fn rolling_update(rolling: &At, errors: &mut Errors) {
+fn validate_rolling_update(rolling: &At, errors: &mut Errors) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
     for at in [&unavailable, &surge] {
         check::int_or_percent(at, errors);
-        check::at_most_all(at, errors);
+        check::at_most_100_percent(at, errors);
     }
     let zero = |at: &At| check::int_or_percent_value(at) == 0;
     match (zero(&unavailable), zero(&surge)) {

@@ -8,22 +8,24 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, reading, wide_column};
+use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
-use crate::print::{container_names, images, number, selector};
+use crate::print::{container_names, images, integer_or_zero, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
-        column("Ready", "string", computed(ready)),
+        column("Ready", "string", computed(ready_cell)),
         column(
             "Up-to-date",
             "string",
-            computed(|deployment, _| Value::from(number(&deployment["status"]["updatedReplicas"]))),
+            computed(|deployment, _| Value::from(integer_or_zero(&deployment["status"]["updatedReplicas"]))),
         ),
         column(
             "Available",
             "string",
-            computed(|deployment, _| Value::from(number(&deployment["status"]["availableReplicas"]))),
+            computed(|deployment, _| {
+                Value::from(integer_or_zero(&deployment["status"]["availableReplicas"]))
+            }),
         ),
         column("Age", "string", Cell::Age),
         wide_column(
@@ -42,7 +44,7 @@ pub(crate) fn table() -> Vec<Column> {
             computed(|deployment, _| selector(&deployment["spec"]["selector"])),
         ),
     ]);
-    reading(
+    reading_only_fields(
         &[
             "spec.replicas",
             "spec.selector",
@@ -56,9 +58,9 @@ pub(crate) fn table() -> Vec<Column> {
     )
 }
 
-fn ready(deployment: &Value, _: Timestamp) -> Value {
-    let wanted = number(&deployment["spec"]["replicas"]);
-    Value::from(format!("{}/{wanted}", number(&deployment["status"]["readyReplicas"])))
+fn ready_cell(deployment: &Value, _: Timestamp) -> Value {
+    let wanted = integer_or_zero(&deployment["spec"]["replicas"]);
+    Value::from(format!("{}/{wanted}", integer_or_zero(&deployment["status"]["readyReplicas"])))
 }
 
 pub(crate) fn default(deployment: &mut Value) {
@@ -85,7 +87,7 @@ pub(crate) fn default(deployment: &mut Value) {
 /// Annotations are copied to the ReplicaSets, so changing them advances the generation.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     keep_status(new, old);
-    if !check::same(new["metadata"].get("annotations"), old["metadata"].get("annotations")) {
+    if !check::equal_ignoring_empty(new["metadata"].get("annotations"), old["metadata"].get("annotations")) {
         meta::set_generation(new, meta::generation(old).saturating_add(1));
     }
 }
@@ -102,11 +104,11 @@ pub(crate) fn validate(deployment: &Value, errors: &mut Errors) {
     let root = At::root(deployment);
     let spec = root.get("spec");
     check::not_negative(&spec.get("replicas"), errors);
-    super::selector_and_template(&spec, "ReplicaSet", errors);
-    strategy(&spec.get("strategy"), errors);
+    super::validate_selector_and_template(&spec, "ReplicaSet", errors);
+    validate_strategy(&spec.get("strategy"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     check::not_negative(&spec.get("revisionHistoryLimit"), errors);
-    rollback(
+    validate_rollback(
         &root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"),
         &spec,
         errors,
@@ -122,7 +124,7 @@ pub(crate) fn validate(deployment: &Value, errors: &mut Errors) {
 }
 
 /// The annotation stands for a field of earlier API versions, which upstream's error names.
-fn rollback(annotation: &At, spec: &At, errors: &mut Errors) {
+fn validate_rollback(annotation: &At, spec: &At, errors: &mut Errors) {
     match annotation.text().parse::<i64>() {
         Ok(revision @ ..0) => {
             spec.get("rollback").get("version").invalid_as(errors, revision, check::NEGATIVE)
@@ -132,7 +134,7 @@ fn rollback(annotation: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn strategy(strategy: &At, errors: &mut Errors) {
+fn validate_strategy(strategy: &At, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "Recreate" if rolling.is_set() => {
@@ -142,14 +144,14 @@ fn strategy(strategy: &At, errors: &mut Errors) {
         "RollingUpdate" if !rolling.is_set() => {
             rolling.required(errors, "this should be defaulted and never be nil");
         }
-        "RollingUpdate" => rolling_update(&rolling, errors),
+        "RollingUpdate" => validate_rolling_update(&rolling, errors),
         "" => strategy.get("type").required(errors, ""),
         _ => strategy.not_supported_as(errors, strategy.value().cloned(), &["Recreate", "RollingUpdate"]),
     }
 }
 
 /// `maxUnavailable` and `maxSurge`, not both zero.
-fn rolling_update(rolling: &At, errors: &mut Errors) {
+fn validate_rolling_update(rolling: &At, errors: &mut Errors) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
     check::int_or_percent(&unavailable, errors);
@@ -158,5 +160,5 @@ fn rolling_update(rolling: &At, errors: &mut Errors) {
     if zero(&unavailable) && zero(&surge) {
         unavailable.invalid(errors, "may not be 0 when `maxSurge` is 0");
     }
-    check::at_most_all(&unavailable, errors);
+    check::at_most_100_percent(&unavailable, errors);
 }

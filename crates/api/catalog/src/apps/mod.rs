@@ -22,15 +22,15 @@ use crate::fill::{object_at, set};
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let apps = GroupVersion { arena, group: "apps", version: "v1", package: "io.k8s.api.apps.v1" };
     vec![
-        controller_revision(&apps),
-        daemon_set(&apps),
-        deployment(&apps),
-        replica_set(&apps),
-        stateful_set(&apps),
+        controller_revision_resource(&apps),
+        daemon_set_resource(&apps),
+        deployment_resource(&apps),
+        replica_set_resource(&apps),
+        stateful_set_resource(&apps),
     ]
 }
 
-fn controller_revision(apps: &GroupVersion) -> Resource {
+fn controller_revision_resource(apps: &GroupVersion) -> Resource {
     Resource {
         columns: controller_revision::table(),
         rules: Rules {
@@ -43,7 +43,7 @@ fn controller_revision(apps: &GroupVersion) -> Resource {
     }
 }
 
-fn daemon_set(apps: &GroupVersion) -> Resource {
+fn daemon_set_resource(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ds"]),
         categories: texts(&["all"]),
@@ -58,7 +58,7 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
             validate_update: validate_selector_update,
             validate_status_update: |new, old, errors| {
                 daemon_set::validate_template_generation(new, errors);
-                counts(new, old, &daemon_set::COUNTS, &[], "", errors);
+                validate_status_counters(new, old, &daemon_set::COUNTS, &[], "", errors);
             },
             prepare_create: daemon_set::prepare_create,
             derive: &daemon_set::DERIVED,
@@ -68,7 +68,7 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
     }
 }
 
-fn deployment(apps: &GroupVersion) -> Resource {
+fn deployment_resource(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["deploy"]),
         categories: texts(&["all"]),
@@ -82,7 +82,14 @@ fn deployment(apps: &GroupVersion) -> Resource {
             validate_update: validate_selector_update,
             validate_status_update: |new, old, errors| {
                 let of_replicas = ["updatedReplicas", "readyReplicas", "availableReplicas"];
-                counts(new, old, &["replicas", "unavailableReplicas"], &of_replicas, "readyReplicas", errors);
+                validate_status_counters(
+                    new,
+                    old,
+                    &["replicas", "unavailableReplicas"],
+                    &of_replicas,
+                    "readyReplicas",
+                    errors,
+                );
             },
             prepare_create: |object| set(object, "status", json!({})),
             prepare_update: deployment::prepare_update,
@@ -93,7 +100,7 @@ fn deployment(apps: &GroupVersion) -> Resource {
     }
 }
 
-fn replica_set(apps: &GroupVersion) -> Resource {
+fn replica_set_resource(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["rs"]),
         categories: texts(&["all"]),
@@ -136,7 +143,7 @@ pub(crate) fn replication_controller(arena: &Arc<Arena>) -> Resource {
     }
 }
 
-fn stateful_set(apps: &GroupVersion) -> Resource {
+fn stateful_set_resource(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["sts"]),
         categories: texts(&["all"]),
@@ -152,7 +159,14 @@ fn stateful_set(apps: &GroupVersion) -> Resource {
             validate_status_update: |new, old, errors| {
                 let of_replicas =
                     ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
-                counts(new, old, &["replicas"], &of_replicas, "status.readyReplicas", errors);
+                validate_status_counters(
+                    new,
+                    old,
+                    &["replicas"],
+                    &of_replicas,
+                    "status.readyReplicas",
+                    errors,
+                );
             },
             prepare_create: |object| set(object, "status", json!({"replicas": 0, "availableReplicas": 0})),
             name: api_machinery::names::dns_label_name,
@@ -182,17 +196,17 @@ pub(crate) fn template_defaults(object: &mut Value) {
 
 /// Validates a non-empty selector that matches the template's labels, and the template. Most kinds skip the template if
 /// the selector is invalid.
-pub(crate) fn selector_and_template(spec: &At, kind: &str, errors: &mut Errors) {
+pub(crate) fn validate_selector_and_template(spec: &At, kind: &str, errors: &mut Errors) {
     let selector = spec.get("selector");
     let template = spec.get("template");
     let error_count = errors.len();
     check::label_selector(&selector, errors);
     if errors.len() > error_count {
         match kind {
-            "DaemonSet" => template_of_controller(&template, kind, errors),
+            "DaemonSet" => validate_controller_template(&template, kind, errors),
             "StatefulSet" => {
                 selector.invalid(errors, "");
-                keeps_running(&template, kind, errors);
+                require_long_running_pods(&template, kind, errors);
             }
             _ => selector.invalid(errors, "invalid label selector"),
         }
@@ -202,7 +216,7 @@ pub(crate) fn selector_and_template(spec: &At, kind: &str, errors: &mut Errors) 
         if kind != "DaemonSet" {
             selector.required(errors, "");
         }
-        does_not_match(&template, errors);
+        report_selector_mismatch(&template, errors);
     } else if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
         // Upstream's message says "deployment" for ReplicaSets too.
         let kind_name = if kind == "ReplicaSet" { "deployment".to_owned() } else { kind.to_lowercase() };
@@ -211,25 +225,25 @@ pub(crate) fn selector_and_template(spec: &At, kind: &str, errors: &mut Errors) 
         let metadata = template.get("metadata");
         let parsed = api_machinery::selector::LabelSelector::from_object(selector.value());
         if parsed.is_ok_and(|parsed| !parsed.matches(metadata.get("labels").object())) {
-            does_not_match(&template, errors);
+            report_selector_mismatch(&template, errors);
         }
     }
-    template_of_controller(&template, kind, errors);
+    validate_controller_template(&template, kind, errors);
 }
 
-fn does_not_match(template: &At, errors: &mut Errors) {
+fn report_selector_mismatch(template: &At, errors: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
     labels.invalid(errors, "`selector` does not match template `labels`");
 }
 
 /// The pod template of a replicating controller: `restartPolicy` is Always, and there is no deadline.
-pub(crate) fn template_of_controller(template: &At, kind: &str, errors: &mut Errors) {
+pub(crate) fn validate_controller_template(template: &At, kind: &str, errors: &mut Errors) {
     pod::validate::template(template, errors);
-    keeps_running(template, kind, errors);
+    require_long_running_pods(template, kind, errors);
 }
 
-fn keeps_running(template: &At, kind: &str, errors: &mut Errors) {
+fn require_long_running_pods(template: &At, kind: &str, errors: &mut Errors) {
     let spec = template.get("spec");
     let policy = spec.get("restartPolicy");
     check::one_of(&policy, &["Always"], errors);
@@ -240,7 +254,7 @@ fn keeps_running(template: &At, kind: &str, errors: &mut Errors) {
 }
 
 /// Status counters: none is negative, none exceeds `replicas`, and available does not exceed ready.
-pub(crate) fn counts(
+pub(crate) fn validate_status_counters(
     new: &Value,
     old: &Value,
     counters: &[&str],

@@ -6,15 +6,27 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, reading, wide_column};
+use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{Fill, fill, get, object_at, set};
-use crate::print::{container_names, images, number};
+use crate::print::{container_names, images, integer_or_zero};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
-        column("Desired", "integer", computed(|set, _| Value::from(number(&set["spec"]["replicas"])))),
-        column("Current", "integer", computed(|set, _| Value::from(number(&set["status"]["replicas"])))),
-        column("Ready", "integer", computed(|set, _| Value::from(number(&set["status"]["readyReplicas"])))),
+        column(
+            "Desired",
+            "integer",
+            computed(|set, _| Value::from(integer_or_zero(&set["spec"]["replicas"]))),
+        ),
+        column(
+            "Current",
+            "integer",
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["replicas"]))),
+        ),
+        column(
+            "Ready",
+            "integer",
+            computed(|set, _| Value::from(integer_or_zero(&set["status"]["readyReplicas"]))),
+        ),
         column("Age", "string", Cell::Age),
         wide_column(
             "Containers",
@@ -24,7 +36,7 @@ pub(crate) fn table() -> Vec<Column> {
         wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
         wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
     ]);
-    reading(
+    reading_only_fields(
         &[
             "spec.replicas",
             "spec.selector",
@@ -56,12 +68,12 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     check::not_negative(&spec.get("replicas"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
-    super::selector_and_template(&spec, "ReplicaSet", errors);
+    super::validate_selector_and_template(&spec, "ReplicaSet", errors);
 }
 
 pub(crate) fn validate_status(new: &Value, old: &Value, errors: &mut Errors) {
     let of_replicas = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-    super::counts(new, old, &["replicas"], &of_replicas, "readyReplicas", errors);
+    super::validate_status_counters(new, old, &["replicas"], &of_replicas, "readyReplicas", errors);
 }
 
 /// A replication controller's selector is its template's labels, and its labels too, if it has none.
@@ -103,5 +115,5 @@ pub(crate) fn validate_controller(controller: &Value, errors: &mut Errors) {
     if !template.is_set() {
         return template.required(errors, "");
     }
-    super::template_of_controller(&template, "ReplicationController", errors);
+    super::validate_controller_template(&template, "ReplicationController", errors);
 }

@@ -8,14 +8,14 @@ use small_code::StableSort;
 
 use crate::at::At;
 use crate::check;
-use crate::core::{claim_defaults, mirror_data_source};
+use crate::core::{mirror_data_source, pvc_defaults};
 use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
-use crate::print::{container_names, images, number};
+use crate::print::{container_names, images, integer_or_zero};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        column("Ready", "string", computed(ready)),
+        column("Ready", "string", computed(ready_cell)),
         column("Age", "string", Cell::Age),
         wide_column(
             "Containers",
@@ -26,8 +26,12 @@ pub(crate) fn table() -> Vec<Column> {
     ])
 }
 
-fn ready(set: &Value, _: Timestamp) -> Value {
-    Value::from(format!("{}/{}", number(&set["status"]["readyReplicas"]), number(&set["spec"]["replicas"])))
+fn ready_cell(set: &Value, _: Timestamp) -> Value {
+    Value::from(format!(
+        "{}/{}",
+        integer_or_zero(&set["status"]["readyReplicas"]),
+        integer_or_zero(&set["spec"]["replicas"])
+    ))
 }
 
 pub(crate) fn default(object: &mut Value) {
@@ -60,7 +64,7 @@ pub(crate) fn default(object: &mut Value) {
     for claim in each_mut(spec, "volumeClaimTemplates") {
         set(claim, "apiVersion", "v1");
         set(claim, "kind", "PersistentVolumeClaim");
-        claim_defaults(claim);
+        pvc_defaults(claim);
     }
 }
 
@@ -89,7 +93,7 @@ fn with_effective_template(set: &Value) -> Value {
 pub(crate) fn validate_create(set: &Value, errors: &mut Errors) {
     let spec = At::named("spec", &set["spec"]);
     for claim in spec.get("volumeClaimTemplates").items() {
-        crate::core::claim_spec(&claim.get("spec"), errors);
+        crate::core::validate_pvc_spec(&claim.get("spec"), errors);
     }
     check::name(&spec.get("serviceName"), api_machinery::names::is_dns1123_label, errors);
 }
@@ -104,7 +108,7 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
         "OrderedReady" | "Parallel" => {}
         _ => management.invalid(errors, "must be 'OrderedReady' or 'Parallel'"),
     }
-    strategy(&spec.get("updateStrategy"), errors);
+    validate_strategy(&spec.get("updateStrategy"), errors);
     check::not_negative(&spec.get("replicas"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     let ordinals = spec.get("ordinals");
@@ -113,10 +117,10 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     for field in ["whenDeleted", "whenScaled"] {
         check::one_of(&retention.get(field), &["Retain", "Delete"], errors);
     }
-    super::selector_and_template(&spec, "StatefulSet", errors);
+    super::validate_selector_and_template(&spec, "StatefulSet", errors);
 }
 
-fn strategy(strategy: &At, errors: &mut Errors) {
+fn validate_strategy(strategy: &At, errors: &mut Errors) {
     let kind = strategy.get("type");
     let rolling = strategy.get("rollingUpdate");
     match kind.text() {
@@ -129,7 +133,7 @@ fn strategy(strategy: &At, errors: &mut Errors) {
             check::not_negative(&rolling.get("partition"), errors);
             let unavailable = rolling.get("maxUnavailable");
             check::int_or_percent(&unavailable, errors);
-            check::at_most_all(&unavailable, errors);
+            check::at_most_100_percent(&unavailable, errors);
             if unavailable.is_set() && check::int_or_percent_value(&unavailable) == 0 {
                 unavailable.invalid(errors, "cannot be 0");
             }

@@ -5,16 +5,16 @@ use serde_json::{Map, Value, json};
 use crate::fill::{at, object_at, set, text};
 
 /// A metric source type.
-pub(super) struct Source {
+pub(super) struct MetricSource {
     pub kind: &'static str,
     pub field: &'static str,
-    /// Each `v1` field with its path in `v2`, for targets; see [`Part`].
+    /// Each `v1` field with its path in `v2`, for targets; see [`MetricRole`].
     names: &'static [(&'static str, &'static str)],
 }
 
 /// All metric source types, in the order of upstream's messages.
-pub(super) const SOURCES: [Source; 5] = [
-    Source {
+pub(super) const SOURCES: [MetricSource; 5] = [
+    MetricSource {
         kind: "ContainerResource",
         field: "containerResource",
         names: &[
@@ -24,7 +24,7 @@ pub(super) const SOURCES: [Source; 5] = [
             ("targetAverageValue", "target.averageValue"),
         ],
     },
-    Source {
+    MetricSource {
         kind: "External",
         field: "external",
         names: &[
@@ -34,7 +34,7 @@ pub(super) const SOURCES: [Source; 5] = [
             ("targetAverageValue", "target.averageValue"),
         ],
     },
-    Source {
+    MetricSource {
         kind: "Object",
         field: "object",
         names: &[
@@ -45,7 +45,7 @@ pub(super) const SOURCES: [Source; 5] = [
             ("averageValue", "target.averageValue"),
         ],
     },
-    Source {
+    MetricSource {
         kind: "Pods",
         field: "pods",
         names: &[
@@ -54,7 +54,7 @@ pub(super) const SOURCES: [Source; 5] = [
             ("targetAverageValue", "target.averageValue"),
         ],
     },
-    Source {
+    MetricSource {
         kind: "Resource",
         field: "resource",
         names: &[
@@ -65,21 +65,21 @@ pub(super) const SOURCES: [Source; 5] = [
     },
 ];
 
-pub(super) fn source(kind: &str) -> Option<&'static Source> {
+pub(super) fn find_source(kind: &str) -> Option<&'static MetricSource> {
     SOURCES.iter().find(|source| source.kind == kind)
 }
 
 /// Whether a metric is a target (spec) or a current value (status). Their field names differ in one word.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum MetricRole {
     Target,
     Current,
 }
 
-impl Source {
-    fn names(&self, part: Part) -> impl Iterator<Item = (String, String)> {
+impl MetricSource {
+    fn names(&self, part: MetricRole) -> impl Iterator<Item = (String, String)> {
         self.names.iter().map(move |(v1_name, v2_path)| match v2_path.strip_prefix("target.") {
-            Some(rest) if part == Part::Current => {
+            Some(rest) if part == MetricRole::Current => {
                 (v1_name.replacen("target", "current", 1), format!("current.{rest}"))
             }
             _ => ((*v1_name).to_owned(), (*v2_path).to_owned()),
@@ -88,8 +88,8 @@ impl Source {
 }
 
 /// Converts a `v2` metric to `v1`. `None` for an unknown type.
-pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
-    let source = source(text(metric, "type"))?;
+pub(super) fn to_v1(metric: &Value, part: MetricRole) -> Option<Value> {
+    let source = find_source(text(metric, "type"))?;
     let mut fields = Map::new();
     for (v1_name, v2_path) in source.names(part) {
         let v2_path: Vec<&str> = v2_path.split('.').collect();
@@ -98,7 +98,7 @@ pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
         }
     }
     // This quantity is not a pointer in `v1`.
-    if part == Part::Current {
+    if part == MetricRole::Current {
         let is_total = matches!(source.kind, "External" | "Object");
         let field = if is_total { "currentValue" } else { "currentAverageValue" };
         fields.entry(field).or_insert_with(|| "0".into());
@@ -107,8 +107,8 @@ pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
 }
 
 /// Converts a `v1` metric to `v2`. `None` for an unknown type.
-pub(super) fn to_v2(metric: &Value, part: Part) -> Option<Value> {
-    let source = source(text(metric, "type"))?;
+pub(super) fn to_v2(metric: &Value, part: MetricRole) -> Option<Value> {
+    let source = find_source(text(metric, "type"))?;
     let mut fields = json!({});
     for (v1_name, v2_path) in source.names(part) {
         let (parents, last) = v2_path.rsplit_once('.').unwrap_or(("", &v2_path));
@@ -119,7 +119,7 @@ pub(super) fn to_v2(metric: &Value, part: Part) -> Option<Value> {
             set(parent, last, value.clone());
         }
     }
-    if part == Part::Target
+    if part == MetricRole::Target
         && let Some(target) = object_at(&mut fields, &["target"])
     {
         let has = |field: &str| at(target, &[field]).is_some();

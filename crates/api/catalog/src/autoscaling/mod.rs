@@ -44,7 +44,7 @@ fn table() -> Vec<Column> {
         column("Reference", "string", computed(print::reference)),
         column("Targets", "string", computed(print::targets)),
         column("MinPods", "string", computed(print::least)),
-        column("MaxPods", "string", computed(print::most)),
+        column("MaxPods", "string", computed(print::max_replicas)),
         column("Replicas", "string", computed(print::replicas)),
         column("Age", "string", Cell::Age),
     ])

@@ -5,9 +5,9 @@ use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::metrics::source;
+use super::metrics::find_source;
 use crate::fill::{at, get, text};
-use crate::print::{NONE, number};
+use crate::print::{NONE, integer_or_zero};
 
 /// The metrics that a table cell lists before "+ N more".
 const MAX_LISTED: usize = 2;
@@ -24,19 +24,19 @@ pub(super) fn least(autoscaler: &Value, _: Timestamp) -> Value {
     }
 }
 
-pub(super) fn most(autoscaler: &Value, _: Timestamp) -> Value {
-    Value::from(number(&autoscaler["spec"]["maxReplicas"]))
+pub(super) fn max_replicas(autoscaler: &Value, _: Timestamp) -> Value {
+    Value::from(integer_or_zero(&autoscaler["spec"]["maxReplicas"]))
 }
 
 pub(super) fn replicas(autoscaler: &Value, _: Timestamp) -> Value {
-    Value::from(number(&autoscaler["status"]["currentReplicas"]))
+    Value::from(integer_or_zero(&autoscaler["status"]["currentReplicas"]))
 }
 
 pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
     let current = &autoscaler["status"]["currentMetrics"];
     let specs = autoscaler["spec"]["metrics"].array_or_empty();
     let all: Vec<String> =
-        specs.iter().enumerate().map(|(index, spec)| target(spec, &current[index])).collect();
+        specs.iter().enumerate().map(|(index, spec)| format_metric(spec, &current[index])).collect();
     match all.len() {
         0 => Value::from(NONE),
         n if n > MAX_LISTED => {
@@ -47,8 +47,8 @@ pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
 }
 
 /// One metric as `current/target`.
-fn target(spec: &Value, status: &Value) -> String {
-    let Some(kind) = source(text(spec, "type")) else { return "<unknown type>".to_owned() };
+fn format_metric(spec: &Value, status: &Value) -> String {
+    let Some(kind) = find_source(text(spec, "type")) else { return "<unknown type>".to_owned() };
     let source = &spec[kind.field];
     let current = &status[kind.field]["current"];
     let target = &source["target"];
@@ -58,8 +58,8 @@ fn target(spec: &Value, status: &Value) -> String {
             format!(
                 "{}: {}/{}",
                 text(source, "name"),
-                amount(current, "averageValue"),
-                amount(target, "averageValue")
+                format_quantity(current, "averageValue"),
+                format_quantity(target, "averageValue")
             )
         }
         "resource" | "containerResource" => {
@@ -74,15 +74,23 @@ fn target(spec: &Value, status: &Value) -> String {
                 percent(target, "<auto>")
             )
         }
-        "pods" => format!("{}/{}", amount(current, "averageValue"), amount(target, "averageValue")),
+        "pods" => format!(
+            "{}/{}",
+            format_quantity(current, "averageValue"),
+            format_quantity(target, "averageValue")
+        ),
         _ if average => {
-            format!("{}/{} (avg)", amount(current, "averageValue"), amount(target, "averageValue"))
+            format!(
+                "{}/{} (avg)",
+                format_quantity(current, "averageValue"),
+                format_quantity(target, "averageValue")
+            )
         }
-        _ => format!("{}/{}", amount(current, "value"), amount(target, "value")),
+        _ => format!("{}/{}", format_quantity(current, "value"), format_quantity(target, "value")),
     }
 }
 
-fn amount(values: &Value, field: &str) -> String {
+fn format_quantity(values: &Value, field: &str) -> String {
     match at(values, &[field]).and_then(Quantity::from_json) {
         Some(quantity) => quantity.to_string(),
         None => "<unknown>".to_owned(),

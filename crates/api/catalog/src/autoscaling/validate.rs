@@ -27,10 +27,10 @@ pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
         max_replicas.invalid_as(errors, highest, "must be greater than or equal to `minReplicas`");
     }
     let target = spec.get("scaleTargetRef");
-    reference(&target, target.get("kind").text() != "ReplicationController", errors);
+    validate_reference(&target, target.get("kind").text() != "ReplicationController", errors);
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
-        source(&metric, errors);
+        validate_source(&metric, errors);
     }
     // Pod metrics do not exist at zero replicas.
     let known_without_pods = |metric: At| matches!(metric.get("type").text(), "Object" | "External");
@@ -43,7 +43,7 @@ pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
     for direction in ["scaleUp", "scaleDown"] {
         let rules = behavior.get(direction);
         if rules.is_set() {
-            scaling_rules(&rules, errors);
+            validate_scaling_rules(&rules, errors);
         }
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn status(new: &Value, _: &Value, errors: &mut Errors) {
     check::not_negative(&status.get("desiredReplicas"), errors);
 }
 
-fn reference(at: &At, needs_group: bool, errors: &mut Errors) {
+fn validate_reference(at: &At, needs_group: bool, errors: &mut Errors) {
     check::required_name(&at.get("kind"), names::is_path_segment, errors);
     check::required_name(&at.get("name"), names::is_path_segment, errors);
     let version = at.get("apiVersion");
@@ -67,12 +67,12 @@ fn reference(at: &At, needs_group: bool, errors: &mut Errors) {
 }
 
 /// Exactly the source that `type` names must be set.
-fn source(metric: &At, errors: &mut Errors) {
+fn validate_source(metric: &At, errors: &mut Errors) {
     let kind = metric.get("type");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric source type");
     }
-    let expected = metrics::source(kind.text()).map(|source| source.field);
+    let expected = metrics::find_source(kind.text()).map(|source| source.field);
     let types = SOURCES.map(|source| source.kind);
     if expected.is_none() {
         kind.not_supported(errors, &types);
@@ -83,10 +83,10 @@ fn source(metric: &At, errors: &mut Errors) {
     if let Some(&field) = present.first() {
         let source = metric.get(field);
         match field {
-            "object" => object(&source, errors),
-            "external" => external(&source, errors),
-            "pods" => pods(&source, errors),
-            _ => resource(&source, field == "containerResource", errors),
+            "object" => validate_object_source(&source, errors),
+            "external" => validate_external_source(&source, errors),
+            "pods" => validate_pods_source(&source, errors),
+            _ => validate_resource_source(&source, field == "containerResource", errors),
         }
     }
     match expected {
@@ -102,20 +102,20 @@ fn source(metric: &At, errors: &mut Errors) {
     }
 }
 
-fn object(source: &At, errors: &mut Errors) {
-    reference(&source.get("describedObject"), false, errors);
-    identifier(&source.get("metric"), errors);
+fn validate_object_source(source: &At, errors: &mut Errors) {
+    validate_reference(&source.get("describedObject"), false, errors);
+    validate_metric_identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, errors);
+    validate_metric_target(&target, errors);
     if !target.get("value").is_set() && !target.get("averageValue").is_set() {
         target.get("averageValue").required(errors, "must set either a target value or averageValue");
     }
 }
 
-fn external(source: &At, errors: &mut Errors) {
-    identifier(&source.get("metric"), errors);
+fn validate_external_source(source: &At, errors: &mut Errors) {
+    validate_metric_identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, errors);
+    validate_metric_target(&target, errors);
     match (target.get("value").is_set(), target.get("averageValue").is_set()) {
         (false, false) => target
             .get("averageValue")
@@ -127,27 +127,27 @@ fn external(source: &At, errors: &mut Errors) {
     }
 }
 
-fn pods(source: &At, errors: &mut Errors) {
-    identifier(&source.get("metric"), errors);
+fn validate_pods_source(source: &At, errors: &mut Errors) {
+    validate_metric_identifier(&source.get("metric"), errors);
     let target = source.get("target");
-    aim(&target, errors);
+    validate_metric_target(&target, errors);
     if !target.get("averageValue").is_set() {
         target.get("averageValue").required(errors, "must specify a positive target averageValue");
     }
 }
 
-fn resource(source: &At, of_container: bool, errors: &mut Errors) {
+fn validate_resource_source(source: &At, of_container: bool, errors: &mut Errors) {
     if source.get("name").is_empty() {
         source.get("name").required(errors, "must specify a resource name");
     } else if of_container {
-        resources::container_name(&source.get("name"), source.get("name").text(), errors);
+        resources::validate_container_resource_name(&source.get("name"), source.get("name").text(), errors);
     }
     if of_container && source.get("container").is_empty() {
         source.get("container").required(errors, "must specify a container");
     }
     check::name(&source.get("container"), names::is_dns1123_label, errors);
     let target = source.get("target");
-    aim(&target, errors);
+    validate_metric_target(&target, errors);
     match (target.get("averageUtilization").is_set(), target.get("averageValue").is_set()) {
         (false, false) => target
             .get("averageUtilization")
@@ -159,7 +159,7 @@ fn resource(source: &At, of_container: bool, errors: &mut Errors) {
     }
 }
 
-fn identifier(metric: &At, errors: &mut Errors) {
+fn validate_metric_identifier(metric: &At, errors: &mut Errors) {
     let name = metric.get("name");
     if name.is_empty() {
         name.required(errors, "must specify a metric name");
@@ -168,7 +168,7 @@ fn identifier(metric: &At, errors: &mut Errors) {
     }
 }
 
-fn aim(target: &At, errors: &mut Errors) {
+fn validate_metric_target(target: &At, errors: &mut Errors) {
     let kind = target.get("type");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric target type");
@@ -191,7 +191,7 @@ fn is_positive(amount: &At) -> bool {
     resources::parse(amount).is_some_and(|amount| !amount.is_zero() && !amount.is_negative())
 }
 
-fn scaling_rules(rules: &At, errors: &mut Errors) {
+fn validate_scaling_rules(rules: &At, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     if window.int().is_some_and(|seconds| seconds < 0) {
         window.invalid(errors, "must be greater than or equal to zero");

@@ -5,7 +5,7 @@ use api_machinery::resource::ViewOf;
 use serde_json::{Map, Value, json};
 
 use super::annotation;
-use super::metrics::{Part, to_v1, to_v2};
+use super::metrics::{MetricRole, to_v1, to_v2};
 use crate::fill::{at, at_mut, get, object_at, remove, set, set_if_absent, text};
 
 pub(super) const VIEW: ViewOf = ViewOf {
@@ -26,21 +26,22 @@ const CPU_TARGET: &str = "targetCPUUtilizationPercentage";
 const CPU_CURRENT: &str = "currentCPUUtilizationPercentage";
 
 fn to_stored(autoscaler: &mut Value) {
-    let metrics = take(autoscaler, METRICS);
-    let current = take(autoscaler, CURRENT);
-    let conditions = take(autoscaler, CONDITIONS);
-    let behavior = take(autoscaler, BEHAVIOR);
+    let metrics = take_annotation(autoscaler, METRICS);
+    let current = take_annotation(autoscaler, CURRENT);
+    let conditions = take_annotation(autoscaler, CONDITIONS);
+    let behavior = take_annotation(autoscaler, BEHAVIOR);
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
         let cpu = remove(spec, CPU_TARGET).filter(|percent| !percent.is_null()).map(|percent| {
             let target = json!({"type": "Utilization", "averageUtilization": percent});
             json!({"type": "Resource", "resource": {"name": "cpu", "target": target}})
         });
-        let all: Vec<Value> = converted(metrics.as_ref(), |m| to_v2(m, Part::Target)).chain(cpu).collect();
+        let all: Vec<Value> =
+            convert_metrics(metrics.as_ref(), |m| to_v2(m, MetricRole::Target)).chain(cpu).collect();
         if !all.is_empty() {
             set(spec, "metrics", all);
         }
         if let Some(behavior) = behavior {
-            set(spec, "behavior", renamed(&behavior, &uncapitalized));
+            set(spec, "behavior", rename_fields(&behavior, &uncapitalized));
         }
     }
     if let Some(status) = at_mut(autoscaler, &["status"]) {
@@ -49,7 +50,7 @@ fn to_stored(autoscaler: &mut Value) {
         });
         // The annotation has all metrics, the CPU's among them.
         let current: Vec<Value> = match current.filter(Value::is_array) {
-            Some(all) => converted(Some(&all), |m| to_v2(m, Part::Current)).collect(),
+            Some(all) => convert_metrics(Some(&all), |m| to_v2(m, MetricRole::Current)).collect(),
             None => cpu.into_iter().collect(),
         };
         if !current.is_empty() {
@@ -70,25 +71,25 @@ fn from_stored(autoscaler: &mut Value) {
         }
     };
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
-        let mut metrics = list(remove(spec, "metrics"));
+        let mut metrics = into_items(remove(spec, "metrics"));
         if let Some(index) = metrics.iter().position(is_cpu_target) {
             let cpu = metrics.remove(index);
             set(spec, CPU_TARGET, cpu["resource"]["target"]["averageUtilization"].clone());
         }
-        annotate(METRICS, metrics.iter().filter_map(|metric| to_v1(metric, Part::Target)).collect());
+        annotate(METRICS, metrics.iter().filter_map(|metric| to_v1(metric, MetricRole::Target)).collect());
         if let Some(behavior) = remove(spec, "behavior").filter(Value::is_object) {
-            annotate(BEHAVIOR, renamed(&behavior, &capitalized));
+            annotate(BEHAVIOR, rename_fields(&behavior, &capitalized));
         }
     }
     if let Some(status) = at_mut(autoscaler, &["status"]) {
         set_if_absent(status, "currentReplicas", 0);
-        let current = list(remove(status, "currentMetrics"));
+        let current = into_items(remove(status, "currentMetrics"));
         let mut cpu = current.iter().rev().filter(|metric| text(&metric["resource"], "name") == "cpu");
         if let Some(percent) = cpu.find_map(|cpu| at(cpu, &["resource", "current", "averageUtilization"])) {
             set(status, CPU_CURRENT, percent.clone());
         }
-        annotate(CURRENT, current.iter().filter_map(|metric| to_v1(metric, Part::Current)).collect());
-        annotate(CONDITIONS, Value::from(list(remove(status, "conditions"))));
+        annotate(CURRENT, current.iter().filter_map(|metric| to_v1(metric, MetricRole::Current)).collect());
+        annotate(CONDITIONS, Value::from(into_items(remove(status, "conditions"))));
     }
     if !v2_annotations.is_empty()
         && let Some(Value::Object(annotations)) = object_at(autoscaler, &["metadata", "annotations"])
@@ -105,33 +106,33 @@ fn is_cpu_target(metric: &Value) -> bool {
         && get(&resource["target"], "averageUtilization").is_some()
 }
 
-fn list(value: Option<Value>) -> Vec<Value> {
+fn into_items(value: Option<Value>) -> Vec<Value> {
     match value {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),
     }
 }
 
-fn converted<'a>(
+fn convert_metrics<'a>(
     metrics: Option<&'a Value>,
     convert: impl Fn(&Value) -> Option<Value> + 'a,
 ) -> impl Iterator<Item = Value> + 'a {
     metrics.and_then(Value::as_array).into_iter().flatten().filter_map(convert)
 }
 
-fn take(autoscaler: &mut Value, key: &str) -> Option<Value> {
+fn take_annotation(autoscaler: &mut Value, key: &str) -> Option<Value> {
     let annotations = at_mut(autoscaler, &["metadata", "annotations"])?;
     let annotation = remove(annotations, key)?;
     serde_json::from_str(annotation.as_str()?).ok()
 }
 
 /// The behavior annotation uses Go's capitalized field names.
-fn renamed(value: &Value, name: &impl Fn(&str) -> String) -> Value {
+fn rename_fields(value: &Value, name: &impl Fn(&str) -> String) -> Value {
     match value {
         Value::Object(fields) => {
-            fields.iter().map(|(field, value)| (name(field), renamed(value, name))).collect()
+            fields.iter().map(|(field, value)| (name(field), rename_fields(value, name))).collect()
         }
-        Value::Array(items) => items.iter().map(|item| renamed(item, name)).collect(),
+        Value::Array(items) => items.iter().map(|item| rename_fields(item, name)).collect(),
         other => other.clone(),
     }
 }

@@ -20,16 +20,16 @@ pub(crate) fn table() -> Vec<Column> {
     columns(&[
         column("Schedule", "string", Cell::Path(".spec.schedule".into())),
         column("Timezone", "string", computed(|job, _| or_none(crate::fill::text(&job["spec"], "timeZone")))),
-        column("Suspend", "boolean", computed(suspended)),
+        column("Suspend", "boolean", computed(suspended_cell)),
         column(
             "Active",
             "integer",
             computed(|job, _| Value::from(job["status"]["active"].as_array().map_or(0, Vec::len))),
         ),
-        column("Last Schedule", "string", computed(last)),
+        column("Last Schedule", "string", computed(last_schedule_cell)),
         column("Age", "string", Cell::Age),
-        wide_column("Containers", "string", computed(|job, _| container_names(template(job)))),
-        wide_column("Images", "string", computed(|job, _| images(template(job)))),
+        wide_column("Containers", "string", computed(|job, _| container_names(pod_spec_of(job)))),
+        wide_column("Images", "string", computed(|job, _| images(pod_spec_of(job)))),
         wide_column(
             "Selector",
             "string",
@@ -38,15 +38,15 @@ pub(crate) fn table() -> Vec<Column> {
     ])
 }
 
-fn template(job: &Value) -> &Value {
+fn pod_spec_of(job: &Value) -> &Value {
     &job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
 }
 
-fn suspended(job: &Value, _: Timestamp) -> Value {
+fn suspended_cell(job: &Value, _: Timestamp) -> Value {
     Value::from(if job["spec"]["suspend"] == true { "True" } else { "False" })
 }
 
-fn last(job: &Value, now: Timestamp) -> Value {
+fn last_schedule_cell(job: &Value, now: Timestamp) -> Value {
     match get(&job["status"], "lastScheduleTime") {
         Some(time) => Value::from(since(time, now)),
         None => Value::from(NONE),

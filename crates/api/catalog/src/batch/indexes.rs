@@ -32,7 +32,7 @@ pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<Interval>, Index
     }
     let mut intervals: Vec<Interval> = Vec::new();
     for fragment in text.split(',') {
-        let next = interval(fragment, completions)?;
+        let next = parse_interval(fragment, completions)?;
         if let Some(previous) = intervals.last()
             && previous.last >= next.first
         {
@@ -43,7 +43,7 @@ pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<Interval>, Index
     Ok(intervals)
 }
 
-fn interval(fragment: &str, completions: i64) -> Result<Interval, IndexesError> {
+fn parse_interval(fragment: &str, completions: i64) -> Result<Interval, IndexesError> {
     let index = |text: &str| match text.parse::<i64>() {
         Ok(index) if index < completions => Ok(index),
         Ok(_) => Err(IndexesError::TooLarge(text.to_owned())),
@@ -61,8 +61,9 @@ fn interval(fragment: &str, completions: i64) -> Result<Interval, IndexesError> 
 
 /// The first index that two sets share. Malformed intervals are skipped.
 pub(super) fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
-    let [mut one, mut other] = [one, other]
-        .map(|text| text.split(',').filter_map(move |part| interval(part, completions).ok()).peekable());
+    let [mut one, mut other] = [one, other].map(|text| {
+        text.split(',').filter_map(move |part| parse_interval(part, completions).ok()).peekable()
+    });
     loop {
         let a = *one.peek()?;
         let b = *other.peek()?;

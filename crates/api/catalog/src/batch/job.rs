@@ -14,13 +14,13 @@ use crate::check;
 use crate::core::pod;
 use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, object_at, remove, set, set_if_absent, text};
-use crate::print::{container_names, images, number, selector};
+use crate::print::{container_names, images, integer_or_zero, selector};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        column("Status", "string", computed(state)),
-        column("Completions", "string", computed(completions)),
-        column("Duration", "string", computed(took)),
+        column("Status", "string", computed(state_cell)),
+        column("Completions", "string", computed(completions_cell)),
+        column("Duration", "string", computed(duration_cell)),
         column("Age", "string", Cell::Age),
         wide_column(
             "Containers",
@@ -32,7 +32,7 @@ pub(crate) fn table() -> Vec<Column> {
     ])
 }
 
-fn state(job: &Value, _: Timestamp) -> Value {
+fn state_cell(job: &Value, _: Timestamp) -> Value {
     let conditions = || job["status"]["conditions"].array_or_empty().iter();
     let has = |kind: &str| {
         conditions().any(|condition| text(condition, "type") == kind && text(condition, "status") == "True")
@@ -49,18 +49,18 @@ fn state(job: &Value, _: Timestamp) -> Value {
     Value::from(word)
 }
 
-fn completions(job: &Value, _: Timestamp) -> Value {
-    let done = number(&job["status"]["succeeded"]);
+fn completions_cell(job: &Value, _: Timestamp) -> Value {
+    let done = integer_or_zero(&job["status"]["succeeded"]);
     let wanted = get(&job["spec"], "completions");
-    let parallel = number(&job["spec"]["parallelism"]);
+    let parallel = integer_or_zero(&job["spec"]["parallelism"]);
     Value::from(match wanted {
-        Some(wanted) => format!("{done}/{}", number(wanted)),
+        Some(wanted) => format!("{done}/{}", integer_or_zero(wanted)),
         None if parallel > 1 => format!("{done}/1 of {parallel}"),
         None => format!("{done}/1"),
     })
 }
 
-fn took(job: &Value, now: Timestamp) -> Value {
+fn duration_cell(job: &Value, now: Timestamp) -> Value {
     let time = |field: &str| job["status"][field].as_str().and_then(clock::parse);
     Value::from(match (time("startTime"), time("completionTime")) {
         (None, _) => String::new(),
@@ -130,7 +130,7 @@ fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str)
 }
 
 /// Unless the selector is manual, it and the template's labels are the generated ones.
-fn generated_selector(job: &Value, has_prefixed_labels: bool, errors: &mut Errors) {
+fn validate_generated_selector(job: &Value, has_prefixed_labels: bool, errors: &mut Errors) {
     let spec = At::named("spec", &job["spec"]);
     let selector = spec.get("selector");
     let template = spec.get("template");
@@ -157,11 +157,11 @@ fn generated_selector(job: &Value, has_prefixed_labels: bool, errors: &mut Error
 }
 
 pub(crate) fn validate_create(job: &Value, errors: &mut Errors) {
-    generated_selector(job, true, errors);
+    validate_generated_selector(job, true, errors);
 }
 
 /// A Job keeps the selector and labels that it was stored with. It needs the prefixed labels only if it had them.
-fn generated_selector_update(new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_generated_selector_update(new: &Value, old: &Value, errors: &mut Errors) {
     let spec = &new["spec"];
     let old_spec = &old["spec"];
     let labels = &old_spec["template"]["metadata"]["labels"];
@@ -169,7 +169,11 @@ fn generated_selector_update(new: &Value, old: &Value, errors: &mut Errors) {
         || spec["template"]["metadata"]["labels"] != *labels
         || old_spec["manualSelector"] == true
     {
-        generated_selector(new, labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(), errors);
+        validate_generated_selector(
+            new,
+            labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(),
+            errors,
+        );
     }
 }
 
@@ -208,7 +212,7 @@ const IMMUTABLE_FIELDS: [&str; 6] =
     ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy", "selector"];
 
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
-    generated_selector_update(new, old, errors);
+    validate_generated_selector_update(new, old, errors);
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");

@@ -44,21 +44,23 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     }
     let manager = spec.get("managedBy");
     if manager.is_set() {
-        crate::networking::domain_prefixed_path(&manager, errors);
+        crate::networking::validate_domain_prefixed_path(&manager, errors);
         if manager.text().len() > MAX_MANAGED_BY {
             manager.too_long(errors, MAX_MANAGED_BY);
         }
     }
-    completion_mode(spec, errors);
+    validate_completion_mode(spec, errors);
     let failure = spec.get("podFailurePolicy");
     let success = spec.get("successPolicy");
-    at_most(&failure.get("rules"), MAX_RULES, errors);
+    validate_max_items(&failure.get("rules"), MAX_RULES, errors);
     for rule in failure.get("rules").items() {
-        failure_rule(&rule, spec, errors);
+        validate_failure_rule(&rule, spec, errors);
     }
     match spec.get("completionMode").text() {
         _ if !success.is_set() => {}
-        "Indexed" => success_rules(&success.get("rules"), spec.get("completions").int().unwrap_or(0), errors),
+        "Indexed" => {
+            validate_success_rules(&success.get("rules"), spec.get("completions").int().unwrap_or(0), errors)
+        }
         _ => success.invalid(errors, NEEDS_INDEXED),
     }
     let replacements: &[&str] =
@@ -78,13 +80,13 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     }
 }
 
-fn at_most(list: &At, max: usize, errors: &mut Errors) {
+fn validate_max_items(list: &At, max: usize, errors: &mut Errors) {
     if list.len() > max {
         list.too_many(errors, list.len(), max);
     }
 }
 
-fn completion_mode(spec: &At, errors: &mut Errors) {
+fn validate_completion_mode(spec: &At, errors: &mut Errors) {
     let mode = spec.get("completionMode");
     let completions = spec.get("completions");
     let parallelism = spec.get("parallelism");
@@ -129,28 +131,28 @@ fn completion_mode(spec: &At, errors: &mut Errors) {
 }
 
 /// As [`check::required_one_of`], with the values in the message of a missing one.
-fn required_choice(at: &At, supported: &[&str], errors: &mut Errors) {
+fn validate_required_choice(at: &At, supported: &[&str], errors: &mut Errors) {
     if at.is_empty() {
         return at.required(errors, &format!("valid values: [\"{}\"]", supported.join("\" \"")));
     }
     check::one_of(at, supported, errors);
 }
 
-fn failure_rule(rule: &At, spec: &At, errors: &mut Errors) {
+fn validate_failure_rule(rule: &At, spec: &At, errors: &mut Errors) {
     let action = rule.get("action");
     let codes = rule.get("onExitCodes");
     let conditions = rule.get("onPodConditions");
-    required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], errors);
+    validate_required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], errors);
     if action.text() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set() {
         action.invalid(errors, "requires the backoffLimitPerIndex to be set");
     }
     if codes.is_set() {
-        exit_codes(&codes, &spec.get("template").get("spec"), errors);
+        validate_exit_codes(&codes, &spec.get("template").get("spec"), errors);
     }
-    at_most(&conditions, MAX_RULES, errors);
+    validate_max_items(&conditions, MAX_RULES, errors);
     for pattern in conditions.items() {
-        pod::scheduling::qualified(&pattern.get("type"), errors);
-        required_choice(&pattern.get("status"), &["False", "True", "Unknown"], errors);
+        pod::scheduling::validate_qualified_name(&pattern.get("type"), errors);
+        validate_required_choice(&pattern.get("status"), &["False", "True", "Unknown"], errors);
     }
     match (codes.is_set(), !conditions.is_empty()) {
         (true, true) => rule.invalid_without_value(
@@ -163,11 +165,11 @@ fn failure_rule(rule: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
+fn validate_exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
     let operator = codes.get("operator");
     let container = codes.get("containerName");
     let values = codes.get("values");
-    required_choice(&operator, &["In", "NotIn"], errors);
+    validate_required_choice(&operator, &["In", "NotIn"], errors);
     let named_in = |list: &str| pod.get(list).array().iter().any(|one| one["name"] == container.text());
     if container.is_set() && !named_in("containers") && !named_in("initContainers") {
         container.invalid(errors, "must be one of the container or initContainer names in the pod template");
@@ -175,7 +177,7 @@ fn exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
     if values.is_empty() {
         values.invalid(errors, "at least one value is required");
     }
-    at_most(&values, MAX_EXIT_CODES, errors);
+    validate_max_items(&values, MAX_EXIT_CODES, errors);
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
@@ -190,11 +192,11 @@ fn exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
     }
 }
 
-fn success_rules(rules: &At, completions: i64, errors: &mut Errors) {
+fn validate_success_rules(rules: &At, completions: i64, errors: &mut Errors) {
     if rules.is_empty() {
         rules.required(errors, "at least one rules must be specified when the successPolicy is specified");
     }
-    at_most(rules, MAX_RULES, errors);
+    validate_max_items(rules, MAX_RULES, errors);
     for rule in rules.items() {
         let count = rule.get("succeededCount");
         let listed = rule.get("succeededIndexes");

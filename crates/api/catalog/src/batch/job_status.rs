@@ -16,7 +16,7 @@ const FAILED: &str = "Failed";
 const FAILURE_TARGET: &str = "FailureTarget";
 const CRITERIA_MET: &str = "SuccessCriteriaMet";
 
-fn has(job: &Value, kind: &str) -> bool {
+fn has_condition(job: &Value, kind: &str) -> bool {
     items(&job["status"], "conditions")
         .any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
@@ -27,10 +27,10 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     let status = root.get("status");
     let old_status = old_root.get("status");
-    counts(&spec, &status, &old_status, errors);
-    conditions(&status.get("conditions"), new, old, errors);
-    times(&status, &old_status, new, old, errors);
-    index_sets(&spec, &status, errors);
+    validate_counts(&spec, &status, &old_status, errors);
+    validate_conditions(&status.get("conditions"), new, old, errors);
+    validate_times(&status, &old_status, new, old, errors);
+    validate_index_sets(&spec, &status, errors);
     let uncounted = status.get("uncountedTerminatedPods");
     let mut seen = BTreeSet::new();
     for list in ["succeeded", "failed"] {
@@ -42,7 +42,7 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
-    if has(new, COMPLETE) || has(new, FAILED) {
+    if has_condition(new, COMPLETE) || has_condition(new, FAILED) {
         for field in ["active", "terminating"].into_iter().filter(|field| status.get(field).int() > Some(0)) {
             status.get(field).invalid(errors, format!("{field}>0 is invalid for finished job"));
         }
@@ -56,7 +56,7 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-fn counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
+fn validate_counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
     let count = |status: &At, field: &str| status.get(field).int().unwrap_or(0);
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
         check::not_negative(&status.get(field), errors);
@@ -78,7 +78,7 @@ fn counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
     }
 }
 
-fn conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors) {
     let mut refuse = |detail: String| list.invalid_without_value(errors, &format!("cannot {detail}"));
     for (one, other) in [
         (COMPLETE, FAILED),
@@ -86,36 +86,39 @@ fn conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors) {
         (CRITERIA_MET, FAILED),
         (CRITERIA_MET, FAILURE_TARGET),
     ] {
-        if has(new, one) && has(new, other) {
+        if has_condition(new, one) && has_condition(new, other) {
             refuse(format!("set {one}=True and {other}=true conditions"));
         }
     }
     for (last, interim) in [(FAILED, FAILURE_TARGET), (COMPLETE, CRITERIA_MET)] {
-        if has(new, last) && !has(new, interim) {
+        if has_condition(new, last) && !has_condition(new, interim) {
             refuse(format!("set {last}=True condition without the {interim}=true condition"));
         }
     }
-    if new["spec"]["successPolicy"].is_object() && has(new, COMPLETE) && !has(new, CRITERIA_MET) {
+    if new["spec"]["successPolicy"].is_object()
+        && has_condition(new, COMPLETE)
+        && !has_condition(new, CRITERIA_MET)
+    {
         refuse("set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
     }
     for kind in [FAILED, COMPLETE, FAILURE_TARGET, CRITERIA_MET]
         .into_iter()
-        .filter(|kind| has(old, kind) && !has(new, kind))
+        .filter(|kind| has_condition(old, kind) && !has_condition(new, kind))
     {
         refuse(format!(
             "disable the {}{kind}=True condition",
             if kind == CRITERIA_MET { "" } else { "terminal " }
         ));
     }
-    if has(old, COMPLETE) && !has(old, CRITERIA_MET) && has(new, CRITERIA_MET) {
+    if has_condition(old, COMPLETE) && !has_condition(old, CRITERIA_MET) && has_condition(new, CRITERIA_MET) {
         refuse("set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
     }
 }
 
-fn times(status: &At, before: &At, new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_times(status: &At, before: &At, new: &Value, old: &Value, errors: &mut Errors) {
     let start = status.get("startTime");
     let end = status.get("completionTime");
-    match (end.is_set(), has(new, COMPLETE)) {
+    match (end.is_set(), has_condition(new, COMPLETE)) {
         (true, false) => {
             end.invalid(errors, "cannot set completionTime when there is no Complete=True condition")
         }
@@ -129,13 +132,13 @@ fn times(status: &At, before: &At, new: &Value, old: &Value, errors: &mut Errors
         check::immutable(&end, &before.get("completionTime"), errors);
     }
     // Resuming a Job starts its clock again.
-    let suspended = new["spec"]["suspend"] == true || has(old, "Suspended");
+    let suspended = new["spec"]["suspend"] == true || has_condition(old, "Suspended");
     if before.get("startTime").is_set() && start.value() != before.get("startTime").value() && !suspended {
         start.required(errors, "startTime cannot be removed for unsuspended job");
     }
 }
 
-fn index_sets(spec: &At, status: &At, errors: &mut Errors) {
+fn validate_index_sets(spec: &At, status: &At, errors: &mut Errors) {
     let completed = status.get("completedIndexes");
     let failed = status.get("failedIndexes");
     let per_index = spec.get("backoffLimitPerIndex").is_set();

@@ -8,7 +8,7 @@ mod job_status;
 
 use std::sync::Arc;
 
-use api_machinery::resource::{Propagation, Resource, Rules, Selectable};
+use api_machinery::resource::{Propagation, Resource, Rules, SelectableField};
 use api_machinery::schema::Arena;
 use serde_json::json;
 
@@ -38,10 +38,10 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             has_generation: true,
             columns: job::table(),
             // Upstream's selector has another name than its field.
-            selectable: vec![Selectable {
+            selectable: vec![SelectableField {
                 field: "status.successful".into(),
                 absent: "0".into(),
-                ..Selectable::plain("status.succeeded")
+                ..SelectableField::plain("status.succeeded")
             }],
             rules: Rules {
                 default: job::default,

@@ -27,9 +27,9 @@ pub(super) fn entry(group_version: &GroupVersion) -> Resource {
         rules: Rules {
             // The name rule depends on the signer.
             name: |_, _| Vec::new(),
-            validate: names_and_signer,
+            validate: validate_names_and_signer,
             validate_create: |bundle, errors| {
-                anchors(&At::root(bundle).get("spec").get("trustBundle"), errors)
+                validate_trust_anchors(&At::root(bundle).get("spec").get("trustBundle"), errors)
             },
             validate_update,
             allow_unconditional_update: false,
@@ -39,7 +39,7 @@ pub(super) fn entry(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn names_and_signer(bundle: &Value, errors: &mut Errors) {
+fn validate_names_and_signer(bundle: &Value, errors: &mut Errors) {
     let root = At::root(bundle);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
@@ -47,7 +47,7 @@ fn names_and_signer(bundle: &Value, errors: &mut Errors) {
     for (field, prefix) in [("generateName", true), ("name", false)] {
         let name = metadata.get(field);
         if !name.is_empty() {
-            name.all_invalid(errors, name_for(signer.text(), name.text(), prefix));
+            name.all_invalid(errors, name_errors_for_signer(signer.text(), name.text(), prefix));
         }
     }
     if !signer.is_empty() {
@@ -56,12 +56,12 @@ fn names_and_signer(bundle: &Value, errors: &mut Errors) {
 }
 
 /// Why a string is not a valid bundle name for any signer.
-pub(crate) fn bundle_name(name: &str) -> Vec<String> {
+pub(crate) fn bundle_name_errors(name: &str) -> Vec<String> {
     let signer = name.rsplit_once(':').map_or_else(String::new, |(signer, _)| signer.replace(':', "/"));
-    name_for(&signer, name, false)
+    name_errors_for_signer(&signer, name, false)
 }
 
-fn name_for(signer: &str, name: &str, prefix: bool) -> Vec<String> {
+fn name_errors_for_signer(signer: &str, name: &str, prefix: bool) -> Vec<String> {
     if signer.is_empty() {
         return if name.contains(':') {
             vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()]
@@ -85,13 +85,13 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let old_spec = old.get("spec");
     let bundle = spec.get("trustBundle");
     if bundle.text() != old_spec.get("trustBundle").text() {
-        anchors(&bundle, errors);
+        validate_trust_anchors(&bundle, errors);
     }
     check::immutable(&spec.get("signerName"), &old_spec.get("signerName"), errors);
 }
 
 /// PEM-encoded CA certificates, without duplicates.
-fn anchors(bundle: &At, errors: &mut Errors) {
+fn validate_trust_anchors(bundle: &At, errors: &mut Errors) {
     if bundle.text().len() > MAX_BYTES {
         return bundle.too_long(errors, MAX_BYTES);
     }
@@ -99,7 +99,7 @@ fn anchors(bundle: &At, errors: &mut Errors) {
     let blocks = pem::parse_many(bundle.text()).unwrap_or_default();
     let mut indices: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
     for (index, block) in blocks.iter().enumerate() {
-        match fault(block) {
+        match trust_anchor_error(block) {
             Some(fault) => bundle.invalid_as(errors, OMITTED, format!("entry {index} {fault}")),
             None => indices.entry(block.contents()).or_default().push(index.to_string()),
         }
@@ -121,7 +121,7 @@ fn anchors(bundle: &At, errors: &mut Errors) {
 }
 
 /// Why a PEM block is not a trust anchor.
-fn fault(block: &pem::Pem) -> Option<String> {
+fn trust_anchor_error(block: &pem::Pem) -> Option<String> {
     if block.tag() != "CERTIFICATE" {
         return Some(format!("has bad block type: {}", block.tag()));
     }

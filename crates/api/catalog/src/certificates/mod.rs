@@ -7,14 +7,14 @@ mod bundle;
 mod pod;
 mod request;
 
-pub(crate) use bundle::bundle_name;
-pub(crate) use pod::projected;
+pub(crate) use bundle::bundle_name_errors;
+pub(crate) use pod::validate_projection;
 
 use std::sync::Arc;
 
 use api_machinery::field::{Errors, go_quote};
 use api_machinery::names;
-use api_machinery::resource::{Cell, Part, Resource, Rules, Verbs, copy_field};
+use api_machinery::resource::{Cell, PartialUpdate, Resource, Rules, Verbs, copy_field};
 use api_machinery::schema::Arena;
 use api_machinery::table::human_duration;
 use base64::Engine;
@@ -78,8 +78,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 column("Age", "string", Cell::Age),
                 column("SignerName", "string", Cell::Path(".spec.signerName".into())),
                 column("Requestor", "string", Cell::Path(".spec.username".into())),
-                column("RequestedDuration", "string", computed(duration)),
-                column("Condition", "string", computed(condition)),
+                column("RequestedDuration", "string", computed(duration_cell)),
+                column("Condition", "string", computed(condition_cell)),
             ]),
             rules: Rules {
                 // Any name that a request path can hold.
@@ -94,7 +94,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                     keep_decisions(new, old);
                 },
                 validate_status_update,
-                parts: &[Part { name: "approval", prepare: prepare_approval, validate: validate_conditions }],
+                parts: &[PartialUpdate {
+                    name: "approval",
+                    prepare: prepare_approval,
+                    validate: validate_conditions,
+                }],
                 ..Rules::default()
             },
             ..group_version.cluster_kind(KIND, "certificatesigningrequests")
@@ -104,12 +108,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     ]
 }
 
-fn duration(request: &Value, _: Timestamp) -> Value {
+fn duration_cell(request: &Value, _: Timestamp) -> Value {
     let seconds = request["spec"]["expirationSeconds"].as_i64();
     or_none(&seconds.map(human_duration).unwrap_or_default())
 }
 
-fn condition(request: &Value, _: Timestamp) -> Value {
+fn condition_cell(request: &Value, _: Timestamp) -> Value {
     let has = |kind: &str| conditions(request).iter().any(|condition| text(condition, "type") == kind);
     let mut summary = match (has("Denied"), has("Approved")) {
         (true, _) => "Denied",
@@ -132,16 +136,20 @@ fn conditions(request: &Value) -> &[Value] {
 
 const DECISIONS: [&str; 2] = ["Approved", "Denied"];
 
-fn of_type<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+fn conditions_of_type<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
     conditions(request).iter().filter(move |condition| condition["type"] == kind)
 }
 
 /// `/status` cannot modify an Approved or Denied condition. Adding or removing one is left for validation to refuse.
 fn keep_decisions(new: &mut Value, old: &Value) {
     let mut all = conditions(new).to_vec();
-    for kind in DECISIONS.into_iter().filter(|kind| of_type(new, kind).count() == of_type(old, kind).count())
+    for kind in DECISIONS
+        .into_iter()
+        .filter(|kind| conditions_of_type(new, kind).count() == conditions_of_type(old, kind).count())
     {
-        for (sent, stored) in all.iter_mut().filter(|sent| sent["type"] == kind).zip(of_type(old, kind)) {
+        for (sent, stored) in
+            all.iter_mut().filter(|sent| sent["type"] == kind).zip(conditions_of_type(old, kind))
+        {
             sent.clone_from(stored);
         }
     }
@@ -264,7 +272,10 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     validate_conditions(new, old, errors);
     let root = At::root(new);
     let status = root.get("status");
-    for kind in DECISIONS.into_iter().filter(|kind| of_type(new, kind).count() > of_type(old, kind).count()) {
+    for kind in DECISIONS
+        .into_iter()
+        .filter(|kind| conditions_of_type(new, kind).count() > conditions_of_type(old, kind).count())
+    {
         status
             .get("conditions")
             .forbidden(errors, &format!("updates may not add a condition of type {kind:?}"));
@@ -275,14 +286,14 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
         return;
     }
     if !certificate.is_empty() {
-        certificates(&certificate, errors);
+        validate_certificates(&certificate, errors);
     }
     if !before.is_empty() {
         certificate.forbidden(errors, "updates may not modify existing certificate content");
     }
 }
 
-fn certificates(certificate: &At, errors: &mut Errors) {
+fn validate_certificates(certificate: &At, errors: &mut Errors) {
     let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
     let fault = |block: &pem::Pem| {
         if block.tag() != "CERTIFICATE" {
@@ -317,10 +328,13 @@ mod tests {
             (json!({"conditions": [{"type": "Denied"}]}), "Denied"),
         ];
         for (status, want) in table {
-            assert_eq!(condition(&json!({"status": status}), Timestamp::UNIX_EPOCH), want);
+            assert_eq!(condition_cell(&json!({"status": status}), Timestamp::UNIX_EPOCH), want);
         }
-        assert_eq!(duration(&json!({"spec": {"expirationSeconds": 3600}}), Timestamp::UNIX_EPOCH), "60m");
-        assert_eq!(duration(&json!({"spec": {}}), Timestamp::UNIX_EPOCH), "<none>");
+        assert_eq!(
+            duration_cell(&json!({"spec": {"expirationSeconds": 3600}}), Timestamp::UNIX_EPOCH),
+            "60m"
+        );
+        assert_eq!(duration_cell(&json!({"spec": {}}), Timestamp::UNIX_EPOCH), "<none>");
     }
 
     #[test]

@@ -66,7 +66,7 @@ fn validate_create(request: &Value, errors: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
     super::validate_signer(&spec.get("signerName"), errors);
-    user_annotations(&spec.get("unverifiedUserAnnotations"), errors);
+    validate_user_annotations(&spec.get("unverifiedUserAnnotations"), errors);
     for (name, uid) in
         [("podName", "podUID"), ("serviceAccountName", "serviceAccountUID"), ("nodeName", "nodeUID")]
     {
@@ -81,15 +81,15 @@ fn validate_create(request: &Value, errors: &mut Errors) {
         }
     }
     let lifetime = spec.get("maxExpirationSeconds");
-    let max_lifetime = longest_of(&spec.get("signerName"));
+    let max_lifetime = max_lifetime_seconds(&spec.get("signerName"));
     if !lifetime.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=max_lifetime).contains(&seconds)) {
         lifetime.invalid(errors, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"));
     }
-    proof(&spec.get("stubPKCS10Request"), errors);
+    verify_proof_of_possession(&spec.get("stubPKCS10Request"), errors);
 }
 
 /// The maximum lifetime that may be requested from a signer.
-fn longest_of(signer: &At) -> i64 {
+fn max_lifetime_seconds(signer: &At) -> i64 {
     let domain = signer.text().split('/').next().unwrap_or_default();
     let is_built_in = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
     if is_built_in { MAX_BUILT_IN_LIFETIME_SECONDS } else { MAX_LIFETIME_SECONDS }
@@ -97,16 +97,16 @@ fn longest_of(signer: &At) -> i64 {
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-pub(crate) fn projected(part: &At, errors: &mut Errors) {
+pub(crate) fn validate_projection(part: &At, errors: &mut Errors) {
     let signer = part.get("signerName");
     let kind = part.get("keyType");
     let lifetime = part.get("maxExpirationSeconds");
     super::validate_signer(&signer, errors);
-    user_annotations(&part.get("userAnnotations"), errors);
+    validate_user_annotations(&part.get("userAnnotations"), errors);
     if !KEY_TYPES.contains(&kind.text()) {
         kind.not_supported(errors, KEY_TYPES);
     }
-    let max_lifetime = longest_of(&signer);
+    let max_lifetime = max_lifetime_seconds(&signer);
     match lifetime.int() {
         Some(..MIN_LIFETIME_SECONDS) => lifetime
             .invalid(errors, format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}")),
@@ -118,7 +118,7 @@ pub(crate) fn projected(part: &At, errors: &mut Errors) {
 }
 
 /// User annotations need domain-prefixed keys and have a size limit.
-fn user_annotations(all: &At, errors: &mut Errors) {
+fn validate_user_annotations(all: &At, errors: &mut Errors) {
     let mut size = 0;
     for (key, value) in all.entries() {
         size += key.len() + value.text().len();
@@ -136,7 +136,7 @@ fn user_annotations(all: &At, errors: &mut Errors) {
 }
 
 /// Verifies the proof of possession of the private key.
-fn proof(request: &At, errors: &mut Errors) {
+fn verify_proof_of_possession(request: &At, errors: &mut Errors) {
     let bytes = STANDARD.decode(request.text()).unwrap_or_default();
     if bytes.len() > MAX_REQUEST_BYTES {
         return request.too_long(errors, MAX_REQUEST_BYTES);
@@ -144,7 +144,7 @@ fn proof(request: &At, errors: &mut Errors) {
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&bytes) else {
         return request.invalid_as(errors, OMITTED, "must be a valid PKCS#10 CSR");
     };
-    if let Err((shown, detail)) = key(&parsed.certification_request_info.subject_pki) {
+    if let Err((shown, detail)) = check_key_type(&parsed.certification_request_info.subject_pki) {
         return request.invalid_as(errors, shown, detail);
     }
     if parsed.verify_signature().is_err() {
@@ -153,7 +153,7 @@ fn proof(request: &At, errors: &mut Errors) {
 }
 
 /// Checks that the key type is supported. Otherwise returns the type and the error detail.
-fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
+fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     const ED25519: &str = "1.3.101.112";
     const P256: &str = "1.2.840.10045.3.1.7";
     const P384: &str = "1.3.132.0.34";
@@ -179,7 +179,7 @@ fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     }
 }
 
-fn reply(request: &Value) -> Option<&str> {
+fn terminal_condition(request: &Value) -> Option<&str> {
     let conditions = request.pointer("/status/conditions")?.as_array()?;
     let given = conditions.iter().find(|condition| condition["status"] == "True")?;
     given["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
@@ -212,12 +212,12 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     let same = new.get("status") == old.get("status");
     let has_other_fields =
         || status.entries().any(|(field, value)| field != "conditions" && !value.is_empty());
-    match (reply(old), reply(new)) {
+    match (terminal_condition(old), terminal_condition(new)) {
         (Some(_), _) if !same => {
             let detail = "immutable after PodCertificateRequest is issued, denied, or failed";
             status.invalid_as(errors, OMITTED, detail);
         }
-        (None, Some("Issued")) => issued(&status, &At::root(old).get("spec"), errors),
+        (None, Some("Issued")) => validate_issued_certificate(&status, &At::root(old).get("spec"), errors),
         (None, Some(_)) if has_other_fields() => {
             let detail =
                 "non-condition status fields must be empty when denying or failing the PodCertificateRequest";
@@ -232,7 +232,7 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// The chain must be for the requested key, and the status times must match the certificate.
-fn issued(status: &At, spec: &At, errors: &mut Errors) {
+fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
     let chain = status.get("certificateChain");
     if chain.text().len() > MAX_CHAIN_BYTES {
         return chain.too_long(errors, MAX_CHAIN_BYTES);
@@ -262,7 +262,7 @@ fn issued(status: &At, spec: &At, errors: &mut Errors) {
     let validity = leaf.validity();
     let not_before = validity.not_before.timestamp();
     let not_after = validity.not_after.timestamp();
-    times(status, not_before, not_after, errors);
+    validate_times(status, not_before, not_after, errors);
     if not_after - not_before < MIN_LIFETIME_SECONDS {
         chain.invalid_as(
             errors,
@@ -278,7 +278,7 @@ fn issued(status: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn times(status: &At, not_before: i64, not_after: i64, errors: &mut Errors) {
+fn validate_times(status: &At, not_before: i64, not_after: i64, errors: &mut Errors) {
     let time = |field| clock::parse(status.get(field).text());
     for (field, name, expected) in
         [("notBefore", "NotBefore", not_before), ("notAfter", "NotAfter", not_after)]

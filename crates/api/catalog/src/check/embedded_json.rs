@@ -23,7 +23,7 @@ pub(crate) enum JsonError {
 }
 
 /// Decodes a document that must be an object or null. An error quotes at most one character of it.
-pub(crate) fn object(bytes: &[u8], go_type: &str) -> Result<Value, JsonError> {
+pub(crate) fn decode_object(bytes: &[u8], go_type: &str) -> Result<Value, JsonError> {
     match parse(bytes)? {
         value @ (Value::Object(_) | Value::Null) => Ok(value),
         other => Err(wrong_type(&other, go_type)),
@@ -32,16 +32,20 @@ pub(crate) fn object(bytes: &[u8], go_type: &str) -> Result<Value, JsonError> {
 
 /// Decodes a list of the internal struct `name`. `fields` has the Go name and type of each string or integer field.
 /// The result has upstream's JSON names, and no empty strings.
-pub(crate) fn structs(text: &str, name: &str, fields: &[(&str, &str)]) -> Result<Value, JsonError> {
+pub(crate) fn decode_struct_list(
+    text: &str,
+    name: &str,
+    fields: &[(&str, &str)],
+) -> Result<Value, JsonError> {
     let items = match parse(text.as_bytes())? {
         Value::Array(items) => items,
         Value::Null => Vec::new(),
         other => return Err(wrong_type(&other, &format!("[]core.{name}"))),
     };
-    items.iter().map(|item| one_struct(item, name, fields)).collect()
+    items.iter().map(|item| decode_struct(item, name, fields)).collect()
 }
 
-fn one_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value, JsonError> {
+fn decode_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Value, JsonError> {
     if !item.is_object() && !item.is_null() {
         return Err(wrong_type(item, &format!("core.{name}")));
     }

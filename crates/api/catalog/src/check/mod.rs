@@ -146,13 +146,13 @@ pub(crate) fn equivalent(new: Option<&Value>, old: Option<&Value>) -> bool {
 }
 
 /// Equality of values that were derived from objects: absent, null and empty are equal.
-pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
+pub(crate) fn equal_ignoring_empty(new: Option<&Value>, old: Option<&Value>) -> bool {
     equal(new, old, true)
 }
 
-/// As [`same`], but a map that the request sent empty differs from an absent one.
-pub(crate) fn identical(new: Option<&Value>, old: Option<&Value>) -> bool {
-    same(new, old) && (old.is_some() || !new.is_some_and(Value::is_object))
+/// As [`equal_ignoring_empty`], but a map that the request sent empty differs from an absent one.
+pub(crate) fn equal_unless_sent_empty(new: Option<&Value>, old: Option<&Value>) -> bool {
+    equal_ignoring_empty(new, old) && (old.is_some() || !new.is_some_and(Value::is_object))
 }
 
 fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -> bool {
@@ -217,7 +217,7 @@ pub(crate) fn int_or_percent(at: &At, errors: &mut Errors) {
 }
 
 /// A percentage is 100 at most.
-pub(crate) fn at_most_all(at: &At, errors: &mut Errors) {
+pub(crate) fn at_most_100_percent(at: &At, errors: &mut Errors) {
     if percent_of(at).is_some_and(|percent| percent > 100) {
         at.invalid(errors, "must not be greater than 100%");
     }

@@ -63,7 +63,7 @@ pub(crate) fn is_standard_for_quota(name: &str) -> bool {
     COUNTS.contains(&name) || AMOUNTS.contains(&name) || huge_pages
 }
 
-pub(crate) fn name(at: &At, name: &str, errors: &mut Errors) {
+pub(crate) fn validate_name(at: &At, name: &str, errors: &mut Errors) {
     let messages = names::is_qualified_name(name);
     let is_valid = messages.is_empty();
     for message in messages {
@@ -75,8 +75,8 @@ pub(crate) fn name(at: &At, name: &str, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn container_name(at: &At, name: &str, errors: &mut Errors) {
-    self::name(at, name, errors);
+pub(crate) fn validate_container_resource_name(at: &At, name: &str, errors: &mut Errors) {
+    self::validate_name(at, name, errors);
     let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
     if !name.contains('/') && !standard {
         at.invalid_as(errors, name, "must be a standard resource for containers");
@@ -89,16 +89,16 @@ pub(crate) fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
 }
 
-fn pod_level_name(at: &At, name: &str, errors: &mut Errors) {
+fn validate_pod_resource_name(at: &At, name: &str, errors: &mut Errors) {
     let error_count = errors.len();
-    self::name(at, name, errors);
+    self::validate_name(at, name, errors);
     if errors.len() == error_count && !is_pod_level(name) {
         at.not_supported_as(errors, name, &["cpu", HUGE_PAGES, "memory"]);
     }
 }
 
 /// A non-negative quantity, which must be whole for integer resources.
-pub(crate) fn quantity(at: &At, name: &str, errors: &mut Errors) {
+pub(crate) fn validate_quantity(at: &At, name: &str, errors: &mut Errors) {
     let Some(amount) = parse(at) else {
         return at.invalid(
             errors,
@@ -114,7 +114,7 @@ pub(crate) fn quantity(at: &At, name: &str, errors: &mut Errors) {
 }
 
 /// An amount of huge pages is a multiple of their size.
-fn whole_pages(at: &At, name: &str, errors: &mut Errors) {
+fn validate_huge_page_multiple(at: &At, name: &str, errors: &mut Errors) {
     let (Some(size), Some(amount)) = (name.strip_prefix(HUGE_PAGES), parse(at)) else { return };
     let size = Quantity::parse(size).ok().filter(|size| size.nanos() > 0 && size.millis() % 1000 == 0);
     if size.is_none_or(|size| amount.units() % size.units() != 0) {
@@ -126,23 +126,23 @@ fn whole_pages(at: &At, name: &str, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn requirements(at: &At, pod_level: bool, errors: &mut Errors) {
+pub(crate) fn validate_requirements(at: &At, pod_level: bool, errors: &mut Errors) {
     let requests = at.get("requests");
     let limits = at.get("limits");
     let mut has_cpu_or_memory = false;
-    let check_name = if pod_level { pod_level_name } else { container_name };
+    let check_name = if pod_level { validate_pod_resource_name } else { validate_container_resource_name };
     for (name, limit) in limits.entries() {
         check_name(&limit, name, errors);
-        quantity(&limit, name, errors);
-        whole_pages(&limit, name, errors);
+        validate_quantity(&limit, name, errors);
+        validate_huge_page_multiple(&limit, name, errors);
         has_cpu_or_memory |= matches!(name, "cpu" | "memory");
     }
     for (name, request) in requests.entries() {
         check_name(&request, name, errors);
-        quantity(&request, name, errors);
+        validate_quantity(&request, name, errors);
         has_cpu_or_memory |= matches!(name, "cpu" | "memory");
-        against_limit(&requests, &request, name, &limits, errors);
-        whole_pages(&request, name, errors);
+        validate_request_against_limit(&requests, &request, name, &limits, errors);
+        validate_huge_page_multiple(&request, name, errors);
     }
     let has_huge_pages = |list: &At| list.entries().any(|(name, _)| name.starts_with(HUGE_PAGES));
     if !has_cpu_or_memory && (has_huge_pages(&limits) || has_huge_pages(&requests)) {
@@ -151,17 +151,17 @@ pub(crate) fn requirements(at: &At, pod_level: bool, errors: &mut Errors) {
 }
 
 /// Upstream names the lists here, and not the entries.
-fn against_limit(requests: &At, request: &At, name: &str, limits: &At, errors: &mut Errors) {
+fn validate_request_against_limit(requests: &At, request: &At, name: &str, limits: &At, errors: &mut Errors) {
     let limit = limits.key(name);
     let overcommit_ok = is_native(name) && !name.starts_with(HUGE_PAGES);
     match (parse(request), parse(&limit)) {
         (Some(requested), Some(max)) if !overcommit_ok && requested != max => {
-            let detail = format!("must be equal to {name} limit of {}", shown(&limit));
-            requests.invalid_as(errors, shown(request), detail);
+            let detail = format!("must be equal to {name} limit of {}", canonical_text(&limit));
+            requests.invalid_as(errors, canonical_text(request), detail);
         }
         (Some(requested), Some(max)) if requested > max => {
-            let detail = format!("must be less than or equal to {name} limit of {}", shown(&limit));
-            requests.invalid_as(errors, shown(request), detail);
+            let detail = format!("must be less than or equal to {name} limit of {}", canonical_text(&limit));
+            requests.invalid_as(errors, canonical_text(request), detail);
         }
         (Some(_), None) if !overcommit_ok => {
             limits.required(errors, "Limit must be set for non overcommitable resources")
@@ -171,7 +171,7 @@ fn against_limit(requests: &At, request: &At, name: &str, limits: &At, errors: &
 }
 
 /// The resource claims that a container names must be among the pod's `declared` ones.
-pub(crate) fn known_claims(at: &At, declared: &At, errors: &mut Errors) {
+pub(crate) fn validate_claim_references(at: &At, declared: &At, errors: &mut Errors) {
     if at.get("claims").is_empty() {
         return;
     }
@@ -216,7 +216,7 @@ pub(crate) fn known_claims(at: &At, declared: &At, errors: &mut Errors) {
 }
 
 /// As upstream prints it: canonical.
-pub(crate) fn shown(at: &At) -> String {
+pub(crate) fn canonical_text(at: &At) -> String {
     parse(at).map(|quantity| quantity.to_string()).unwrap_or_default()
 }
 

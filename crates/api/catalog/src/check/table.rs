@@ -33,7 +33,7 @@ pub(crate) enum Rule {
 /// Fields and their constraints.
 pub(crate) type Table = [(&'static str, Rule)];
 
-pub(crate) fn follow(at: &At, table: &Table, errors: &mut Errors) {
+pub(crate) fn validate_fields(at: &At, table: &Table, errors: &mut Errors) {
     for (field, rule) in table {
         rule.apply(&at.get(field), errors);
     }
@@ -54,10 +54,10 @@ impl Rule {
             Rule::Between(low, high) => between(at, *low, *high, errors),
             Rule::Labels => labels(at, errors),
             Rule::Selector => label_selector(at, errors),
-            Rule::Object(table) if at.is_set() => follow(at, table, errors),
+            Rule::Object(table) if at.is_set() => validate_fields(at, table, errors),
             Rule::Each(table) => {
                 for item in at.items() {
-                    follow(&item, table, errors);
+                    validate_fields(&item, table, errors);
                 }
             }
             Rule::Check(check) if at.is_set() => check(at, errors),

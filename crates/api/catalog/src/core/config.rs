@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::at::At;
-use crate::check::{embedded_json, identical, immutable};
+use crate::check::{embedded_json, equal_unless_sent_empty, immutable};
 use crate::fill::{Fill, fill, get, remove, set};
 use crate::print;
 
@@ -15,11 +15,11 @@ use crate::print;
 const MAX_BYTES: usize = 1024 * 1024;
 
 pub(crate) fn config_map_size(object: &Value, _: Timestamp) -> Value {
-    Value::from(print::entries([&object["data"], &object["binaryData"]]))
+    Value::from(print::count_entries([&object["data"], &object["binaryData"]]))
 }
 
 pub(crate) fn secret_size(object: &Value, _: Timestamp) -> Value {
-    Value::from(print::entries([&object["data"]]))
+    Value::from(print::count_entries([&object["data"]]))
 }
 
 pub(crate) fn service_account_secrets(object: &Value, _: Timestamp) -> Value {
@@ -32,14 +32,14 @@ pub(crate) fn validate_config_map(object: &Value, errors: &mut Errors) {
     let binary = root.get("binaryData");
     let mut total = 0;
     for (name, value) in data.entries() {
-        value_key(&value, name, errors);
+        validate_data_key(&value, name, errors);
         if binary.has_key(name) {
             value.invalid_as(errors, name, "duplicate of key present in binaryData");
         }
         total += value.text().len();
     }
     for (name, value) in binary.entries() {
-        value_key(&value, name, errors);
+        validate_data_key(&value, name, errors);
         total += decoded_len(value.text());
     }
     if total > MAX_BYTES {
@@ -47,7 +47,7 @@ pub(crate) fn validate_config_map(object: &Value, errors: &mut Errors) {
     }
 }
 
-fn value_key(at: &At, name: &str, errors: &mut Errors) {
+fn validate_data_key(at: &At, name: &str, errors: &mut Errors) {
     for message in names::is_config_map_key(name) {
         at.invalid_as(errors, name, message);
     }
@@ -59,11 +59,11 @@ fn decoded_len(text: &str) -> usize {
 }
 
 pub(crate) fn validate_config_map_update(new: &Value, old: &Value, errors: &mut Errors) {
-    frozen(new, old, &["data", "binaryData"], errors);
+    validate_immutable_data(new, old, &["data", "binaryData"], errors);
 }
 
 /// With `immutable: true`, neither the data nor that field may change.
-fn frozen(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
+fn validate_immutable_data(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     if get(old, "immutable") != Some(&Value::Bool(true)) {
         return;
     }
@@ -72,7 +72,7 @@ fn frozen(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
         new.get("immutable").forbidden(errors, "field is immutable when `immutable` is set");
     }
     for field in fields {
-        if !identical(new.get(field).value(), get(old, field)) {
+        if !equal_unless_sent_empty(new.get(field).value(), get(old, field)) {
             new.get(field).forbidden(errors, "field is immutable when `immutable` is set");
         }
     }
@@ -116,7 +116,7 @@ pub(crate) fn validate_secret(object: &Value, errors: &mut Errors) {
     let data = root.get("data");
     let mut total = 0;
     for (name, value) in data.entries() {
-        value_key(&value, name, errors);
+        validate_data_key(&value, name, errors);
         total += decoded_len(value.text());
     }
     if total > MAX_BYTES {
@@ -139,18 +139,18 @@ pub(crate) fn validate_secret(object: &Value, errors: &mut Errors) {
         }
     }
     if matches!(kind.text(), "kubernetes.io/dockercfg" | "kubernetes.io/dockerconfigjson") {
-        docker_config(&data, needed.map(|(_, all)| all[0][0]).unwrap_or(""), errors);
+        validate_docker_config(&data, needed.map(|(_, all)| all[0][0]).unwrap_or(""), errors);
     }
 }
 
-fn docker_config(data: &At, key: &str, errors: &mut Errors) {
+fn validate_docker_config(data: &At, key: &str, errors: &mut Errors) {
     use base64::Engine as _;
     let at = data.key(key);
     if !data.has_key(key) {
         return;
     }
     let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();
-    if let Err(error) = embedded_json::object(&bytes, "map[string]interface {}") {
+    if let Err(error) = embedded_json::decode_object(&bytes, "map[string]interface {}") {
         at.invalid_as(errors, "<secret contents redacted>", error.to_string());
     }
 }
@@ -159,7 +159,7 @@ pub(crate) fn validate_secret_update(new: &Value, old: &Value, errors: &mut Erro
     let new_at = At::root(new);
     let old_at = At::root(old);
     immutable(&new_at.get("type"), &old_at.get("type"), errors);
-    frozen(new, old, &["data"], errors);
+    validate_immutable_data(new, old, &["data"], errors);
 }
 
 /// A ServiceAccount refers to its Secrets by name only.

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check;
 use crate::fill::{Fill, each_mut, fill, text};
-use crate::print::{NONE, number};
+use crate::print::{NONE, integer_or_zero};
 
 /// The addresses that a table cell lists before "+ N more".
 const MAX_LISTED: usize = 3;
@@ -25,9 +25,9 @@ pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
         for port in ports {
             all.extend(addresses().map(|ip| {
                 if ip.contains(':') {
-                    format!("[{ip}]:{}", number(&port["port"]))
+                    format!("[{ip}]:{}", integer_or_zero(&port["port"]))
                 } else {
-                    format!("{ip}:{}", number(&port["port"]))
+                    format!("{ip}:{}", integer_or_zero(&port["port"]))
                 }
             }));
         }
@@ -59,7 +59,7 @@ pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
         }
         for list in [&ready, &not_ready] {
             for address in list.items() {
-                endpoint_ip(&address.get("ip"), errors);
+                validate_endpoint_ip(&address.get("ip"), errors);
                 check::name(&address.get("hostname"), names::is_dns1123_label, errors);
                 check::name_if_set(&address.get("nodeName"), names::is_dns1123_subdomain, errors);
             }
@@ -79,7 +79,7 @@ pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
 }
 
 /// An address that others can reach: no loopback, link-local or multicast.
-pub(crate) fn endpoint_ip(at: &At, errors: &mut Errors) {
+pub(crate) fn validate_endpoint_ip(at: &At, errors: &mut Errors) {
     use std::net::IpAddr;
     check::ip(at, errors);
     let Some(ip) = check::parse_sloppy_ip(at.text()).map(|ip| ip.to_canonical()) else {

@@ -2,7 +2,7 @@
 
 use api_machinery::field::Errors;
 use api_machinery::names;
-use api_machinery::resource::{Cell, Column, Selectable, ViewOf};
+use api_machinery::resource::{Cell, Column, SelectableField, ViewOf};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -10,23 +10,23 @@ use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, selectable as plain, wide_column};
 use crate::fill::{get, remove, set, text};
-use crate::print::{number, since};
+use crate::print::{integer_or_zero, since};
 
 pub(crate) fn table() -> Vec<Column> {
     let mut all = columns(&[
-        column("Last Seen", "string", computed(last_seen)),
+        column("Last Seen", "string", computed(last_seen_cell)),
         column("Type", "string", Cell::Path(".type".into())),
         column("Reason", "string", Cell::Path(".reason".into())),
-        column("Object", "string", computed(object)),
+        column("Object", "string", computed(object_cell)),
         wide_column(
             "Subobject",
             "string",
             computed(|event, _| Value::from(text(&event["involvedObject"], "fieldPath"))),
         ),
-        wide_column("Source", "string", computed(source)),
+        wide_column("Source", "string", computed(source_cell)),
         column("Message", "string", computed(|event, _| Value::from(text(event, "message").trim()))),
-        wide_column("First Seen", "string", computed(first_seen)),
-        wide_column("Count", "string", computed(count)),
+        wide_column("First Seen", "string", computed(first_seen_cell)),
+        wide_column("Count", "string", computed(count_cell)),
     ]);
     // The name column comes last.
     let mut name = all.remove(0);
@@ -35,36 +35,36 @@ pub(crate) fn table() -> Vec<Column> {
     all
 }
 
-fn moment<'a>(event: &'a Value, field: &str) -> &'a Value {
+fn time_or_event_time<'a>(event: &'a Value, field: &str) -> &'a Value {
     match get(event, field) {
         Some(time) => time,
         None => &event["eventTime"],
     }
 }
 
-fn first_seen(event: &Value, now: Timestamp) -> Value {
-    Value::from(since(moment(event, "firstTimestamp"), now))
+fn first_seen_cell(event: &Value, now: Timestamp) -> Value {
+    Value::from(since(time_or_event_time(event, "firstTimestamp"), now))
 }
 
-fn last_seen(event: &Value, now: Timestamp) -> Value {
+fn last_seen_cell(event: &Value, now: Timestamp) -> Value {
     let series = &event["series"]["lastObservedTime"];
     let time = match (get(event, "lastTimestamp"), series.is_null()) {
         (_, false) => series,
         (Some(last), _) => last,
-        (None, _) => moment(event, "firstTimestamp"),
+        (None, _) => time_or_event_time(event, "firstTimestamp"),
     };
     Value::from(since(time, now))
 }
 
-fn count(event: &Value, _: Timestamp) -> Value {
-    match (get(&event["series"], "count"), number(&event["count"])) {
+fn count_cell(event: &Value, _: Timestamp) -> Value {
+    match (get(&event["series"], "count"), integer_or_zero(&event["count"])) {
         (Some(count), _) => count.clone(),
         (None, 0) => Value::from(1),
         (None, count) => Value::from(count),
     }
 }
 
-fn object(event: &Value, _: Timestamp) -> Value {
+fn object_cell(event: &Value, _: Timestamp) -> Value {
     let involved = &event["involvedObject"];
     match text(involved, "name") {
         "" => Value::from(text(involved, "kind").to_lowercase()),
@@ -72,7 +72,7 @@ fn object(event: &Value, _: Timestamp) -> Value {
     }
 }
 
-fn source(event: &Value, _: Timestamp) -> Value {
+fn source_cell(event: &Value, _: Timestamp) -> Value {
     let component = match text(&event["source"], "component") {
         "" => text(event, "reportingComponent"),
         component => component,
@@ -83,7 +83,7 @@ fn source(event: &Value, _: Timestamp) -> Value {
     }
 }
 
-pub(crate) fn selectable() -> Vec<Selectable> {
+pub(crate) fn selectable() -> Vec<SelectableField> {
     let mut fields = plain(&[
         "involvedObject.kind",
         "involvedObject.namespace",
@@ -96,7 +96,7 @@ pub(crate) fn selectable() -> Vec<Selectable> {
         "reportingComponent",
         "type",
     ]);
-    let source = Selectable {
+    let source = SelectableField {
         field: "source".into(),
         pointers: vec!["/source/component".into(), "/reportingComponent".into()],
         absent: "".into(),
@@ -106,8 +106,8 @@ pub(crate) fn selectable() -> Vec<Selectable> {
 }
 
 /// The same fields under the view's names, in the stored form's places: selectors run on what is stored.
-pub(crate) fn view_selectable() -> Vec<Selectable> {
-    let named = |(field, place): (&'static str, &'static str)| Selectable {
+pub(crate) fn view_selectable() -> Vec<SelectableField> {
+    let named = |(field, place): (&'static str, &'static str)| SelectableField {
         field: field.into(),
         pointers: vec![place.into()],
         absent: "".into(),
@@ -160,7 +160,7 @@ pub(crate) fn validate(event: &Value, errors: &mut Errors) {
 }
 
 /// Errors name the field as the version of the request does.
-fn reporting_controller(event: &Value, name: &str, errors: &mut Errors) {
+fn validate_reporting_controller(event: &Value, name: &str, errors: &mut Errors) {
     let controller = At::named(name, &event["reportingComponent"]);
     if get(event, "eventTime").is_some() {
         controller.must_be_set(errors);
@@ -169,7 +169,7 @@ fn reporting_controller(event: &Value, name: &str, errors: &mut Errors) {
 }
 
 pub(crate) fn validate_create(event: &Value, errors: &mut Errors) {
-    reporting_controller(event, "reportingComponent", errors);
+    validate_reporting_controller(event, "reportingComponent", errors);
 }
 
 /// Through `v1`, every field may change.
@@ -179,12 +179,12 @@ pub(crate) fn validate_update(new: &Value, _: &Value, errors: &mut Errors) {
 
 /// `events.k8s.io` is stricter than `v1`. The event is in its stored form, as upstream's errors name its fields.
 pub(crate) fn validate_view_create(event: &Value, errors: &mut Errors) {
-    reporting_controller(event, "reportingController", errors);
+    validate_reporting_controller(event, "reportingController", errors);
     let root = At::root(event);
     let metadata = root.get("metadata");
     check::name(&metadata.get("generateName"), |prefix| names::dns_subdomain_name(prefix, true), errors);
     check::name(&metadata.get("name"), names::is_dns1123_subdomain, errors);
-    series(&root.get("series"), errors);
+    validate_series(&root.get("series"), errors);
     root.get("eventTime").must_be_set(errors);
     let kind = root.get("type");
     if !matches!(kind.text(), "Normal" | "Warning") {
@@ -197,7 +197,7 @@ pub(crate) fn validate_view_create(event: &Value, errors: &mut Errors) {
     }
 }
 
-fn series(series: &At, errors: &mut Errors) {
+fn validate_series(series: &At, errors: &mut Errors) {
     if series.is_set() {
         if series.get("count").int() < Some(2) {
             series.get("count").invalid_as(errors, "", "should be at least 2");
@@ -208,11 +208,11 @@ fn series(series: &At, errors: &mut Errors) {
 
 /// Through `events.k8s.io`, only the series and the metadata may change.
 pub(crate) fn validate_view_update(new: &Value, old: &Value, errors: &mut Errors) {
-    reporting_controller(new, "reportingController", errors);
+    validate_reporting_controller(new, "reportingController", errors);
     let new = At::root(new);
     let old = At::root(old);
     if new.get("series").value() != old.get("series").value() {
-        series(&new.get("series"), errors);
+        validate_series(&new.get("series"), errors);
     }
     for field in ["involvedObject", "source", "firstTimestamp", "lastTimestamp", "eventTime", "related"] {
         check::immutable(&new.get(field), &old.get(field), errors);
@@ -246,11 +246,11 @@ pub(crate) const VIEW: ViewOf = ViewOf {
     version: "v1",
     plural: "events",
     to_stored: |event| {
-        rename(event, NAMES.into_iter());
+        rename_fields(event, NAMES.into_iter());
         set(event, "apiVersion", "v1");
     },
     from_stored: |event| {
-        rename(event, NAMES.into_iter().map(|(view, stored)| (stored, view)));
+        rename_fields(event, NAMES.into_iter().map(|(view, stored)| (stored, view)));
         // These have `omitempty` in this version only.
         for field in ["reportingController", "reportingInstance"] {
             if text(event, field).is_empty() {
@@ -261,7 +261,7 @@ pub(crate) const VIEW: ViewOf = ViewOf {
     },
 };
 
-fn rename(object: &mut Value, names: impl Iterator<Item = (&'static str, &'static str)>) {
+fn rename_fields(object: &mut Value, names: impl Iterator<Item = (&'static str, &'static str)>) {
     for (from, to) in names {
         if let Some(value) = remove(object, from) {
             set(object, to, value);

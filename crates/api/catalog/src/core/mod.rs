@@ -27,16 +27,27 @@ const PROXY: Verbs = Verbs::of(&[Verb::Create, Verb::Delete, Verb::Get, Verb::Pa
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let v1 = GroupVersion { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
-    let mut all = vec![binding(&v1), component_status(&v1), endpoints(&v1), event(&v1), limit_range(&v1)];
-    all.extend([namespace(&v1), node(&v1)]);
+    let mut all = vec![
+        binding_resource(&v1),
+        component_status_resource(&v1),
+        endpoints_resource(&v1),
+        event_resource(&v1),
+        limit_range_resource(&v1),
+    ];
+    all.extend([namespace_resource(&v1), node_resource(&v1)]);
     all.extend(config_entries(&v1));
     all.extend(volume_entries(&v1));
-    all.extend([pod(&v1), pod_template(&v1), resource_quota(&v1), service(&v1)]);
+    all.extend([
+        pod_resource(&v1),
+        pod_template_resource(&v1),
+        resource_quota_resource(&v1),
+        service_resource(&v1),
+    ]);
 
     all
 }
 
-fn binding(v1: &GroupVersion) -> Resource {
+fn binding_resource(v1: &GroupVersion) -> Resource {
     Resource {
         verbs: Verbs::CREATE,
         storage: api_machinery::resource::Storage::Review,
@@ -45,21 +56,25 @@ fn binding(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn component_status(v1: &GroupVersion) -> Resource {
+fn component_status_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["cs"]),
         scope: Scope::Cluster,
         deprecation: Some("v1 ComponentStatus is deprecated in v1.19+"),
         columns: columns(&[
             column("Status", "string", computed(component::health)),
-            column("Message", "string", computed(|status, _| component::said(status, "message"))),
-            column("Error", "string", computed(|status, _| component::said(status, "error"))),
+            column(
+                "Message",
+                "string",
+                computed(|status, _| component::condition_field_cell(status, "message")),
+            ),
+            column("Error", "string", computed(|status, _| component::condition_field_cell(status, "error"))),
         ]),
         ..v1.computed("ComponentStatus", "componentstatuses")
     }
 }
 
-fn endpoints(v1: &GroupVersion) -> Resource {
+fn endpoints_resource(v1: &GroupVersion) -> Resource {
     Resource {
         deprecation: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
         short_names: texts(&["ep"]),
@@ -78,7 +93,7 @@ fn endpoints(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn event(v1: &GroupVersion) -> Resource {
+fn event_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ev"]),
         columns: event::table(),
@@ -96,7 +111,7 @@ fn event(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn limit_range(v1: &GroupVersion) -> Resource {
+fn limit_range_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["limits"]),
         columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
@@ -111,7 +126,7 @@ fn limit_range(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn namespace(v1: &GroupVersion) -> Resource {
+fn namespace_resource(v1: &GroupVersion) -> Resource {
     let verbs = [Verb::Create, Verb::Delete, Verb::Get, Verb::List, Verb::Patch, Verb::Update, Verb::Watch];
     Resource {
         short_names: texts(&["ns"]),
@@ -145,7 +160,7 @@ fn namespace(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn node(v1: &GroupVersion) -> Resource {
+fn node_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["no"]),
         scope: Scope::Cluster,
@@ -229,7 +244,7 @@ fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
         subresources: with_status(),
         columns: volume::claim_table(),
         rules: Rules {
-            default: volume::claim_defaults,
+            default: volume::pvc_defaults,
             validate: volume::validate_claim,
             validate_update: volume::validate_claim_update,
             validate_status_update: volume::validate_claim_status,
@@ -257,7 +272,7 @@ fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
     [claim, volume]
 }
 
-fn pod(v1: &GroupVersion) -> Resource {
+fn pod_resource(v1: &GroupVersion) -> Resource {
     let others = vec![
         subresource("attach", GroupVersionKind::core("PodAttachOptions"), CONNECT),
         subresource("binding", GroupVersionKind::core("Binding"), Verbs::CREATE),
@@ -285,7 +300,7 @@ fn pod(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn pod_template(v1: &GroupVersion) -> Resource {
+fn pod_template_resource(v1: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
@@ -321,7 +336,7 @@ fn pod_template(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn resource_quota(v1: &GroupVersion) -> Resource {
+fn resource_quota_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["quota"]),
         subresources: with_status(),
@@ -338,7 +353,7 @@ fn resource_quota(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn service(v1: &GroupVersion) -> Resource {
+fn service_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["svc"]),
         categories: texts(&["all"]),
@@ -364,5 +379,7 @@ fn service(v1: &GroupVersion) -> Resource {
     }
 }
 
-pub(crate) use endpoints::endpoint_ip;
-pub(crate) use volume::{claim_defaults, claim_spec, driver_name, inline_volume, mirror_data_source};
+pub(crate) use endpoints::validate_endpoint_ip;
+pub(crate) use volume::{
+    mirror_data_source, pvc_defaults, validate_driver_name, validate_inline_volume, validate_pvc_spec,
+};

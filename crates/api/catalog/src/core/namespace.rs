@@ -1,7 +1,7 @@
 //! Namespaces: their finalizer, phase and name label.
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Part, keep_status};
+use api_machinery::resource::{PartialUpdate, keep_status};
 use api_machinery::{meta, names};
 use serde_json::{Value, json};
 
@@ -46,7 +46,7 @@ pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
 }
 
 /// `/finalize` changes the spec and the metadata.
-pub(crate) const FINALIZE: Part = Part {
+pub(crate) const FINALIZE: PartialUpdate = PartialUpdate {
     name: "finalize",
     prepare: keep_status,
     validate: |new, _, errors| {
@@ -80,7 +80,7 @@ pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors
     let root = At::root(new);
     let status = root.get("status");
     // Upstream's name of the field.
-    let phase = status.at("Phase", status.get("phase").value());
+    let phase = status.child_with_value("Phase", status.get("phase").value());
     let deleting = get(&new["metadata"], "deletionTimestamp").is_some();
     match (deleting, text(&new["status"], "phase")) {
         (false, "Active" | "") | (true, "Terminating") => {}

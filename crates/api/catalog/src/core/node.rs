@@ -12,28 +12,28 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, embedded_json, resources};
-use crate::entry::{column, columns, computed, reading, wide_column};
+use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     let info = |field: &'static str| Cell::Path(format!(".status.nodeInfo.{field}").into());
     let columns = columns(&[
-        column("Status", "string", computed(state)),
-        column("Roles", "string", computed(roles)),
+        column("Status", "string", computed(state_cell)),
+        column("Roles", "string", computed(roles_cell)),
         column("Age", "string", Cell::Age),
         column("Version", "string", info("kubeletVersion")),
-        wide_column("Internal-IP", "string", computed(|node, _| address(node, "InternalIP"))),
-        wide_column("External-IP", "string", computed(|node, _| address(node, "ExternalIP"))),
-        wide_column("OS-Image", "string", computed(|node, _| known(node, "osImage"))),
-        wide_column("Kernel-Version", "string", computed(|node, _| known(node, "kernelVersion"))),
+        wide_column("Internal-IP", "string", computed(|node, _| address_cell(node, "InternalIP"))),
+        wide_column("External-IP", "string", computed(|node, _| address_cell(node, "ExternalIP"))),
+        wide_column("OS-Image", "string", computed(|node, _| node_info_cell(node, "osImage"))),
+        wide_column("Kernel-Version", "string", computed(|node, _| node_info_cell(node, "kernelVersion"))),
         wide_column(
             "Container-Runtime",
             "string",
-            computed(|node, _| known(node, "containerRuntimeVersion")),
+            computed(|node, _| node_info_cell(node, "containerRuntimeVersion")),
         ),
     ]);
-    reading(
+    reading_only_fields(
         &[
             "metadata.labels",
             "spec.unschedulable",
@@ -46,14 +46,14 @@ pub(crate) fn table() -> Vec<Column> {
     )
 }
 
-fn known(node: &Value, field: &str) -> Value {
+fn node_info_cell(node: &Value, field: &str) -> Value {
     match text(&node["status"]["nodeInfo"], field) {
         "" => Value::from("<unknown>"),
         text => Value::from(text),
     }
 }
 
-fn state(node: &Value, _: Timestamp) -> Value {
+fn state_cell(node: &Value, _: Timestamp) -> Value {
     let conditions = node["status"]["conditions"].array_or_empty().iter();
     let mut words: Vec<&str> = conditions
         .filter(|condition| text(condition, "type") == "Ready")
@@ -68,7 +68,7 @@ fn state(node: &Value, _: Timestamp) -> Value {
     Value::from(words.join(","))
 }
 
-fn roles(node: &Value, _: Timestamp) -> Value {
+fn roles_cell(node: &Value, _: Timestamp) -> Value {
     let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
     let roles: BTreeSet<&str> = labels
         .filter_map(|(key, value)| match key.as_str() {
@@ -80,7 +80,7 @@ fn roles(node: &Value, _: Timestamp) -> Value {
     crate::print::joined(roles.into_iter())
 }
 
-fn address(node: &Value, kind: &str) -> Value {
+fn address_cell(node: &Value, kind: &str) -> Value {
     let mut addresses = node["status"]["addresses"].array_or_empty().iter();
     let found = addresses.find(|a| text(a, "type") == kind);
     Value::from(found.map(|a| text(a, "address")).unwrap_or(NONE))
@@ -89,7 +89,7 @@ fn address(node: &Value, kind: &str) -> Value {
 /// `allocatable` defaults to `capacity`.
 pub(crate) fn default(node: &mut Value) {
     if let Some(spec) = node.get_mut("spec").filter(|spec| spec.is_object()) {
-        one_first_range(spec);
+        sync_pod_cidrs(spec);
     }
     if let Some(status) = node.get_mut("status") {
         round_resources(status, &["capacity", "allocatable"]);
@@ -101,7 +101,7 @@ pub(crate) fn default(node: &mut Value) {
 }
 
 /// `podCIDR` is the first of `podCIDRs`, and wins where they differ.
-fn one_first_range(spec: &mut Value) {
+fn sync_pod_cidrs(spec: &mut Value) {
     let first = spec["podCIDRs"][0].str_or_empty().to_owned();
     match text(spec, "podCIDR").to_owned() {
         range if range == first => {}
@@ -136,9 +136,9 @@ pub(crate) fn validate(node: &Value, errors: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
-    annotations(&metadata.get("annotations"), errors);
+    validate_annotations(&metadata.get("annotations"), errors);
     // Upstream looks for them in the metadata.
-    taints(&metadata.at("taints", spec.get("taints").value()), errors);
+    validate_taints(&metadata.child_with_value("taints", spec.get("taints").value()), errors);
     let ranges = spec.get("podCIDRs");
     for range in ranges.items() {
         check::cidr(&range, errors);
@@ -150,39 +150,41 @@ pub(crate) fn validate(node: &Value, errors: &mut Errors) {
         ranges.invalid(errors, "may specify no more than one CIDR for each IP family");
     }
     validate_status(&root.get("status"), errors);
-    let swap = metadata.at("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
+    let swap = metadata.child_with_value("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
     if swap.get("capacity").int().is_some_and(|bytes| bytes <= 0) {
         swap.get("capacity").invalid(errors, "must be greater than zero");
     }
 }
 
 /// Two obsolete annotations that hold JSON. They have no effect, but must be well-formed.
-fn annotations(annotations: &At, errors: &mut Errors) {
+fn validate_annotations(annotations: &At, errors: &mut Errors) {
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
     const TAINT_FIELDS: &[(&str, &str)] =
         &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
     const AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
     let annotation = annotations.get(TAINTS);
     if !annotation.is_empty() {
-        match embedded_json::structs(annotation.text(), "Taint", TAINT_FIELDS) {
-            Ok(list) => taints(&At::named(&annotation.path(), &list), errors),
+        match embedded_json::decode_struct_list(annotation.text(), "Taint", TAINT_FIELDS) {
+            Ok(list) => validate_taints(&At::named(&annotation.path(), &list), errors),
             Err(error) => annotations.invalid_as(errors, TAINTS, error.to_string()),
         }
     }
     let annotation = annotations.get(AVOID_PODS);
     if !annotation.is_empty() {
-        match embedded_json::object(annotation.text().as_bytes(), "v1.AvoidPods") {
-            Ok(avoided) => avoided_pods(&At::named(&annotation.path(), &avoided["preferAvoidPods"]), errors),
+        match embedded_json::decode_object(annotation.text().as_bytes(), "v1.AvoidPods") {
+            Ok(avoided) => {
+                validate_avoided_pods(&At::named(&annotation.path(), &avoided["preferAvoidPods"]), errors)
+            }
             Err(error) => annotations.get("AvoidPods").invalid_as(errors, AVOID_PODS, error.to_string()),
         }
     }
 }
 
 /// Each entry names a controller. The paths have upstream's Go names.
-fn avoided_pods(entries: &At, errors: &mut Errors) {
+fn validate_avoided_pods(entries: &At, errors: &mut Errors) {
     for entry in entries.items() {
-        let signature = entry.at("PodSignature", entry.get("podSignature").value());
-        let owner = signature.at("PodController", signature.get("podController").value());
+        let signature = entry.child_with_value("PodSignature", entry.get("podSignature").value());
+        let owner = signature.child_with_value("PodController", signature.get("podController").value());
         if !owner.is_set() {
             signature.required(errors, "");
         } else if !owner.get("controller").flag() {
@@ -191,7 +193,7 @@ fn avoided_pods(entries: &At, errors: &mut Errors) {
     }
 }
 
-fn taints(taints: &At, errors: &mut Errors) {
+fn validate_taints(taints: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
         let key = taint.get("key");
@@ -219,7 +221,7 @@ fn validate_status(status: &At, errors: &mut Errors) {
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
         for (name, quantity) in list.entries() {
-            resources::quantity(&list.at(name, quantity.value()), name, errors);
+            resources::validate_quantity(&list.child_with_value(name, quantity.value()), name, errors);
         }
     }
 }
@@ -232,7 +234,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     for (field, word) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
         let now = spec.get(field);
         let before = old_spec.get(field);
-        if !before.is_empty() && !check::same(now.value(), before.value()) {
+        if !before.is_empty() && !check::equal_ignoring_empty(now.value(), before.value()) {
             now.forbidden(errors, &format!("node updates may not change {word} except from \"\" to valid"));
         }
     }
@@ -243,7 +245,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
-    annotations(&root.get("metadata").get("annotations"), errors);
+    validate_annotations(&root.get("metadata").get("annotations"), errors);
     let status = root.get("status");
     validate_status(&status, errors);
     let mut seen = BTreeSet::new();

@@ -16,13 +16,13 @@ use crate::fill::{each_mut, get, object_at, set_if_absent, text};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
-        column("Request", "string", computed(|quota, _| used(quota, false))),
-        column("Limit", "string", computed(|quota, _| used(quota, true))),
+        column("Request", "string", computed(|quota, _| usage_cell(quota, false))),
+        column("Limit", "string", computed(|quota, _| usage_cell(quota, true))),
         column("Age", "string", Cell::Age),
     ])
 }
 
-fn used(quota: &Value, limits: bool) -> Value {
+fn usage_cell(quota: &Value, limits: bool) -> Value {
     let hard = quota["status"]["hard"].as_object().into_iter().flatten();
     let pieces: Vec<String> = hard
         .filter(|(name, _)| name.starts_with("limits.") == limits)
@@ -41,10 +41,10 @@ pub(crate) fn validate_quota(quota: &Value, errors: &mut Errors) {
     let root = At::root(quota);
     let spec = root.get("spec");
     for (name, quantity) in spec.get("hard").entries() {
-        quota_name(&quantity, name, errors);
-        resources::quantity(&quantity, name, errors);
+        validate_quota_name(&quantity, name, errors);
+        resources::validate_quantity(&quantity, name, errors);
     }
-    scopes(&spec, errors);
+    validate_scopes(&spec, errors);
 }
 
 const SCOPES: [&str; 7] = [
@@ -59,7 +59,7 @@ const SCOPES: [&str; 7] = [
 const CONTRADICTIONS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 const OPERATOR: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
 
-fn scopes(spec: &At, errors: &mut Errors) {
+fn validate_scopes(spec: &At, errors: &mut Errors) {
     let plain = spec.get("scopes");
     let selector = spec.get("scopeSelector");
     let named: Vec<&str> = plain.items().map(|scope| scope.text()).collect();
@@ -67,9 +67,9 @@ fn scopes(spec: &At, errors: &mut Errors) {
         if !SCOPES.contains(scope) {
             plain.invalid(errors, "unsupported scope");
         }
-        fitting(spec, scope, &plain, &plain, errors);
+        validate_scope_resources(spec, scope, &plain, &plain, errors);
     }
-    contradictions(&named, &plain, &plain, errors);
+    forbid_conflicting_scopes(&named, &plain, &plain, errors);
     let expressions = selector.get("matchExpressions");
     let mut selected = Vec::new();
     for requirement in expressions.items() {
@@ -78,7 +78,7 @@ fn scopes(spec: &At, errors: &mut Errors) {
         if !SCOPES.contains(&scope.text()) {
             expressions.get("scopeName").invalid_as(errors, scope.text(), "unsupported scope");
         }
-        fitting(spec, scope.text(), &expressions, &selector, errors);
+        validate_scope_resources(spec, scope.text(), &expressions, &selector, errors);
         let takes_no_values = !matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
         if takes_no_values && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
             expressions.get("operator").invalid_as(errors, operator.text(), OPERATOR);
@@ -100,11 +100,11 @@ fn scopes(spec: &At, errors: &mut Errors) {
         }
         selected.push(scope.text());
     }
-    contradictions(&selected, &expressions, &plain, errors);
+    forbid_conflicting_scopes(&selected, &expressions, &plain, errors);
 }
 
 /// The resources that a quota with this scope may limit.
-fn fitting(spec: &At, scope: &str, at: &At, shown: &At, errors: &mut Errors) {
+fn validate_scope_resources(spec: &At, scope: &str, at: &At, shown: &At, errors: &mut Errors) {
     let compute = ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
     let fits = |name: &str| match scope {
         "BestEffort" => name == "pods",
@@ -118,7 +118,7 @@ fn fitting(spec: &At, scope: &str, at: &At, shown: &At, errors: &mut Errors) {
     }
 }
 
-fn contradictions(named: &[&str], at: &At, shown: &At, errors: &mut Errors) {
+fn forbid_conflicting_scopes(named: &[&str], at: &At, shown: &At, errors: &mut Errors) {
     for pair in CONTRADICTIONS {
         if pair.iter().all(|scope| named.contains(scope)) {
             at.invalid_as(errors, shown.value().cloned(), "conflicting scopes");
@@ -127,8 +127,8 @@ fn contradictions(named: &[&str], at: &At, shown: &At, errors: &mut Errors) {
 }
 
 /// Quota resource names: compute resources, their `requests.` and `limits.` forms, and object counts.
-fn quota_name(at: &At, name: &str, errors: &mut Errors) {
-    resources::name(at, name, errors);
+fn validate_quota_name(at: &At, name: &str, errors: &mut Errors) {
+    resources::validate_name(at, name, errors);
     if !name.contains('/') && !resources::is_standard_for_quota(name) {
         at.invalid_as(errors, name, "must be a standard resource for quota");
     }
@@ -151,8 +151,8 @@ pub(crate) fn validate_quota_status(new: &Value, _: &Value, errors: &mut Errors)
     let status = root.get("status");
     for list in ["hard", "used"] {
         for (name, quantity) in status.get(list).entries() {
-            quota_name(&quantity, name, errors);
-            resources::quantity(&quantity, name, errors);
+            validate_quota_name(&quantity, name, errors);
+            resources::validate_quantity(&quantity, name, errors);
         }
     }
 }
@@ -203,7 +203,7 @@ pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     let limits = spec.get("limits");
     for limit in limits.items() {
-        limit_type(&limit.get("type"), errors);
+        validate_limit_type(&limit.get("type"), errors);
         let mut names = BTreeSet::new();
         for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
             let amounts = limit.get(list);
@@ -213,8 +213,10 @@ pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
             }
             for (name, quantity) in amounts.entries() {
                 match limit.get("type").text() {
-                    "Pod" | "Container" => resources::container_name(&quantity, name, errors),
-                    _ => resources::name(&quantity, name, errors),
+                    "Pod" | "Container" => {
+                        resources::validate_container_resource_name(&quantity, name, errors)
+                    }
+                    _ => resources::validate_name(&quantity, name, errors),
                 }
                 names.insert(name);
             }
@@ -227,14 +229,14 @@ pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
             );
         }
         for name in names {
-            order(&limit, name, errors);
-            ratio(&limit, name, errors);
+            validate_order(&limit, name, errors);
+            validate_ratio(&limit, name, errors);
         }
     }
     check::unique_field(&limits, "type", errors);
 }
 
-fn limit_type(at: &At, errors: &mut Errors) {
+fn validate_limit_type(at: &At, errors: &mut Errors) {
     let name = at.text();
     let messages = api_machinery::names::is_qualified_name(name);
     let is_valid = messages.is_empty();
@@ -304,7 +306,7 @@ const ORDER_RULES: [OrderRule; 6] = [
 ];
 
 /// Checks that min, default request, default and max are in ascending order.
-fn order(limit: &At, name: &str, errors: &mut Errors) {
+fn validate_order(limit: &At, name: &str, errors: &mut Errors) {
     // Defaults for pods have been refused as a whole.
     let is_checked = |list: &str| limit.get("type").text() != "Pod" || !list.starts_with("default");
     let amount = |list: &str| resources::parse(&limit.get(list).key(name)).filter(|_| is_checked(list));
@@ -327,7 +329,7 @@ fn order(limit: &At, name: &str, errors: &mut Errors) {
     }
 }
 
-fn ratio(limit: &At, name: &str, errors: &mut Errors) {
+fn validate_ratio(limit: &At, name: &str, errors: &mut Errors) {
     let amount = |list: &str| limit.get(list).value().and_then(|list| Quantity::from_json(list.get(name)?));
     let Some(ratio) = amount("maxLimitRequestRatio") else { return };
     let ratios = limit.get("maxLimitRequestRatio");

@@ -9,11 +9,11 @@ use cel::{Pattern, PatternError};
 use serde_json::Value;
 
 use super::formats::{self, Format};
-use super::structure::{MAX_DEPTH, flag};
+use super::structure::{MAX_DEPTH, is_true};
 
 /// The validations of one schema node.
 #[derive(Debug, Default)]
-pub(super) struct Check {
+pub(super) struct ValueValidations {
     pub types: Types,
     pub nullable: bool,
     /// `x-kubernetes-embedded-resource`.
@@ -21,14 +21,14 @@ pub(super) struct Check {
     /// Sorted by name.
     pub properties: Box<[(Box<str>, Check)]>,
     /// `additionalProperties`.
-    pub values: Option<Box<Check>>,
-    pub items: Option<Box<Check>>,
-    pub rare: Option<Box<RareChecks>>,
+    pub values: Option<Box<ValueValidations>>,
+    pub items: Option<Box<ValueValidations>>,
+    pub rare: Option<Box<RareValidations>>,
 }
 
 /// The validations that few nodes have.
 #[derive(Debug, Default)]
-pub(super) struct RareChecks {
+pub(super) struct RareValidations {
     pub list: List,
     pub required: Box<[Box<str>]>,
     pub enumeration: Box<[Value]>,
@@ -75,10 +75,10 @@ pub(super) struct Numbers {
 /// `allOf`, `anyOf`, `oneOf` and `not`.
 #[derive(Debug, Default)]
 pub(super) struct Junctors {
-    pub all_of: Box<[Check]>,
-    pub any_of: Box<[Check]>,
-    pub one_of: Box<[Check]>,
-    pub not: Option<Check>,
+    pub all_of: Box<[ValueValidations]>,
+    pub any_of: Box<[ValueValidations]>,
+    pub one_of: Box<[ValueValidations]>,
+    pub not: Option<ValueValidations>,
 }
 
 /// `x-kubernetes-list-type`.
@@ -122,7 +122,7 @@ const TYPES: [&str; 6] = ["integer", "string", "number", "boolean", "array", "ob
 
 impl Types {
     fn of(schema: &Value, subject: Subject) -> Types {
-        if subject == Subject::Object && flag(schema, "x-kubernetes-int-or-string") {
+        if subject == Subject::Object && is_true(schema, "x-kubernetes-int-or-string") {
             return Types(0b11);
         }
         let name = schema["type"].str_or_empty();
@@ -146,38 +146,39 @@ impl Types {
     }
 }
 
-impl Check {
-    pub fn read(schema: &Value) -> Check {
-        Check::at(schema, Subject::Object, 0)
+impl ValueValidations {
+    pub fn read(schema: &Value) -> ValueValidations {
+        ValueValidations::compile(schema, Subject::Object, 0)
     }
 
-    pub fn read_for_default(schema: &Value) -> Check {
-        Check::at(schema, Subject::Default, 0)
+    pub fn read_for_default(schema: &Value) -> ValueValidations {
+        ValueValidations::compile(schema, Subject::Default, 0)
     }
 
-    fn at(schema: &Value, subject: Subject, depth: usize) -> Check {
+    fn compile(schema: &Value, subject: Subject, depth: usize) -> ValueValidations {
         if depth > MAX_DEPTH {
-            return Check::default();
+            return ValueValidations::default();
         }
-        let below =
-            |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, subject, depth + 1)));
+        let below = |schema: &Value| {
+            schema.is_object().then(|| Box::new(ValueValidations::at(schema, subject, depth + 1)))
+        };
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let rare = RareChecks::at(schema, subject, depth);
-        Check {
+        let rare = RareValidations::compile(schema, subject, depth);
+        ValueValidations {
             types: Types::of(schema, subject),
-            nullable: flag(schema, "nullable"),
-            embedded: flag(schema, "x-kubernetes-embedded-resource"),
+            nullable: is_true(schema, "nullable"),
+            embedded: is_true(schema, "x-kubernetes-embedded-resource"),
             properties: properties
-                .map(|(name, inner)| (name.as_str().into(), Check::at(inner, subject, depth + 1)))
+                .map(|(name, inner)| (name.as_str().into(), ValueValidations::at(inner, subject, depth + 1)))
                 .collect(),
             values: below(&schema["additionalProperties"]),
             items: below(&schema["items"]),
-            rare: rare.says_something().then(|| Box::new(rare)),
+            rare: rare.has_any().then(|| Box::new(rare)),
         }
     }
 
     /// The schema of a property or of a map entry.
-    pub fn property(&self, name: &str) -> Option<&Check> {
+    pub fn property(&self, name: &str) -> Option<&ValueValidations> {
         let found = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok();
         found.map(|at| &self.properties[at].1).or(self.values.as_deref())
     }
@@ -195,8 +196,8 @@ impl Check {
     }
 }
 
-impl RareChecks {
-    fn at(schema: &Value, subject: Subject, depth: usize) -> RareChecks {
+impl RareValidations {
+    fn compile(schema: &Value, subject: Subject, depth: usize) -> RareValidations {
         let texts = |name: &str| -> Box<[Box<str>]> {
             let texts = schema[name].array_or_empty().iter().filter_map(Value::as_str);
             texts.map(Box::from).collect()
@@ -212,7 +213,7 @@ impl RareChecks {
             _ => List::Atomic,
         };
         let pattern = schema["pattern"].as_str().filter(|source| !source.is_empty());
-        RareChecks {
+        RareValidations {
             list,
             required: texts("required"),
             enumeration: schema["enum"].array_or_empty().iter().cloned().collect(),
@@ -224,7 +225,7 @@ impl RareChecks {
             format: formats::find(format, if is_default { "string" } else { name }),
             max_items: count("maxItems"),
             min_items: count("minItems"),
-            unique_items: flag(schema, "uniqueItems"),
+            unique_items: is_true(schema, "uniqueItems"),
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
             closed: schema["additionalProperties"] == Value::Bool(false),
@@ -233,7 +234,7 @@ impl RareChecks {
         }
     }
 
-    fn says_something(&self) -> bool {
+    fn has_any(&self) -> bool {
         let of_numbers = self.numbers.is_some();
         let of_texts = self.max_length.is_some() || self.min_length.is_some() || self.pattern.is_some();
         let of_items = self.max_items.is_some() || self.min_items.is_some() || self.unique_items;
@@ -248,7 +249,7 @@ impl RareChecks {
 impl Numbers {
     fn of(schema: &Value) -> Option<Box<Numbers>> {
         let bound = |name: &str, exclusive: &str| {
-            schema[name].as_f64().map(|limit| Bound { limit, exclusive: flag(schema, exclusive) })
+            schema[name].as_f64().map(|limit| Bound { limit, exclusive: is_true(schema, exclusive) })
         };
         let numbers = Numbers {
             maximum: bound("maximum", "exclusiveMaximum"),
@@ -263,16 +264,16 @@ impl Numbers {
 
 impl Junctors {
     fn of(schema: &Value, subject: Subject, depth: usize) -> Option<Box<Junctors>> {
-        let all = |name: &str| -> Box<[Check]> {
+        let all = |name: &str| -> Box<[ValueValidations]> {
             let alternatives = schema[name].array_or_empty().iter();
-            alternatives.map(|schema| Check::at(schema, subject, depth + 1)).collect()
+            alternatives.map(|schema| ValueValidations::compile(schema, subject, depth + 1)).collect()
         };
         let not = &schema["not"];
         let junctors = Junctors {
             all_of: all("allOf"),
             any_of: all("anyOf"),
             one_of: all("oneOf"),
-            not: not.is_object().then(|| Check::at(not, subject, depth + 1)),
+            not: not.is_object().then(|| ValueValidations::compile(not, subject, depth + 1)),
         };
         let Junctors { all_of, any_of, one_of, not } = &junctors;
         let has_any = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();

@@ -6,9 +6,9 @@ use api_machinery::field::{ErrorKind, Errors, FieldError, Path, aggregate};
 use api_machinery::unmarshal;
 use serde_json::{Value, json};
 
-use super::check::Check;
+use super::check::ValueValidations;
 use super::objects;
-use super::structure::{OBJECT_META, flag};
+use super::structure::{OBJECT_META, is_true};
 use super::validate::validate_value;
 use crate::at::At;
 
@@ -25,29 +25,35 @@ enum Step<'a> {
 
 /// Validates all defaults of a structural schema.
 pub(crate) fn validate_defaults(schema: &At, errors: &mut Errors) {
-    walk(schema, &[], errors);
+    validate_subtree(schema, &[], errors);
 }
 
 /// `steps` lead from the nearest enclosing resource to `schema`.
-fn walk<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], errors: &mut Errors) {
+fn validate_subtree<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], errors: &mut Errors) {
     let Some(node) = schema.value().filter(|node| node.is_object()) else { return };
-    let steps = if flag(node, EMBEDDED) { &[] } else { steps };
+    let steps = if is_true(node, EMBEDDED) { &[] } else { steps };
     let default = schema.get("default");
     if let Some(value) = default.value() {
-        validate(node, steps, value, &Path::new(&default.path()), errors);
+        validate_default(node, steps, value, &Path::new(&default.path()), errors);
     }
     let below = |step: Step<'v>| [steps, &[step]].concat();
-    walk(&schema.get("items"), &below(Step::Item), errors);
+    validate_subtree(&schema.get("items"), &below(Step::Item), errors);
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        walk(&property, &below(Step::Property(name)), errors);
+        validate_subtree(&property, &below(Step::Property(name)), errors);
     }
 }
 
 /// Each stage runs only if the one before it passes. Unknown fields do not count for that.
-fn validate(schema: &Value, steps: &[Step<'_>], default: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn validate_default(
+    schema: &Value,
+    steps: &[Step<'_>],
+    default: &Value,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) {
     let is_resource = steps.is_empty();
-    let check = Check { embedded: is_resource, ..Check::read_for_default(schema) };
+    let check = ValueValidations { embedded: is_resource, ..ValueValidations::read_for_default(schema) };
     let mut stage_errors = Errors::new();
     if matches!(steps.first(), Some(Step::Property(name)) if META_FIELDS.contains(name)) {
         if let Some(detail) = metadata_error(steps, default) {
@@ -57,7 +63,7 @@ fn validate(schema: &Value, steps: &[Step<'_>], default: &Value, path: &Path<'_>
         if has_unknown_fields(schema, default, is_resource, false) {
             errors.invalid(path, default.clone(), "must not have unknown fields");
         }
-        objects::embedded(&check, default, path, &mut stage_errors);
+        objects::validate_embedded(&check, default, path, &mut stage_errors);
     }
     if stage_errors.is_empty() {
         stage_errors.extend(value_errors(&check, default, &path.to_string()));
@@ -88,34 +94,39 @@ fn metadata_error(steps: &[Step<'_>], default: &Value) -> Option<String> {
         );
     }
     let mut errors = Errors::new();
-    objects::embedded(&Check { embedded: true, ..Check::default() }, &object, &Path::root(), &mut errors);
+    objects::validate_embedded(
+        &ValueValidations { embedded: true, ..ValueValidations::default() },
+        &object,
+        &Path::root(),
+        &mut errors,
+    );
     (!errors.is_empty()).then(|| aggregate(&errors.into_vec()))
 }
 
 /// Whether pruning would change a value, whatever type the schema declares. The items of a list inherit `preserves`.
 fn has_unknown_fields(schema: &Value, value: &Value, is_resource: bool, preserves: bool) -> bool {
-    let preserves = preserves || flag(schema, "x-kubernetes-preserve-unknown-fields");
+    let preserves = preserves || is_true(schema, "x-kubernetes-preserve-unknown-fields");
     match value {
         Value::Object(fields) => {
             let mut pruned =
                 fields.iter().filter(|(name, _)| !is_resource || !META_FIELDS.contains(&name.as_str()));
             pruned.any(|(name, value)| {
                 match schema["properties"].get(name).or(schema.get("additionalProperties")) {
-                    Some(inner) => has_unknown_fields(inner, value, flag(inner, EMBEDDED), false),
+                    Some(inner) => has_unknown_fields(inner, value, is_true(inner, EMBEDDED), false),
                     None => !preserves,
                 }
             })
         }
         Value::Array(items) => {
             let inner = &schema["items"];
-            items.iter().any(|item| has_unknown_fields(inner, item, flag(inner, EMBEDDED), preserves))
+            items.iter().any(|item| has_unknown_fields(inner, item, is_true(inner, EMBEDDED), preserves))
         }
         _ => false,
     }
 }
 
 /// The errors of the value validations. Paths in their details are relative to the default, which is at `place`.
-fn value_errors(check: &Check, default: &Value, place: &str) -> Vec<FieldError> {
+fn value_errors(check: &ValueValidations, default: &Value, place: &str) -> Vec<FieldError> {
     // Upstream puts a dot before the keys of a map, but not before properties.
     let root = if check.values.is_some() { Path::new("") } else { Path::root() };
     let mut errors = Vec::new();

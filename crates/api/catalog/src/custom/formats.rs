@@ -300,7 +300,7 @@ fn is_duration(text: &str) -> bool {
         "ns", "nano", "us", "µs", "micro", "ms", "milli", "s", "sec", "second", "m", "min", "minute", "h",
         "hr", "hour", "d", "day", "w", "wk", "week",
     ];
-    if api_machinery::duration::nanoseconds(text).is_some() {
+    if api_machinery::duration::parse_nanoseconds(text).is_some() {
         return true;
     }
     let mut rest = text.trim();

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use api_machinery::field::Errors;
 use api_machinery::resource::{
-    Cell, Column, Defined, Resource, Rules, ScalePaths, Scope, Selectable, Storage, Subresources, Text,
+    Cell, Column, Defined, Resource, Rules, ScalePaths, Scope, SelectableField, Storage, Subresources, Text,
     Verbs, drop_status, keep_status,
 };
 use api_machinery::value_ext::ValueExt;
@@ -27,7 +27,7 @@ use serde_json::Value;
 use small_code::StableSort;
 
 pub(crate) use defaults::validate_defaults;
-pub use scheme::Scheme;
+pub use scheme::VersionSchema;
 pub use versions::compare;
 
 /// Why a CRD cannot be served.
@@ -79,7 +79,7 @@ impl Definition {
 ///
 /// The value does not have the shape of a CRD.
 pub fn define(crd: &Value) -> Result<Definition, Error> {
-    read(crd, scheme::text)
+    read_crd(crd, scheme::schema_text)
 }
 
 /// As [`define`], for a CRD that is stored as `text`. The schemas share its memory.
@@ -88,18 +88,18 @@ pub fn define(crd: &Value) -> Result<Definition, Error> {
 ///
 /// The value does not have the shape of a CRD.
 pub fn define_stored(crd: &Value, text: &Bytes) -> Result<Definition, Error> {
-    let schemas = scheme::texts(text).unwrap_or_default();
-    read(crd, |version| {
+    let schemas = scheme::stored_schema_texts(text).unwrap_or_default();
+    read_crd(crd, |version| {
         let stored = schemas.iter().find(|(name, _)| version["name"] == name.as_str());
-        stored.map_or_else(|| scheme::text(version), |(_, text)| text.clone())
+        stored.map_or_else(|| scheme::schema_text(version), |(_, text)| text.clone())
     })
 }
 
-fn read(crd: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
+fn read_crd(crd: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
     let spec = &crd["spec"];
     let mut versions = Vec::new();
     for version in spec["versions"].as_array().ok_or(Error::Missing("spec.versions"))? {
-        versions.push((version, entry(spec, version, text(version))?));
+        versions.push((version, version_resource(spec, version, text(version))?));
     }
     versions.stable_sort_by(|(_, a), (_, b)| compare(&a.version, &b.version).reverse());
     let stored = |(version, _): &(&Value, Resource)| version["storage"] == Value::Bool(true);
@@ -118,7 +118,7 @@ fn read(crd: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error
     Ok(Definition { versions, storage })
 }
 
-fn text(from: &Value, field: &str, name: &'static str) -> Result<Text, Error> {
+fn required_text(from: &Value, field: &str, name: &'static str) -> Result<Text, Error> {
     let text = from[field].as_str().filter(|text| !text.is_empty());
     text.map(|text| Text::Owned(text.to_owned())).ok_or(Error::Missing(name))
 }
@@ -133,16 +133,16 @@ fn text_or(from: &Value, otherwise: impl FnOnce() -> String) -> Text {
     Text::Owned(text.map_or_else(otherwise, str::to_owned))
 }
 
-fn entry(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error> {
+fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error> {
     let names = &spec["names"];
-    let group = text(spec, "group", "spec.group")?;
-    let name = text(version, "name", "spec.versions[*].name")?;
-    let kind = text(names, "kind", "spec.names.kind")?;
+    let group = required_text(spec, "group", "spec.group")?;
+    let name = required_text(version, "name", "spec.versions[*].name")?;
+    let kind = required_text(names, "kind", "spec.names.kind")?;
     let subresources = subresources(&version["subresources"]);
-    let scheme = Arc::new(Scheme::of(schema, subresources.scale.clone()));
+    let scheme = Arc::new(VersionSchema::of(schema, subresources.scale.clone()));
     Ok(Resource {
         list_kind: text_or(&names["listKind"], || format!("{kind}List")),
-        plural: text(names, "plural", "spec.names.plural")?,
+        plural: required_text(names, "plural", "spec.names.plural")?,
         singular: text_or(&names["singular"], || kind.to_lowercase()),
         short_names: texts(&names["shortNames"]),
         categories: texts(&names["categories"]),
@@ -153,7 +153,7 @@ fn entry(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error
         columns: columns(&version["additionalPrinterColumns"]),
         selectable: selectable(&version["selectableFields"]),
         schema: scheme.structure(),
-        definition: format!("{}.{name}.{kind}", reversed(&group)).into(),
+        definition: format!("{}.{name}.{kind}", reverse_domain(&group)).into(),
         rules: rules(subresources.status),
         priority: 0,
         deprecation: None,
@@ -167,7 +167,7 @@ fn entry(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error
 }
 
 /// `com.example` for `example.com`.
-fn reversed(group: &str) -> String {
+fn reverse_domain(group: &str) -> String {
     group.rsplit('.').collect::<Vec<&str>>().join(".")
 }
 
@@ -208,15 +208,15 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
 fn subresources(declared: &Value) -> Subresources {
     let scale = &declared["scale"];
     let scale = scale.is_object().then(|| ScalePaths {
-        spec_replicas: pointer(scale["specReplicasPath"].str_or_empty()),
-        status_replicas: pointer(scale["statusReplicasPath"].str_or_empty()),
-        selector: scale["labelSelectorPath"].as_str().filter(|path| !path.is_empty()).map(pointer),
+        spec_replicas: to_json_pointer(scale["specReplicasPath"].str_or_empty()),
+        status_replicas: to_json_pointer(scale["statusReplicasPath"].str_or_empty()),
+        selector: scale["labelSelectorPath"].as_str().filter(|path| !path.is_empty()).map(to_json_pointer),
     });
     Subresources { status: declared["status"].is_object(), scale, others: Vec::new() }
 }
 
 /// A simple path such as `.spec.replicas` as a JSON pointer.
-fn pointer(path: &str) -> Text {
+fn to_json_pointer(path: &str) -> Text {
     let steps = path.split('.').filter(|step| !step.is_empty());
     steps.map(|step| format!("/{}", step.replace('~', "~0").replace('/', "~1"))).collect::<String>().into()
 }
@@ -247,17 +247,17 @@ fn printer_column(declared: &Value) -> Column {
     }
 }
 
-fn selectable(declared: &Value) -> Vec<Selectable> {
+fn selectable(declared: &Value) -> Vec<SelectableField> {
     let paths = declared.array_or_empty().iter().filter_map(|field| field["jsonPath"].as_str());
-    let entry = |path: &str| Selectable {
+    let entry = |path: &str| SelectableField {
         field: path.trim_start_matches('.').to_owned().into(),
-        pointers: vec![pointer(path)],
+        pointers: vec![to_json_pointer(path)],
         absent: "".into(),
     };
     paths.map(entry).collect()
 }
 
-impl Defined for Scheme {
+impl Defined for VersionSchema {
     fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
         self.check(new, old, errors)
     }

@@ -10,7 +10,7 @@ use api_machinery::resource::ScalePaths;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
-use super::check::{Check, List};
+use super::check::{List, ValueValidations};
 
 /// The indices of duplicate items, once per value.
 pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Iterator<Item = usize> {
@@ -23,14 +23,19 @@ pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Ite
 }
 
 /// Reports duplicates in `set` and `map` lists.
-pub(super) fn lists(check: &Check, value: &Value, path: &Path<'_>, errors: &mut Errors) {
+pub(super) fn validate_list_uniqueness(
+    check: &ValueValidations,
+    value: &Value,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 if let Some(inner) = check.property(name) {
                     let known = check.values.is_none();
                     let path = if known { path.child(name) } else { path.key(name) };
-                    lists(inner, value, &path, errors);
+                    validate_list_uniqueness(inner, value, &path, errors);
                 }
             }
         }
@@ -42,11 +47,11 @@ pub(super) fn lists(check: &Check, value: &Value, path: &Path<'_>, errors: &mut 
                         errors.duplicate(&path.index(index), items[index].clone());
                     }
                 }
-                List::Map(keys) => list_map(keys, items, path, errors),
+                List::Map(keys) => validate_list_map(keys, items, path, errors),
             }
             if let Some(inner) = &check.items {
                 for (index, item) in items.iter().enumerate() {
-                    lists(inner, item, &path.index(index), errors);
+                    validate_list_uniqueness(inner, item, &path.index(index), errors);
                 }
             }
         }
@@ -54,7 +59,7 @@ pub(super) fn lists(check: &Check, value: &Value, path: &Path<'_>, errors: &mut 
     }
 }
 
-fn list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Errors) {
+fn validate_list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Errors) {
     if let Some(non_object) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
         let detail = "must be an object for an array of list-type map";
         errors.invalid(&path.index(non_object), items[non_object].clone(), detail);
@@ -72,24 +77,29 @@ fn list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Er
 }
 
 /// Validates the kind and metadata of embedded resources.
-pub(super) fn embedded(check: &Check, value: &Value, path: &Path<'_>, errors: &mut Errors) {
+pub(super) fn validate_embedded(
+    check: &ValueValidations,
+    value: &Value,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) {
     match value {
         Value::Object(fields) => {
             if check.embedded {
-                identity(fields, path, errors);
+                validate_type_meta(fields, path, errors);
                 validate_embedded_meta(value, path, errors);
             }
             for (name, value) in fields {
                 if let Some(inner) = check.property(name) {
                     let path = if check.values.is_none() { path.child(name) } else { path.key(name) };
-                    embedded(inner, value, &path, errors);
+                    validate_embedded(inner, value, &path, errors);
                 }
             }
         }
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
                 if let Some(inner) = &check.items {
-                    embedded(inner, item, &path.index(index), errors);
+                    validate_embedded(inner, item, &path.index(index), errors);
                 }
             }
         }
@@ -97,7 +107,7 @@ pub(super) fn embedded(check: &Check, value: &Value, path: &Path<'_>, errors: &m
     }
 }
 
-fn identity(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
+fn validate_type_meta(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
     for name in ["apiVersion", "kind"] {
         let at = path.child(name);
         match fields.get(name) {
@@ -123,9 +133,9 @@ fn identity(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
 }
 
 /// The values at the scale subresource's paths must fit a Scale.
-pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
+pub(super) fn validate_scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
     for pointer in [&paths.spec_replicas, &paths.status_replicas] {
-        let at = dotted(pointer);
+        let at = dotted_path(pointer);
         let (value, detail) = match object.pointer(pointer) {
             None => continue,
             Some(value) => match value.as_i64() {
@@ -136,7 +146,7 @@ pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
                     (value.to_string(), format!("should be less than or equal to {}", i32::MAX))
                 }
                 Some(_) => continue,
-                None => ("0".to_owned(), accessor(&at, value, "int64")),
+                None => ("0".to_owned(), accessor_error(&at, value, "int64")),
             },
         };
 
@@ -146,17 +156,17 @@ pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
     if let Some((pointer, value)) = selector
         && !value.is_string()
     {
-        let at = dotted(pointer);
-        let detail = accessor(&at, value, "string");
+        let at = dotted_path(pointer);
+        let detail = accessor_error(&at, value, "string");
         errors.push(FieldError { kind: ErrorKind::Invalid, field: at, value: Some(go_quote("")), detail });
     }
 }
 
-fn dotted(pointer: &str) -> String {
+fn dotted_path(pointer: &str) -> String {
     pointer.replace('/', ".").replace("~1", "/").replace("~0", "~")
 }
 
-fn accessor(path: &str, value: &Value, expected: &str) -> String {
+fn accessor_error(path: &str, value: &Value, expected: &str) -> String {
     let (shown, ty) = match value {
         Value::Null => ("<nil>".to_owned(), "<nil>"),
         Value::Bool(flag) => (flag.to_string(), "bool"),

@@ -6,7 +6,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
-use super::structure::{MAX_DEPTH, OBJECT_META, flag};
+use super::structure::{MAX_DEPTH, OBJECT_META, is_true};
 
 /// The keywords that OpenAPI v2 and v3 publish unchanged.
 const PUBLISHED_KEYWORDS: [&str; 24] = [
@@ -46,12 +46,12 @@ const FLAGS: [&str; 4] = [
 
 /// The published schema of a resource, with the standard `metadata`.
 pub(super) fn document(schema: &Value, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value {
-    if !schema.is_object() || (v2 && flag(schema, "x-kubernetes-preserve-unknown-fields")) {
+    if !schema.is_object() || (v2 && is_true(schema, "x-kubernetes-preserve-unknown-fields")) {
         return json!({"type": "object"});
     }
     let mut writer = Writer { v2, reference };
     let mut out = writer.schema(schema, 0);
-    writer.identity(&mut out);
+    writer.add_standard_fields(&mut out);
     Value::Object(out)
 }
 
@@ -71,23 +71,26 @@ impl Writer<'_> {
             }
         }
         if let Some(properties) = fields.get("properties").and_then(Value::as_object) {
-            let below = properties.iter().map(|(name, inner)| (name.clone(), self.below(inner, depth)));
+            let below =
+                properties.iter().map(|(name, inner)| (name.clone(), self.child_schema(inner, depth)));
             out.insert("properties".to_owned(), Value::Object(below.collect_btree()));
         }
         for name in ["items", "additionalProperties", "not"] {
             match fields.get(name) {
-                Some(inner @ Value::Object(_)) => out.insert(name.to_owned(), self.below(inner, depth)),
+                Some(inner @ Value::Object(_)) => {
+                    out.insert(name.to_owned(), self.child_schema(inner, depth))
+                }
                 Some(Value::Bool(flag)) => out.insert(name.to_owned(), (*flag).into()),
                 _ => None,
             };
         }
         for name in ["allOf", "anyOf", "oneOf"] {
             if let Some(all) = fields.get(name).and_then(Value::as_array) {
-                let below = all.iter().map(|inner| self.below(inner, depth)).collect();
+                let below = all.iter().map(|inner| self.child_schema(inner, depth)).collect();
                 out.insert(name.to_owned(), Value::Array(below));
             }
         }
-        let mixed = flag(schema, "x-kubernetes-int-or-string") && !out.contains_key("allOf");
+        let mixed = is_true(schema, "x-kubernetes-int-or-string") && !out.contains_key("allOf");
         if mixed && !out.contains_key("anyOf") {
             out.insert("anyOf".to_owned(), json!([{"type": "integer"}, {"type": "string"}]));
         }
@@ -99,21 +102,22 @@ impl Writer<'_> {
             _ => !is_empty(value),
         });
         if self.v2 {
-            simplify(&mut out, schema);
+            simplify_for_v2(&mut out, schema);
         }
-        if flag(schema, "x-kubernetes-embedded-resource") && !(self.v2 && is_open(schema)) {
-            self.identity(&mut out);
+        if is_true(schema, "x-kubernetes-embedded-resource") && !(self.v2 && preserves_unknown_fields(schema))
+        {
+            self.add_standard_fields(&mut out);
             self.require_identity(&mut out);
         }
         out
     }
 
-    fn below(&mut self, schema: &Value, depth: usize) -> Value {
+    fn child_schema(&mut self, schema: &Value, depth: usize) -> Value {
         Value::Object(self.schema(schema, depth + 1))
     }
 
     /// `apiVersion`, `kind` and `metadata`. The document adds the standard descriptions.
-    fn identity(&mut self, out: &mut Map<String, Value>) {
+    fn add_standard_fields(&mut self, out: &mut Map<String, Value>) {
         let properties = out.entry("properties").or_insert_with(|| json!({}));
         let Some(properties) = properties.as_object_mut() else { return };
         for name in ["apiVersion", "kind"] {
@@ -133,30 +137,30 @@ impl Writer<'_> {
     }
 }
 
-fn is_open(schema: &Value) -> bool {
-    flag(schema, "x-kubernetes-preserve-unknown-fields")
+fn preserves_unknown_fields(schema: &Value) -> bool {
+    is_true(schema, "x-kubernetes-preserve-unknown-fields")
 }
 
 /// Omits what OpenAPI v2 cannot express, and what kubectl misreads.
-fn simplify(out: &mut Map<String, Value>, schema: &Value) {
+fn simplify_for_v2(out: &mut Map<String, Value>, schema: &Value) {
     for name in ["allOf", "anyOf", "oneOf", "not", "nullable"] {
         out.remove(name);
     }
-    let nullable = flag(schema, "nullable");
-    if nullable || is_open(schema) {
+    let nullable = is_true(schema, "nullable");
+    if nullable || preserves_unknown_fields(schema) {
         out.remove("items");
         out.remove("properties");
     }
     let ty = schema["type"].str_or_empty();
     let listless = ty == "array" && !out.contains_key("items");
-    if nullable || listless || (is_open(schema) && ty == "object") {
+    if nullable || listless || (preserves_unknown_fields(schema) && ty == "object") {
         out.remove("type");
     }
-    if flag(&schema["additionalProperties"], "nullable") {
+    if is_true(&schema["additionalProperties"], "nullable") {
         out.remove("required");
     }
     let optional =
-        |name: &Value| name.as_str().is_some_and(|name| flag(&schema["properties"][name], "nullable"));
+        |name: &Value| name.as_str().is_some_and(|name| is_true(&schema["properties"][name], "nullable"));
     if let Some(required) = out.get_mut("required").and_then(Value::as_array_mut) {
         required.retain(|name| !optional(name));
         if required.is_empty() {

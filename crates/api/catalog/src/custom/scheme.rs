@@ -12,13 +12,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::check::Check;
+use super::check::ValueValidations;
 use super::validate::validate_value;
 use super::{objects, structure};
 
 /// The schema of one version.
 #[derive(Debug)]
-pub struct Scheme {
+pub struct VersionSchema {
     text: Bytes,
     scale: Option<ScalePaths>,
     compiled: OnceLock<Compiled>,
@@ -27,33 +27,34 @@ pub struct Scheme {
 /// The value validations and CEL rules, compiled when the first object is validated.
 #[derive(Debug)]
 struct Compiled {
-    check: Check,
+    check: ValueValidations,
     rules: Rules,
 }
 
-impl Scheme {
-    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>) -> Scheme {
-        Scheme { text, scale, compiled: OnceLock::new() }
+impl VersionSchema {
+    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>) -> VersionSchema {
+        VersionSchema { text, scale, compiled: OnceLock::new() }
     }
 
     /// The structure, built on first use.
     pub(super) fn structure(&self) -> SchemaRef {
         let text = self.text.clone();
-        let arena = SharedArena::later(move || structure::arena(&schema(&text), crate::schemas::arena()));
+        let arena =
+            SharedArena::lazy(move || structure::build_arena(&parse_schema(&text), crate::schemas::arena()));
         SchemaRef { arena, root: structure::ROOT }
     }
 
     /// The schema as it was written.
     pub(super) fn schema(&self) -> Value {
-        schema(&self.text)
+        parse_schema(&self.text)
     }
 
     fn compiled(&self) -> &Compiled {
         self.compiled.get_or_init(|| {
-            let schema = schema(&self.text);
+            let schema = parse_schema(&self.text);
             // Compile errors were reported when the CRD was written. Such a rule is not evaluated.
             let rules = rules::load(&schema);
-            Compiled { check: Check::read(&schema), rules }
+            Compiled { check: ValueValidations::read(&schema), rules }
         })
     }
 
@@ -64,15 +65,15 @@ impl Scheme {
         validate_value(check, new, old, &root, &mut value_errors);
         errors.extend(value_errors);
         if let Some(paths) = &self.scale {
-            objects::scale(paths, new, errors);
+            objects::validate_scale(paths, new, errors);
         }
-        objects::embedded(check, new, &root, errors);
+        objects::validate_embedded(check, new, &root, errors);
         let mut duplicates = Errors::new();
-        objects::lists(check, new, &root, &mut duplicates);
+        objects::validate_list_uniqueness(check, new, &root, &mut duplicates);
         if !duplicates.is_empty() {
             let mut old_duplicates = Errors::new();
             if let Some(old) = old {
-                objects::lists(check, old, &root, &mut old_duplicates);
+                objects::validate_list_uniqueness(check, old, &root, &mut old_duplicates);
             }
             // A list that had duplicates may keep them.
             if old_duplicates.is_empty() {
@@ -109,25 +110,25 @@ const UNCHECKED: &str = "some validation rules were not checked because the obje
                          errors to complete validation";
 
 /// The parsed schema. Without one, any object is accepted.
-fn schema(text: &[u8]) -> Value {
+fn parse_schema(text: &[u8]) -> Value {
     serde_json::from_slice(text).unwrap_or_default()
 }
 
 /// The text of a version's schema.
-pub(super) fn text(version: &Value) -> Bytes {
+pub(super) fn schema_text(version: &Value) -> Bytes {
     version["schema"]["openAPIV3Schema"].to_string().into()
 }
 
 /// Each version's schema, as a slice of the stored CRD's text.
-pub(super) fn texts(crd: &Bytes) -> Option<Vec<(String, Bytes)>> {
-    let read: Stored<'_> = serde_json::from_slice(crd).ok()?;
+pub(super) fn stored_schema_texts(crd: &Bytes) -> Option<Vec<(String, Bytes)>> {
+    let read: StoredCrd<'_> = serde_json::from_slice(crd).ok()?;
     let text = |schema: &RawValue| crd.slice_ref(schema.get().as_bytes());
     let versions = read.spec.versions.into_iter();
     Some(versions.map(|version| (version.name.into_owned(), text(version.schema.open_api))).collect())
 }
 
 #[derive(Deserialize)]
-struct Stored<'a> {
+struct StoredCrd<'a> {
     #[serde(borrow)]
     spec: StoredSpec<'a>,
 }

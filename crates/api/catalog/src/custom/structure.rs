@@ -11,30 +11,30 @@ pub(super) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Objec
 /// The maximum schema depth. Deeper fields are preserved.
 pub(super) const MAX_DEPTH: usize = 100;
 
-/// The root of an arena that [`arena`] made.
+/// The root of an arena that [`build_arena`] made.
 pub(super) const ROOT: NodeId = NodeId(0);
 
 /// The nodes of a schema, the root first. `built_in` has the schema of metadata.
-pub(super) fn arena(schema: &Value, built_in: &Arena) -> Arena {
+pub(super) fn build_arena(schema: &Value, built_in: &Arena) -> Arena {
     let mut arena = Arena::new();
     let root = arena.add(Node::of(Kind::Any));
-    let mut writer = Writer { arena, built_in, metadata: None };
+    let mut writer = ArenaBuilder { arena, built_in, metadata: None };
     let node = writer.read(schema, true, 0);
     writer.arena.set(root, node);
     writer.arena
 }
 
-pub(super) fn flag(schema: &Value, name: &str) -> bool {
+pub(super) fn is_true(schema: &Value, name: &str) -> bool {
     schema[name] == Value::Bool(true)
 }
 
-struct Writer<'b> {
+struct ArenaBuilder<'b> {
     arena: Arena,
     built_in: &'b Arena,
     metadata: Option<NodeId>,
 }
 
-impl Writer<'_> {
+impl ArenaBuilder<'_> {
     fn add(&mut self, schema: &Value, depth: usize) -> NodeId {
         let node = self.read(schema, false, depth);
         self.arena.add(node)
@@ -42,9 +42,9 @@ impl Writer<'_> {
 
     fn read(&mut self, schema: &Value, root: bool, depth: usize) -> Node {
         let mut node = Node::of(self.kind(schema, root, depth));
-        node.nullable = flag(schema, "nullable");
+        node.nullable = is_true(schema, "nullable");
         node.preserve_unknown =
-            flag(schema, "x-kubernetes-preserve-unknown-fields") || node.kind == Kind::Any;
+            is_true(schema, "x-kubernetes-preserve-unknown-fields") || node.kind == Kind::Any;
         node.format = match schema["format"].as_str() {
             Some("int32") => Format::Int32,
             Some("int64") => Format::Int64,
@@ -76,7 +76,7 @@ impl Writer<'_> {
         if depth > MAX_DEPTH {
             return Kind::Any;
         }
-        if flag(schema, "x-kubernetes-int-or-string") {
+        if is_true(schema, "x-kubernetes-int-or-string") {
             return Kind::IntOrString;
         }
         match schema["type"].str_or_empty() {
@@ -101,7 +101,7 @@ impl Writer<'_> {
         }
         let required = schema["required"].array_or_empty();
         let is_required = |name: &str| required.iter().any(|required| required == name);
-        let resource = root || flag(schema, "x-kubernetes-embedded-resource");
+        let resource = root || is_true(schema, "x-kubernetes-embedded-resource");
         let mut fields = Vec::new();
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
             if resource && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
@@ -162,7 +162,7 @@ mod tests {
     use serde_json::json;
 
     fn built(schema: &Value) -> Arena {
-        arena(schema, crate::schemas::arena())
+        build_arena(schema, crate::schemas::arena())
     }
 
     fn pruned(schema: &Value, mut value: Value) -> (Value, Vec<String>) {

@@ -8,17 +8,17 @@ use api_machinery::correlate::OldItems;
 use api_machinery::field::{ErrorKind, FieldError, Path, go_quote};
 use serde_json::{Map, Number, Value};
 
-use super::check::{Bound, Check, Junctors, List, Numbers, RareChecks};
+use super::check::{Bound, Junctors, List, Numbers, RareValidations, ValueValidations};
 
 /// Validates a value. `old` is the correlated old value, if any.
 pub(super) fn validate_value(
-    check: &Check,
+    check: &ValueValidations,
     value: &Value,
     old: Option<&Value>,
     path: &Path<'_>,
     errors: &mut Vec<FieldError>,
 ) {
-    Validator { errors }.at(check, value, old, path);
+    Validator { errors }.validate_node(check, value, old, path);
     if let Some(first) = errors.iter().position(FieldError::is_omission) {
         errors.truncate(first + 1);
         errors[first].detail = "further errors are not reported".to_owned();
@@ -37,26 +37,32 @@ struct Validator<'e> {
 }
 
 impl Validator<'_> {
-    fn at(&mut self, check: &Check, value: &Value, old: Option<&Value>, path: &Path<'_>) -> MatchScore {
+    fn validate_node(
+        &mut self,
+        check: &ValueValidations,
+        value: &Value,
+        old: Option<&Value>,
+        path: &Path<'_>,
+    ) -> MatchScore {
         let start = self.errors.len();
-        let mut score = self.types(check, value, path) + 1;
+        let mut score = self.validate_type(check, value, path) + 1;
         let rare = check.rare.as_deref();
         if value.is_null() {
-            self.enumeration(rare, value, path);
+            self.validate_enum(rare, value, path);
         } else {
             score += 1;
             if let Some(junctors) = rare.and_then(|rare| rare.junctors.as_deref()) {
-                score += self.junctors(junctors, value, old, path);
+                score += self.validate_junctors(junctors, value, old, path);
             }
             score += match value {
-                Value::String(text) => self.text(rare, text, path),
-                Value::Number(number) => self.number(rare, number, path),
-                Value::Array(items) => self.items(check, items, old, path),
+                Value::String(text) => self.validate_string(rare, text, path),
+                Value::Number(number) => self.validate_number(rare, number, path),
+                Value::Array(items) => self.validate_items(check, items, old, path),
                 _ => 0,
             };
-            self.enumeration(rare, value, path);
+            self.validate_enum(rare, value, path);
             if let Value::Object(fields) = value {
-                score += self.fields(check, fields, old, path);
+                score += self.validate_properties(check, fields, old, path);
             }
         }
         // Ratcheting: an unchanged value passes, with everything below it.
@@ -79,11 +85,11 @@ impl Validator<'_> {
     }
 
     /// Upstream reports errors about a whole value without a path.
-    fn whole(&mut self, detail: String) {
+    fn push_without_path(&mut self, detail: String) {
         self.push(ErrorKind::Invalid, &Path::new("<nil>"), Some("\"\"".to_owned()), detail);
     }
 
-    fn types(&mut self, check: &Check, value: &Value, path: &Path<'_>) -> MatchScore {
+    fn validate_type(&mut self, check: &ValueValidations, value: &Value, path: &Path<'_>) -> MatchScore {
         let literal = check.literal();
         if (check.types.is_any() && literal.is_none()) || (value.is_null() && check.nullable) {
             return 1;
@@ -123,7 +129,7 @@ impl Validator<'_> {
         0
     }
 
-    fn junctors(
+    fn validate_junctors(
         &mut self,
         junctors: &Junctors,
         value: &Value,
@@ -133,22 +139,25 @@ impl Validator<'_> {
         let mut score = 0;
         let place = || go_quote(&path.to_string());
         if !junctors.any_of.is_empty() {
-            let found = self.alternatives(&junctors.any_of, value, old, path);
+            let found = self.try_alternatives(&junctors.any_of, value, old, path);
             score += found.score;
             if found.valid == 0 {
-                self.whole(format!("{} must validate at least one schema (anyOf)", place()));
+                self.push_without_path(format!("{} must validate at least one schema (anyOf)", place()));
                 self.errors.extend(found.closest);
             }
         }
         if !junctors.one_of.is_empty() {
-            let found = self.alternatives(&junctors.one_of, value, old, path);
+            let found = self.try_alternatives(&junctors.one_of, value, old, path);
             score += found.score;
             if found.valid != 1 {
                 let detail = match found.valid {
                     0 => "Found none valid".to_owned(),
                     several => format!("Found {several} valid alternatives"),
                 };
-                self.whole(format!("{} must validate one and only one schema (oneOf). {detail}", place()));
+                self.push_without_path(format!(
+                    "{} must validate one and only one schema (oneOf). {detail}",
+                    place()
+                ));
                 self.errors.extend(found.closest);
             }
         }
@@ -156,19 +165,19 @@ impl Validator<'_> {
             let mut valid = 0;
             for check in &junctors.all_of {
                 let before = self.errors.len();
-                score += self.at(check, value, old, path);
+                score += self.validate_node(check, value, old, path);
                 valid += usize::from(self.errors.len() == before);
             }
             if valid < junctors.all_of.len() {
                 let detail = if valid == 0 { ". None validated" } else { "" };
-                self.whole(format!("{} must validate all the schemas (allOf){detail}", place()));
+                self.push_without_path(format!("{} must validate all the schemas (allOf){detail}", place()));
             }
         }
         if let Some(not) = &junctors.not {
             let before = self.errors.len();
-            self.at(not, value, old, path);
+            self.validate_node(not, value, old, path);
             if self.errors.len() == before {
-                self.whole(format!("{} must not validate the schema (not)", place()));
+                self.push_without_path(format!("{} must not validate the schema (not)", place()));
             } else {
                 self.errors.truncate(before);
             }
@@ -176,9 +185,9 @@ impl Validator<'_> {
         score
     }
 
-    fn alternatives(
+    fn try_alternatives(
         &mut self,
-        checks: &[Check],
+        checks: &[ValueValidations],
         value: &Value,
         old: Option<&Value>,
         path: &Path<'_>,
@@ -187,7 +196,7 @@ impl Validator<'_> {
         let mut best = None;
         for check in checks {
             let before = self.errors.len();
-            let score = self.at(check, value, old, path);
+            let score = self.validate_node(check, value, old, path);
             let errors = self.errors.split_off(before);
             if errors.is_empty() {
                 found.score = if found.valid == 0 { score } else { found.score };
@@ -202,7 +211,7 @@ impl Validator<'_> {
         found
     }
 
-    fn enumeration(&mut self, rare: Option<&RareChecks>, value: &Value, path: &Path<'_>) {
+    fn validate_enum(&mut self, rare: Option<&RareValidations>, value: &Value, path: &Path<'_>) {
         let Some(rare) = rare.filter(|rare| !rare.enumeration.is_empty()) else { return };
         let equal = |allowed: &Value| match (allowed, value) {
             (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
@@ -221,10 +230,11 @@ impl Validator<'_> {
         self.push(ErrorKind::NotSupported, path, Some(actual), detail);
     }
 
-    fn text(&mut self, rare: Option<&RareChecks>, text: &str, path: &Path<'_>) -> MatchScore {
+    fn validate_string(&mut self, rare: Option<&RareValidations>, text: &str, path: &Path<'_>) -> MatchScore {
         let Some(rare) = rare else { return 1 };
-        let length = || size(text.chars().count());
-        if let Some(max) = rare.max_length.filter(|max| size(text.len()) > *max && length() > *max) {
+        let length = || saturating_i32(text.chars().count());
+        if let Some(max) = rare.max_length.filter(|max| saturating_i32(text.len()) > *max && length() > *max)
+        {
             let detail = match max {
                 ..=-1 => "value is too long".to_owned(),
                 1 => "may not be more than 1 byte".to_owned(),
@@ -253,7 +263,12 @@ impl Validator<'_> {
         1
     }
 
-    fn number(&mut self, rare: Option<&RareChecks>, number: &Number, path: &Path<'_>) -> MatchScore {
+    fn validate_number(
+        &mut self,
+        rare: Option<&RareValidations>,
+        number: &Number,
+        path: &Path<'_>,
+    ) -> MatchScore {
         let numbers = rare.and_then(|rare| rare.numbers.as_deref());
         let Some(Numbers { maximum, minimum, multiple_of }) = numbers else { return 1 };
         let start = self.errors.len();
@@ -262,38 +277,44 @@ impl Validator<'_> {
             // refused for that: custom resources with such values are stored.
             let truncates = number.is_i64() && rare.is_some_and(|rare| rare.literal.is_some());
             if factor <= 0.0 || (truncates && factor < 1.0) {
-                let factor = limit(number, factor);
+                let factor = format_limit(number, factor);
                 let detail = format!("factor MultipleOf declared for {path} must be positive: {factor}");
                 self.push(ErrorKind::Invalid, path, Some(factor), detail);
             } else if !is_multiple(number, factor) {
-                let factor = if factor < 1.0 { float(factor) } else { limit(number, factor) };
-                self.invalid(path, shown(number), format!("should be a multiple of {factor}"));
+                let factor = if factor < 1.0 { format_float(factor) } else { format_limit(number, factor) };
+                self.invalid(path, format_number(number), format!("should be a multiple of {factor}"));
             }
         }
         if let Some(bound) = maximum.filter(|bound| exceeds(number, bound, Ordering::Greater)) {
             let than = if bound.exclusive { "less than" } else { "less than or equal to" };
-            let requirement = format!("should be {than} {}", limit(number, bound.limit));
-            self.invalid(path, shown(number), requirement);
+            let requirement = format!("should be {than} {}", format_limit(number, bound.limit));
+            self.invalid(path, format_number(number), requirement);
         }
         if let Some(bound) = minimum.filter(|bound| exceeds(number, bound, Ordering::Less)) {
             let than = if bound.exclusive { "greater than" } else { "greater than or equal to" };
-            let requirement = format!("should be {than} {}", limit(number, bound.limit));
-            self.invalid(path, shown(number), requirement);
+            let requirement = format!("should be {than} {}", format_limit(number, bound.limit));
+            self.invalid(path, format_number(number), requirement);
         }
         u64::from(self.errors.len() == start)
     }
 
-    fn items(&mut self, check: &Check, items: &[Value], old: Option<&Value>, path: &Path<'_>) -> MatchScore {
+    fn validate_items(
+        &mut self,
+        check: &ValueValidations,
+        items: &[Value],
+        old: Option<&Value>,
+        path: &Path<'_>,
+    ) -> MatchScore {
         let mut score = 1;
         if let Some(inner) = &check.items {
             let keys = if let List::Map(keys) = check.list() { &keys[..] } else { &[] };
             let old_items = OldItems::new(keys, old, items.len());
             for (index, item) in items.iter().enumerate() {
-                score += self.at(inner, item, old_items.of(item), &path.index(index));
+                score += self.validate_node(inner, item, old_items.old_value_of(item), &path.index(index));
             }
         }
         let Some(rare) = check.rare.as_deref() else { return score };
-        let count = size(items.len());
+        let count = saturating_i32(items.len());
         if let Some(min) = rare.min_items.filter(|min| count < *min) {
             self.invalid(path, count.to_string(), format!("should have at least {min} items"));
         }
@@ -315,14 +336,14 @@ impl Validator<'_> {
         self.push(ErrorKind::TooMany, path, Some(count.to_string()), detail);
     }
 
-    fn fields(
+    fn validate_properties(
         &mut self,
-        check: &Check,
+        check: &ValueValidations,
         fields: &Map<String, Value>,
         old: Option<&Value>,
         path: &Path<'_>,
     ) -> MatchScore {
-        let count = size(fields.len());
+        let count = saturating_i32(fields.len());
         let rare = check.rare.as_deref();
         if let Some(min) = rare.and_then(|rare| rare.min_properties).filter(|min| count < *min) {
             self.invalid(path, count.to_string(), format!("should have at least {min} properties"));
@@ -334,7 +355,7 @@ impl Validator<'_> {
         for (name, value) in fields {
             if let Some(inner) = check.property(name) {
                 let old = old.and_then(|old| old.get(name));
-                score += self.at(inner, value, old, &path.child(name));
+                score += self.validate_node(inner, value, old, &path.child(name));
             } else if rare.is_some_and(|rare| rare.closed) {
                 let detail = format!("{path}.{name} in body is a forbidden property");
                 self.push(ErrorKind::Invalid, path, Some(go_quote(name)), detail);
@@ -349,7 +370,7 @@ impl Validator<'_> {
     }
 }
 
-fn size(count: usize) -> i32 {
+fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
@@ -383,20 +404,20 @@ fn is_multiple(number: &Number, factor: f64) -> bool {
     (times - times.round()).abs() <= 1e-9 * times.abs().max(1.0)
 }
 
-fn shown(number: &Number) -> String {
+fn format_number(number: &Number) -> String {
     match number.as_i64() {
         Some(whole) => whole.to_string(),
-        None => float(number.as_f64().unwrap_or_default()),
+        None => format_float(number.as_f64().unwrap_or_default()),
     }
 }
 
 /// A limit in the form of the number that it limits.
-fn limit(number: &Number, limit: f64) -> String {
-    if number.is_i64() { (limit as i64).to_string() } else { float(limit) }
+fn format_limit(number: &Number, limit: f64) -> String {
+    if number.is_i64() { (limit as i64).to_string() } else { format_float(limit) }
 }
 
 /// Go's `%v` of a number with a fraction.
-fn float(number: f64) -> String {
+fn format_float(number: f64) -> String {
     if number == 0.0 || (1e-4..1e21).contains(&number.abs()) {
         return number.to_string();
     }

@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use api_machinery::field::Errors;
 use api_machinery::quantity::Quantity;
 
-use super::shared::each;
+use super::shared::validate_items;
 use crate::at::At;
 use crate::check;
-use crate::check::resources::{parse, shown};
+use crate::check::resources::{canonical_text, parse};
 
 const MAX_VALUES: usize = 10;
 const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
 const NANOS_OF_MILLI: i128 = 1_000_000;
 const NANOS_OF_ONE: i128 = 1_000_000_000;
 
-pub(super) fn policy(capacity: &At, errors: &mut Errors) {
+pub(super) fn validate_policy(capacity: &At, errors: &mut Errors) {
     let policy = capacity.get("requestPolicy");
     let default = policy.get("default");
     let values = policy.get("validValues");
@@ -28,24 +28,28 @@ pub(super) fn policy(capacity: &At, errors: &mut Errors) {
         ),
         (true, false) if !default.is_set() => default.required(errors, "required when validValues is defined"),
         (false, true) if !default.is_set() => default.required(errors, "required when validRange is defined"),
-        (true, false) => valid_values(&values, &default, total, errors),
-        (false, true) => valid_range(&range, &default, total, errors),
+        (true, false) => validate_valid_values(&values, &default, total, errors),
+        (false, true) => validate_valid_range(&range, &default, total, errors),
         (false, false) => {}
     }
 }
 
-fn valid_values(values: &At, default: &At, total: Quantity, errors: &mut Errors) {
+fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mut Errors) {
     let mut previous: Option<Quantity> = None;
     for value in values.items() {
         let quantity = parse(&value);
         if quantity < previous {
-            value.invalid_as(errors, shown(&value), "values must be sorted in ascending order");
+            value.invalid_as(errors, canonical_text(&value), "values must be sorted in ascending order");
         }
         previous = quantity;
     }
-    each(values, MAX_VALUES, errors, |value, errors| {
+    validate_items(values, MAX_VALUES, errors, |value, errors| {
         if parse(value) > Some(total) {
-            value.invalid_as(errors, shown(value), format!("option is larger than capacity value: {total}"));
+            value.invalid_as(
+                errors,
+                canonical_text(value),
+                format!("option is larger than capacity value: {total}"),
+            );
         }
     });
     let mut seen = BTreeSet::new();
@@ -55,20 +59,20 @@ fn valid_values(values: &At, default: &At, total: Quantity, errors: &mut Errors)
             let is_whole = nanos % NANOS_OF_ONE == 0;
             value.duplicate_as(
                 errors,
-                if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { shown(&value) },
+                if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { canonical_text(&value) },
             );
         }
     }
     if !values.items().any(|value| parse(&value) == parse(default)) {
         values.invalid_as(
             errors,
-            shown(default),
+            canonical_text(default),
             "default value is not valid according to the requestPolicy",
         );
     }
 }
 
-fn valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
+fn validate_valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
     let low = range.get("min");
     let high = range.get("max");
     let step = range.get("step");
@@ -79,17 +83,21 @@ fn valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
     let default = Bound { at: &range.get("default"), value: parse(default) };
     let shown_default = default.shown();
     if min > total {
-        low.invalid_as(errors, shown(&low), format!("min is larger than capacity value: {total}"));
+        low.invalid_as(errors, canonical_text(&low), format!("min is larger than capacity value: {total}"));
     }
     if default.value < Some(min) {
         low.invalid_as(errors, shown_default.as_str(), format!("default is less than min: {min}"));
     }
     if let Some(max) = parse(&high) {
         if min > max {
-            high.invalid_as(errors, shown(&low), format!("min is larger than max: {max}"));
+            high.invalid_as(errors, canonical_text(&low), format!("min is larger than max: {max}"));
         }
         if max > total {
-            high.invalid_as(errors, shown(&high), format!("max is larger than capacity value: {total}"));
+            high.invalid_as(
+                errors,
+                canonical_text(&high),
+                format!("max is larger than capacity value: {total}"),
+            );
         }
         if default.value > Some(max) {
             high.invalid_as(errors, shown_default.as_str(), format!("default is more than max: {max}"));
@@ -104,7 +112,7 @@ fn valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
     if report_invalid_bounds(&bounds, |bound| bound.is_finer_than_milli(), NOT_A_MILLI, errors) {
         return;
     }
-    steps(&bounds, total, errors);
+    validate_steps(&bounds, total, errors);
 }
 
 /// A quantity and its field.
@@ -137,7 +145,7 @@ fn report_invalid_bounds(
 }
 
 /// The default and the maximum must be a whole number of steps above the minimum.
-fn steps(bounds: &[Bound; 4], total: Quantity, errors: &mut Errors) {
+fn validate_steps(bounds: &[Bound; 4], total: Quantity, errors: &mut Errors) {
     let [default, low, high, step] = bounds;
     let (Some(width), Some(min)) = (step.value, low.value) else { return };
     if width.nanos() <= 0 {

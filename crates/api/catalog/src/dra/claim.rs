@@ -8,16 +8,17 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-use super::selector::selectors;
+use super::selector::validate_selectors;
 use super::shared::{
-    MAX_CONFIGURATIONS, MAX_REQUESTS, binding_conditions, configuration, each, each_once, fully_qualified,
-    label, pool_name, raw, toleration,
+    MAX_CONFIGURATIONS, MAX_REQUESTS, validate_binding_conditions, validate_configuration,
+    validate_dns_label, validate_fully_qualified, validate_items, validate_opaque_data, validate_pool_name,
+    validate_toleration, validate_unique_items,
 };
 use crate::at::At;
 use crate::check;
 use crate::check::resources::is_extended;
-use crate::core::driver_name;
-use crate::core::pod::scheduling::node_selector;
+use crate::core::pod::scheduling::validate_node_selector;
+use crate::core::validate_driver_name;
 use crate::entry::keep_spec_and_metadata;
 use crate::fill::{items, text};
 
@@ -35,45 +36,45 @@ const NO_SUCH_REQUEST: &str =
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
 const NOT_A_UID: &str = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters";
 
-pub(super) fn claim_spec(claim: &Value, errors: &mut Errors) {
+pub(super) fn validate_claim_spec(claim: &Value, errors: &mut Errors) {
     let root = At::root(claim);
     let spec = root.get("spec");
-    devices(&spec.get("devices"), errors);
+    validate_devices(&spec.get("devices"), errors);
 }
 
 /// The spec of claims and claim templates is immutable.
-pub(super) fn fixed_spec(new: &Value, old: &Value, errors: &mut Errors) {
+pub(super) fn validate_immutable_spec(new: &Value, old: &Value, errors: &mut Errors) {
     check::immutable(&At::root(new).get("spec"), &At::root(old).get("spec"), errors);
 }
 
-pub(super) fn template_spec(template: &Value, errors: &mut Errors) {
+pub(super) fn validate_template_spec(template: &Value, errors: &mut Errors) {
     let root = At::root(template);
     let spec = root.get("spec");
     check::template_metadata(&spec.get("metadata"), errors);
     let inner = spec.get("spec");
-    devices(&inner.get("devices"), errors);
+    validate_devices(&inner.get("devices"), errors);
 }
 
-pub(super) fn new_class(class: &Value, errors: &mut Errors) {
-    class_spec(class, None, errors);
+pub(super) fn validate_new_class(class: &Value, errors: &mut Errors) {
+    validate_class_spec(class, None, errors);
 }
 
-pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
-    class_spec(new, Some(old), errors);
+pub(super) fn validate_class_update(new: &Value, old: &Value, errors: &mut Errors) {
+    validate_class_spec(new, Some(old), errors);
 }
 
 /// Unchanged fields are not validated again, since a later release may be stricter.
-fn class_spec(class: &Value, old: Option<&Value>, errors: &mut Errors) {
+fn validate_class_spec(class: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
     let changed = |at: &At, field: &str| old.is_none_or(|old| at.value() != old["spec"].get(field));
     let all = spec.get("selectors");
     let config = spec.get("config");
     if changed(&all, "selectors") {
-        selectors(&all, errors);
+        validate_selectors(&all, errors);
     }
     if changed(&config, "config") {
-        each(&config, MAX_CONFIGURATIONS, errors, configuration);
+        validate_items(&config, MAX_CONFIGURATIONS, errors, validate_configuration);
     }
     let name = spec.get("extendedResourceName");
     if name.is_set() && !is_extended(name.text()) {
@@ -84,7 +85,7 @@ fn class_spec(class: &Value, old: Option<&Value>, errors: &mut Errors) {
 /// The names of requests, each with those of its subrequests.
 type RequestNames<'v> = BTreeMap<&'v str, BTreeSet<&'v str>>;
 
-fn names_of<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
+fn request_names<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
     let mut names = RequestNames::new();
     for request in devices.get("requests").array() {
         let subrequests = request["firstAvailable"].array_or_empty().iter();
@@ -94,38 +95,38 @@ fn names_of<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
     names
 }
 
-fn devices(devices: &At, errors: &mut Errors) {
-    let names = names_of(devices);
-    each_once(&devices.get("requests"), MAX_REQUESTS, "name", errors, request);
-    each(&devices.get("constraints"), MAX_CONSTRAINTS, errors, |constraint, errors| {
-        references(&constraint.get("requests"), &names, errors);
+fn validate_devices(devices: &At, errors: &mut Errors) {
+    let names = request_names(devices);
+    validate_unique_items(&devices.get("requests"), MAX_REQUESTS, "name", errors, validate_request);
+    validate_items(&devices.get("constraints"), MAX_CONSTRAINTS, errors, |constraint, errors| {
+        validate_references(&constraint.get("requests"), &names, errors);
         let same = constraint.get("matchAttribute");
         let distinct = constraint.get("distinctAttribute");
         match (same.is_set(), distinct.is_set()) {
-            (true, _) => fully_qualified(&same, errors),
-            (false, true) => fully_qualified(&distinct, errors),
+            (true, _) => validate_fully_qualified(&same, errors),
+            (false, true) => validate_fully_qualified(&distinct, errors),
             (false, false) => constraint.required(
                 errors,
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
             ),
         }
     });
-    each(&devices.get("config"), MAX_CONFIGURATIONS, errors, |config, errors| {
-        references(&config.get("requests"), &names, errors);
-        configuration(config, errors);
+    validate_items(&devices.get("config"), MAX_CONFIGURATIONS, errors, |config, errors| {
+        validate_references(&config.get("requests"), &names, errors);
+        validate_configuration(config, errors);
     });
 }
 
-fn request(request: &At, errors: &mut Errors) {
-    label(&request.get("name"), errors);
+fn validate_request(request: &At, errors: &mut Errors) {
+    validate_dns_label(&request.get("name"), errors);
     let exactly = request.get("exactly");
     let subrequests = request.get("firstAvailable");
-    each_once(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
-        label(&subrequest.get("name"), errors);
-        demand(subrequest, errors);
+    validate_unique_items(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
+        validate_dns_label(&subrequest.get("name"), errors);
+        validate_device_request(subrequest, errors);
     });
     if exactly.is_set() {
-        demand(&exactly, errors);
+        validate_device_request(&exactly, errors);
     }
     match (exactly.is_set(), !subrequests.is_empty()) {
         (false, false) => request.required(errors, ONE_OF),
@@ -137,9 +138,9 @@ fn request(request: &At, errors: &mut Errors) {
 }
 
 /// The device class, selectors and count of a request.
-fn demand(request: &At, errors: &mut Errors) {
+fn validate_device_request(request: &At, errors: &mut Errors) {
     check::required_name(&request.get("deviceClassName"), check::table::SUBDOMAIN, errors);
-    selectors(&request.get("selectors"), errors);
+    validate_selectors(&request.get("selectors"), errors);
     let mode = request.get("allocationMode");
     let count = request.get("count");
     let number = count.int().unwrap_or(0);
@@ -150,15 +151,17 @@ fn demand(request: &At, errors: &mut Errors) {
         "ExactCount" => {}
         _ => mode.not_supported(errors, &["All", "ExactCount"]),
     }
-    each(&request.get("tolerations"), MAX_TOLERATIONS, errors, toleration);
+    validate_items(&request.get("tolerations"), MAX_TOLERATIONS, errors, validate_toleration);
 }
 
-fn references(list: &At, names: &RequestNames, errors: &mut Errors) {
-    each_once(list, MAX_REQUESTS, "", errors, |name, errors| reference(name, names, errors));
+fn validate_references(list: &At, names: &RequestNames, errors: &mut Errors) {
+    validate_unique_items(list, MAX_REQUESTS, "", errors, |name, errors| {
+        validate_reference(name, names, errors)
+    });
 }
 
 /// `request` or `request/subrequest`.
-fn reference(name: &At, names: &RequestNames, errors: &mut Errors) {
+fn validate_reference(name: &At, names: &RequestNames, errors: &mut Errors) {
     let parts: Vec<&str> = name.text().split('/').collect();
     if parts.len() <= 2 {
         for part in &parts {
@@ -180,7 +183,7 @@ fn reference(name: &At, names: &RequestNames, errors: &mut Errors) {
 /// The key of an allocated device.
 type DeviceKey<'v> = [&'v str; 4];
 
-fn identity(device: &Value) -> DeviceKey<'_> {
+fn device_key(device: &Value) -> DeviceKey<'_> {
     ["driver", "pool", "device", "shareID"].map(|field| text(device, field))
 }
 
@@ -189,7 +192,7 @@ fn shown_key([driver, pool, device, share]: DeviceKey<'_>) -> Value {
 }
 
 fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
-    items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect_btree()
+    items(&claim["status"]["allocation"]["devices"], "results").map(device_key).collect_btree()
 }
 
 /// Drops the status of the devices that this update deallocates: the deallocating client need not know that field.
@@ -197,23 +200,24 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     keep_spec_and_metadata(new, old);
     let before = allocated_devices(old);
     let after = allocated_devices(new);
-    let is_kept = |device: &&Value| !before.contains(&identity(device)) || after.contains(&identity(device));
+    let is_kept =
+        |device: &&Value| !before.contains(&device_key(device)) || after.contains(&device_key(device));
     let kept: Vec<Value> = items(&new["status"], "devices").filter(is_kept).cloned().collect();
     if let Some(devices) = new.pointer_mut("/status/devices") {
         *devices = kept.into();
     }
 }
 
-pub(super) fn claim_status(new: &Value, old: &Value, errors: &mut Errors) {
+pub(super) fn validate_claim_status(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let spec = root.get("spec");
     let status = root.get("status");
     let old_status = old_root.get("status");
-    let names = names_of(&spec.get("devices"));
+    let names = request_names(&spec.get("devices"));
     let consumers = status.get("reservedFor");
     let allocation = status.get("allocation");
-    each_once(&consumers, MAX_CONSUMERS, "uid", errors, |consumer, errors| {
+    validate_unique_items(&consumers, MAX_CONSUMERS, "uid", errors, |consumer, errors| {
         for field in ["resource", "name", "uid"] {
             consumer.get(field).must_be_set(errors);
         }
@@ -221,8 +225,8 @@ pub(super) fn claim_status(new: &Value, old: &Value, errors: &mut Errors) {
     let allocated = allocated_devices(new);
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
-        device_status(&device, &allocated, errors);
-        if let Some(key) = device.value().map(identity).filter(|key| !seen.insert(*key)) {
+        validate_device_status(&device, &allocated, errors);
+        if let Some(key) = device.value().map(device_key).filter(|key| !seen.insert(*key)) {
             device.get("deviceID").duplicate_as(errors, shown_key(key));
         }
     }
@@ -239,40 +243,40 @@ pub(super) fn claim_status(new: &Value, old: &Value, errors: &mut Errors) {
     }
     match (allocation.is_set(), old_status.get("allocation").is_set()) {
         (true, true) => check::immutable(&allocation, &old_status.get("allocation"), errors),
-        (true, false) => new_allocation(&allocation, &names, errors),
+        (true, false) => validate_new_allocation(&allocation, &names, errors),
         _ => {}
     }
 }
 
-fn new_allocation(allocation: &At, names: &RequestNames, errors: &mut Errors) {
+fn validate_new_allocation(allocation: &At, names: &RequestNames, errors: &mut Errors) {
     let devices = allocation.get("devices");
-    each(&devices.get("results"), MAX_RESULTS, errors, |result, errors| {
-        reference(&result.get("request"), names, errors);
-        device_name(result, errors);
-        binding_conditions(result, errors);
+    validate_items(&devices.get("results"), MAX_RESULTS, errors, |result, errors| {
+        validate_reference(&result.get("request"), names, errors);
+        validate_device_name(result, errors);
+        validate_binding_conditions(result, errors);
     });
-    each(&devices.get("config"), 2 * MAX_CONFIGURATIONS, errors, |config, errors| {
+    validate_items(&devices.get("config"), 2 * MAX_CONFIGURATIONS, errors, |config, errors| {
         check::required_one_of(&config.get("source"), &["FromClaim", "FromClass"], errors);
-        references(&config.get("requests"), names, errors);
-        configuration(config, errors);
+        validate_references(&config.get("requests"), names, errors);
+        validate_configuration(config, errors);
     });
     let selector = allocation.get("nodeSelector");
     if selector.is_set() {
-        node_selector(&selector, errors);
+        validate_node_selector(&selector, errors);
     }
 }
 
-fn device_name(device: &At, errors: &mut Errors) {
-    driver_name(&device.get("driver"), errors);
-    pool_name(&device.get("pool"), errors);
-    label(&device.get("device"), errors);
+fn validate_device_name(device: &At, errors: &mut Errors) {
+    validate_driver_name(&device.get("driver"), errors);
+    validate_pool_name(&device.get("pool"), errors);
+    validate_dns_label(&device.get("device"), errors);
     let share = device.get("shareID");
     if share.is_set() {
-        share_id(&share, errors);
+        validate_share_id(&share, errors);
     }
 }
 
-fn share_id(share: &At, errors: &mut Errors) {
+fn validate_share_id(share: &At, errors: &mut Errors) {
     let text = share.text();
     match text.len() {
         _ if is_uid(text) => {}
@@ -295,16 +299,16 @@ fn is_uid(text: &str) -> bool {
         })
 }
 
-fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: &mut Errors) {
-    device_name(device, errors);
+fn validate_device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: &mut Errors) {
+    validate_device_name(device, errors);
     let value = device.value().cloned().unwrap_or_default();
-    if !allocated.contains(&identity(&value)) {
-        device.invalid_as(errors, shown_key(identity(&value)), "must be an allocated device in the claim");
+    if !allocated.contains(&device_key(&value)) {
+        device.invalid_as(errors, shown_key(device_key(&value)), "must be an allocated device in the claim");
     }
     check::conditions(&device.get("conditions"), MAX_CONDITIONS, errors);
     let data = device.get("data");
     if data.is_set() {
-        raw(&data, errors);
+        validate_opaque_data(&data, errors);
     }
     let network = device.get("networkData");
     for (field, max) in
@@ -315,7 +319,7 @@ fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: &mut Erro
             name.too_long(errors, max);
         }
     }
-    each_once(&network.get("ips"), MAX_ADDRESSES, "", errors, |address, errors| {
+    validate_unique_items(&network.get("ips"), MAX_ADDRESSES, "", errors, |address, errors| {
         match check::parse_cidr(address.text()) {
             None => {
                 address.invalid(

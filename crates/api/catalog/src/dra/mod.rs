@@ -25,27 +25,27 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let group_version =
         GroupVersion { arena, group: "resource.k8s.io", version: "v1", package: "io.k8s.api.resource.v1" };
     vec![
-        class(&group_version),
-        taint_rule(&group_version),
-        claim(&group_version),
-        template(&group_version),
-        slice(&group_version),
+        class_resource(&group_version),
+        taint_rule_resource(&group_version),
+        claim_resource(&group_version),
+        template_resource(&group_version),
+        slice_resource(&group_version),
     ]
 }
 
-fn class(group_version: &GroupVersion) -> Resource {
+fn class_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         rules: Rules {
-            validate_create: claim::new_class,
-            validate_update: claim::class_update,
+            validate_create: claim::validate_new_class,
+            validate_update: claim::validate_class_update,
             ..Rules::default()
         },
         ..group_version.cluster_kind("DeviceClass", "deviceclasses")
     }
 }
 
-fn taint_rule(group_version: &GroupVersion) -> Resource {
+fn taint_rule_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         subresources: with_status(),
@@ -61,18 +61,21 @@ fn taint_rule(group_version: &GroupVersion) -> Resource {
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
-            validate: slice::taint_rule,
-            validate_status_update: slice::taint_rule_status,
+            validate: slice::validate_taint_rule,
+            validate_status_update: slice::validate_taint_rule_status,
             ..Rules::default()
         },
         ..group_version.cluster_kind("DeviceTaintRule", "devicetaintrules")
     }
 }
 
-fn claim(group_version: &GroupVersion) -> Resource {
+fn claim_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
-        columns: columns(&[column("State", "string", computed(state)), column("Age", "string", Cell::Age)]),
+        columns: columns(&[
+            column("State", "string", computed(state_cell)),
+            column("Age", "string", Cell::Age),
+        ]),
         rules: Rules {
             default: |claim| {
                 claim_defaults(claim.get_mut("spec"));
@@ -82,37 +85,37 @@ fn claim(group_version: &GroupVersion) -> Resource {
             },
             prepare_create: |claim| {
                 drop_status(claim);
-                drop_from_claim(claim.get_mut("spec"));
+                drop_disabled_claim_fields(claim.get_mut("spec"));
             },
             prepare_update: |new, old| {
                 keep_status(new, old);
-                drop_from_claim(new.get_mut("spec"));
+                drop_disabled_claim_fields(new.get_mut("spec"));
             },
             prepare_status: claim::prepare_status,
-            validate: claim::claim_spec,
-            validate_update: claim::fixed_spec,
-            validate_status_update: claim::claim_status,
+            validate: claim::validate_claim_spec,
+            validate_update: claim::validate_immutable_spec,
+            validate_status_update: claim::validate_claim_status,
             ..Rules::default()
         },
         ..group_version.kind("ResourceClaim", "resourceclaims")
     }
 }
 
-fn template(group_version: &GroupVersion) -> Resource {
+fn template_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         rules: Rules {
             default: |template| claim_defaults(template.pointer_mut("/spec/spec")),
-            prepare_create: |template| drop_from_claim(template.pointer_mut("/spec/spec")),
-            prepare_update: |new, _| drop_from_claim(new.pointer_mut("/spec/spec")),
-            validate: claim::template_spec,
-            validate_update: claim::fixed_spec,
+            prepare_create: |template| drop_disabled_claim_fields(template.pointer_mut("/spec/spec")),
+            prepare_update: |new, _| drop_disabled_claim_fields(new.pointer_mut("/spec/spec")),
+            validate: claim::validate_template_spec,
+            validate_update: claim::validate_immutable_spec,
             ..Rules::default()
         },
         ..group_version.kind("ResourceClaimTemplate", "resourceclaimtemplates")
     }
 }
 
-fn slice(group_version: &GroupVersion) -> Resource {
+fn slice_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         selectable: selectable(&["spec.nodeName", "spec.driver"]),
@@ -123,17 +126,17 @@ fn slice(group_version: &GroupVersion) -> Resource {
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
-            prepare_create: drop_from_slice,
-            prepare_update: |new, _| drop_from_slice(new),
-            validate_create: |slice, errors| slice::slice(slice, None, errors),
-            validate_update: |new, old, errors| slice::slice(new, Some(old), errors),
+            prepare_create: drop_disabled_slice_fields,
+            prepare_update: |new, _| drop_disabled_slice_fields(new),
+            validate_create: |slice, errors| slice::validate_slice(slice, None, errors),
+            validate_update: |new, old, errors| slice::validate_slice(new, Some(old), errors),
             ..Rules::default()
         },
         ..group_version.cluster_kind("ResourceSlice", "resourceslices")
     }
 }
 
-fn state(claim: &Value, _: Timestamp) -> Value {
+fn state_cell(claim: &Value, _: Timestamp) -> Value {
     let deleted = meta::deletion_timestamp(claim).is_some();
     let status = &claim["status"];
     let reserved = status["reservedFor"].as_array().is_some_and(|users| !users.is_empty());
@@ -179,13 +182,13 @@ fn toleration_defaults(holder: &mut Value) {
     }
 }
 
-fn drop_from_claim(spec: Option<&mut Value>) {
+fn drop_disabled_claim_fields(spec: Option<&mut Value>) {
     for request in requests(spec) {
         remove(request, "derivedAttributes");
     }
 }
 
-fn drop_from_slice(slice: &mut Value) {
+fn drop_disabled_slice_fields(slice: &mut Value) {
     let Some(spec) = slice.get_mut("spec") else { return };
     remove(spec, "partitionTypeAttribute");
     remove(spec, "skipNodeOperations");

@@ -8,7 +8,7 @@ use cel::types::{Field, Object, Schema, Type};
 use cel::{Environment, PER_CALL_LIMIT};
 use small_code::CollectBTree;
 
-use super::shared::{MAX_ATTRIBUTES_AND_CAPACITIES, MAX_SELECTORS, each};
+use super::shared::{MAX_ATTRIBUTES_AND_CAPACITIES, MAX_SELECTORS, validate_items};
 use crate::at::At;
 
 const MAX_EXPRESSION_BYTES: usize = 10 << 10;
@@ -39,18 +39,18 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
 });
 
 /// A device must match all selectors.
-pub(super) fn selectors(list: &At, errors: &mut Errors) {
-    each(list, MAX_SELECTORS, errors, |selector, errors| {
+pub(super) fn validate_selectors(list: &At, errors: &mut Errors) {
+    validate_items(list, MAX_SELECTORS, errors, |selector, errors| {
         let cel = selector.get("cel");
         if cel.is_set() {
-            expression(&cel.get("expression"), errors);
+            validate_expression(&cel.get("expression"), errors);
         } else {
             cel.required(errors, "");
         }
     });
 }
 
-fn expression(at: &At, errors: &mut Errors) {
+fn validate_expression(at: &At, errors: &mut Errors) {
     if at.text().len() > MAX_EXPRESSION_BYTES {
         return at.too_long(errors, MAX_EXPRESSION_BYTES);
     }

@@ -9,7 +9,7 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
-use crate::core::driver_name;
+use crate::core::validate_driver_name;
 
 pub(super) const MAX_SELECTORS: usize = 32;
 pub(super) const MAX_REQUESTS: usize = 32;
@@ -23,7 +23,7 @@ const MAX_DATA_BYTES: usize = 10 << 10;
 const MAX_BINDING_CONDITIONS: usize = 4;
 
 /// Validates the items of a list and its length. To bound the work, items beyond twice the limit are not validated.
-pub(super) fn each<'v>(
+pub(super) fn validate_items<'v>(
     list: &At<'_, 'v>,
     max: usize,
     errors: &mut Errors,
@@ -37,15 +37,15 @@ pub(super) fn each<'v>(
     }
 }
 
-/// As [`each`], and items must be unique: by a string field, or by value without one.
-pub(super) fn each_once<'v>(
+/// As [`validate_items`], and items must be unique: by a string field, or by value without one.
+pub(super) fn validate_unique_items<'v>(
     list: &At<'_, 'v>,
     max: usize,
     field: &str,
     errors: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
-    each(list, max, errors, check);
+    validate_items(list, max, errors, check);
     if !field.is_empty() {
         return check::unique_field(list, field, errors);
     }
@@ -56,7 +56,7 @@ pub(super) fn each_once<'v>(
 }
 
 /// Validates the entries of a map. Errors leave out the middle of a key that is longer than `longest_key`.
-pub(super) fn each_entry(
+pub(super) fn validate_entries(
     map: &At,
     longest_key: usize,
     errors: &mut Errors,
@@ -77,7 +77,7 @@ pub(super) fn each_entry(
 }
 
 /// The name of a pool: DNS subdomains with slashes between.
-pub(super) fn pool_name(name: &At, errors: &mut Errors) {
+pub(super) fn validate_pool_name(name: &At, errors: &mut Errors) {
     if !name.must_be_set(errors) {
         return;
     }
@@ -92,25 +92,25 @@ pub(super) fn pool_name(name: &At, errors: &mut Errors) {
 }
 
 /// A DNS label, such as the name of a device or of a request.
-pub(super) fn label(name: &At, errors: &mut Errors) {
+pub(super) fn validate_dns_label(name: &At, errors: &mut Errors) {
     name.all_invalid(errors, names::is_dns1123_label(name.text()));
 }
 
 /// The name of an attribute or a capacity, `id` or `domain/id`; errors are about `at`.
-pub(super) fn qualified(at: &At, name: &str, errors: &mut Errors) {
+pub(super) fn validate_qualified_name(at: &At, name: &str, errors: &mut Errors) {
     match name.split('/').collect::<Vec<_>>()[..] {
         [""] => at.required(errors, "name required"),
-        [id] => identifier(at, id, errors),
+        [id] => validate_identifier(at, id, errors),
         [domain, id] => {
             if domain.is_empty() {
                 at.required(errors, "the domain must not be empty");
             } else {
-                driver_name(&At::named(&at.path(), &Value::from(domain)), errors);
+                validate_driver_name(&At::named(&at.path(), &Value::from(domain)), errors);
             }
             if id.is_empty() {
                 at.required(errors, "the name must not be empty");
             } else {
-                identifier(at, id, errors);
+                validate_identifier(at, id, errors);
             }
         }
         // Upstream does not validate a name with more slashes.
@@ -118,14 +118,14 @@ pub(super) fn qualified(at: &At, name: &str, errors: &mut Errors) {
     }
 }
 
-pub(super) fn fully_qualified(at: &At, errors: &mut Errors) {
-    qualified(at, at.text(), errors);
+pub(super) fn validate_fully_qualified(at: &At, errors: &mut Errors) {
+    validate_qualified_name(at, at.text(), errors);
     if !at.is_empty() && !at.text().contains('/') {
         at.invalid(errors, "must include a domain");
     }
 }
 
-fn identifier(at: &At, id: &str, errors: &mut Errors) {
+fn validate_identifier(at: &At, id: &str, errors: &mut Errors) {
     if id.len() > MAX_IDENTIFIER_BYTES {
         at.too_long(errors, MAX_IDENTIFIER_BYTES);
     }
@@ -134,17 +134,17 @@ fn identifier(at: &At, id: &str, errors: &mut Errors) {
     }
 }
 
-pub(super) fn configuration(config: &At, errors: &mut Errors) {
+pub(super) fn validate_configuration(config: &At, errors: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.is_set() {
         return opaque.required(errors, "");
     }
-    driver_name(&opaque.get("driver"), errors);
-    raw(&opaque.get("parameters"), errors);
+    validate_driver_name(&opaque.get("driver"), errors);
+    validate_opaque_data(&opaque.get("parameters"), errors);
 }
 
 /// A JSON object that a driver defines.
-pub(super) fn raw(at: &At, errors: &mut Errors) {
+pub(super) fn validate_opaque_data(at: &At, errors: &mut Errors) {
     match at.value() {
         None => at.required(errors, ""),
         Some(value) if value.to_string().len() > MAX_DATA_BYTES => at.too_long(errors, MAX_DATA_BYTES),
@@ -157,14 +157,14 @@ pub(super) fn raw(at: &At, errors: &mut Errors) {
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-pub(super) fn taint(taint: &At, errors: &mut Errors) {
+pub(super) fn validate_taint(taint: &At, errors: &mut Errors) {
     let key = taint.get("key");
     key.all_invalid(errors, names::is_qualified_name(key.text()));
     check::name(&taint.get("value"), names::is_valid_label_value, errors);
     check::required_one_of(&taint.get("effect"), EFFECTS, errors);
 }
 
-pub(super) fn toleration(toleration: &At, errors: &mut Errors) {
+pub(super) fn validate_toleration(toleration: &At, errors: &mut Errors) {
     let key = toleration.get("key");
     let operator = toleration.get("operator");
     let value = toleration.get("value");
@@ -179,11 +179,11 @@ pub(super) fn toleration(toleration: &At, errors: &mut Errors) {
 }
 
 /// Conditions that a pod's binding waits for, and those that end the wait.
-pub(super) fn binding_conditions(device: &At, errors: &mut Errors) {
+pub(super) fn validate_binding_conditions(device: &At, errors: &mut Errors) {
     let wanted = device.get("bindingConditions");
     let failures = device.get("bindingFailureConditions");
     for list in [&wanted, &failures] {
-        each(list, MAX_BINDING_CONDITIONS, errors, |name, errors| {
+        validate_items(list, MAX_BINDING_CONDITIONS, errors, |name, errors| {
             name.all_invalid(errors, names::is_qualified_name(name.text()));
         });
     }

@@ -6,13 +6,13 @@ use serde_json::Value;
 
 use super::capacity;
 use super::shared::{
-    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_entry, each_once, label, pool_name,
-    qualified, taint,
+    MAX_ATTRIBUTES_AND_CAPACITIES, validate_binding_conditions, validate_dns_label, validate_entries,
+    validate_items, validate_pool_name, validate_qualified_name, validate_taint, validate_unique_items,
 };
 use crate::at::At;
 use crate::check;
-use crate::core::driver_name;
-use crate::core::pod::scheduling::node_selector;
+use crate::core::pod::scheduling::validate_node_selector;
+use crate::core::validate_driver_name;
 
 const MAX_DEVICES: usize = 128;
 /// The limit for slices that use taints or counters.
@@ -33,14 +33,14 @@ const ONE_NODE_SELECTION: &str =
 const ONE_DEVICE_NODE_SELECTION: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 const NOT_PER_DEVICE: &str = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 
-pub(super) fn slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
+pub(super) fn validate_slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(slice);
     let spec = root.get("spec");
     let driver = spec.get("driver");
     let pool = spec.get("pool");
     let name = pool.get("name");
-    driver_name(&driver, errors);
-    pool_name(&name, errors);
+    validate_driver_name(&driver, errors);
+    validate_pool_name(&name, errors);
     let count = pool.get("resourceSliceCount");
     let generation = pool.get("generation");
     if count.int().unwrap_or(0) <= 0 {
@@ -57,7 +57,7 @@ pub(super) fn slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
         check::immutable(&driver, &previous.get("driver"), errors);
         check::immutable(&node, &previous.get("nodeName"), errors);
     }
-    placement(&spec, errors);
+    validate_node_selection(&spec, errors);
     let devices = spec.get("devices");
     let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
@@ -68,21 +68,26 @@ pub(super) fn slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
     let max = if used("taints") || used("consumesCounters") { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let per_device = spec.get("perDeviceNodeSelection").flag();
     let known = old.and_then(|old| old["spec"]["devices"].as_array());
-    each_once(&devices, max, "name", errors, |one, errors| {
+    validate_unique_items(&devices, max, "name", errors, |one, errors| {
         let previous =
             known.into_iter().flatten().find(|previous| previous["name"] == one.get("name").text());
-        device(one, previous, per_device, errors);
+        validate_device(one, previous, per_device, errors);
     });
-    each_once(&counters, MAX_COUNTER_SETS, "name", errors, |set, errors| {
+    validate_unique_items(&counters, MAX_COUNTER_SETS, "name", errors, |set, errors| {
         check::required_name(&set.get("name"), names::is_dns1123_label, errors);
-        counters_of(set, errors);
+        validate_counters(set, errors);
     });
 }
 
 /// The nodes that a slice's devices are on: one, some, all, or per device.
-fn placement(spec: &At, errors: &mut Errors) {
+fn validate_node_selection(spec: &At, errors: &mut Errors) {
     let flags = [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")];
-    let set_fields = places(spec, "must be either unset or set to a non-empty string", &flags, errors);
+    let set_fields = validate_node_selection_fields(
+        spec,
+        "must be either unset or set to a non-empty string",
+        &flags,
+        errors,
+    );
     let selector = spec.get("nodeSelector");
     let terms = selector.get("nodeSelectorTerms");
     if selector.is_set() && terms.len() != 1 {
@@ -100,7 +105,7 @@ fn placement(spec: &At, errors: &mut Errors) {
 }
 
 /// The node selection fields, as upstream spells them.
-fn places(
+fn validate_node_selection_fields(
     at: &At,
     empty_name_detail: &str,
     flags: &[(&'static str, &'static str)],
@@ -117,7 +122,7 @@ fn places(
     }
     if selector.is_set() {
         set_fields.push("`nodeSelector`");
-        node_selector(&selector, errors);
+        validate_node_selector(&selector, errors);
     }
     for (field, word) in flags {
         let flag = at.get(field);
@@ -130,8 +135,8 @@ fn places(
     set_fields
 }
 
-fn device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Errors) {
-    label(&device.get("name"), errors);
+fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Errors) {
+    validate_dns_label(&device.get("name"), errors);
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
     let total = attributes.len_of_map() + capacity.len_of_map();
@@ -141,17 +146,18 @@ fn device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Error
         );
         device.invalid_as(errors, total, detail);
     }
-    each_entry(&attributes, MAX_QUALIFIED_NAME_BYTES, errors, &|name, value, errors| {
-        qualified(value, name, errors);
-        attribute(value, errors);
+    validate_entries(&attributes, MAX_QUALIFIED_NAME_BYTES, errors, &|name, value, errors| {
+        validate_qualified_name(value, name, errors);
+        validate_attribute(value, errors);
     });
-    let changed = |at: &At, field: &str| old.is_none_or(|old| !check::same(at.value(), old.get(field)));
+    let changed =
+        |at: &At, field: &str| old.is_none_or(|old| !check::equal_ignoring_empty(at.value(), old.get(field)));
     let shared = device.get("allowMultipleAllocations");
     if changed(&capacity, "capacity") || changed(&shared, "allowMultipleAllocations") {
-        each_entry(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, one, errors| {
-            qualified(one, name, errors);
+        validate_entries(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, one, errors| {
+            validate_qualified_name(one, name, errors);
             if shared.flag() {
-                capacity::policy(one, errors);
+                capacity::validate_policy(one, errors);
             } else if one.get("requestPolicy").is_set() {
                 one.get("requestPolicy").forbidden(errors, "allowMultipleAllocations must be true");
             }
@@ -159,24 +165,31 @@ fn device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Error
     }
     let taints = device.get("taints");
     if changed(&taints, "taints") {
-        each(&taints, MAX_TAINTS, errors, taint);
+        validate_items(&taints, MAX_TAINTS, errors, validate_taint);
     }
-    each_once(&device.get("consumesCounters"), MAX_CONSUMPTIONS, "counterSet", errors, |set, errors| {
-        set.get("counterSet").must_be_set(errors);
-        counters_of(set, errors);
-    });
-    device_placement(device, per_device, errors);
-    binding_conditions(device, errors);
+    validate_unique_items(
+        &device.get("consumesCounters"),
+        MAX_CONSUMPTIONS,
+        "counterSet",
+        errors,
+        |set, errors| {
+            set.get("counterSet").must_be_set(errors);
+            validate_counters(set, errors);
+        },
+    );
+    validate_device_node_selection(device, per_device, errors);
+    validate_binding_conditions(device, errors);
 }
 
-fn device_placement(device: &At, per_device: bool, errors: &mut Errors) {
+fn validate_device_node_selection(device: &At, per_device: bool, errors: &mut Errors) {
     if !per_device {
         if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.get(field).is_set()) {
             device.invalid_as(errors, Value::Null, NOT_PER_DEVICE);
         }
         return;
     }
-    let set_fields = places(device, "must not be empty", &[("allNodes", "`allNodes`")], errors);
+    let set_fields =
+        validate_node_selection_fields(device, "must not be empty", &[("allNodes", "`allNodes`")], errors);
     match set_fields.len() {
         0 => device.required(errors, ONE_DEVICE_NODE_SELECTION),
         1 => {}
@@ -184,7 +197,7 @@ fn device_placement(device: &At, per_device: bool, errors: &mut Errors) {
     }
 }
 
-fn attribute(attribute: &At, errors: &mut Errors) {
+fn validate_attribute(attribute: &At, errors: &mut Errors) {
     let text = attribute.get("string");
     let version = attribute.get("version");
     if text.text().len() > MAX_ATTRIBUTE_BYTES {
@@ -225,20 +238,20 @@ fn is_semver(text: &str) -> bool {
 }
 
 /// A pool's shared counters, or a device's consumption of them.
-fn counters_of(set: &At, errors: &mut Errors) {
+fn validate_counters(set: &At, errors: &mut Errors) {
     let counters = set.get("counters");
     counters.must_be_set(errors);
     if counters.len_of_map() > MAX_COUNTERS {
         counters.too_many(errors, counters.len_of_map(), MAX_COUNTERS);
     }
-    each_entry(&counters, MAX_COUNTER_NAME_BYTES, errors, &|name, counter, errors| {
+    validate_entries(&counters, MAX_COUNTER_NAME_BYTES, errors, &|name, counter, errors| {
         for message in names::is_dns1123_label(name) {
             counter.invalid_as(errors, name, message);
         }
     });
 }
 
-pub(super) fn taint_rule(rule: &Value, errors: &mut Errors) {
+pub(super) fn validate_taint_rule(rule: &Value, errors: &mut Errors) {
     let root = At::root(rule);
     let spec = root.get("spec");
     let selector = spec.get("deviceSelector");
@@ -246,18 +259,18 @@ pub(super) fn taint_rule(rule: &Value, errors: &mut Errors) {
     let pool = selector.get("pool");
     let device = selector.get("device");
     if driver.is_set() {
-        driver_name(&driver, errors);
+        validate_driver_name(&driver, errors);
     }
     if pool.is_set() {
-        pool_name(&pool, errors);
+        validate_pool_name(&pool, errors);
     }
     if device.is_set() {
-        label(&device, errors);
+        validate_dns_label(&device, errors);
     }
-    taint(&spec.get("taint"), errors);
+    validate_taint(&spec.get("taint"), errors);
 }
 
-pub(super) fn taint_rule_status(new: &Value, _: &Value, errors: &mut Errors) {
+pub(super) fn validate_taint_rule_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     check::conditions(&root.get("status").get("conditions"), MAX_CONDITIONS, errors);
 }

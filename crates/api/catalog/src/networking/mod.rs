@@ -2,7 +2,7 @@
 
 mod validate;
 
-pub(crate) use validate::domain_prefixed_path;
+pub(crate) use validate::validate_domain_prefixed_path;
 
 use std::sync::Arc;
 
@@ -22,20 +22,20 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.networking.v1";
     let group_version = GroupVersion { arena, group: "networking.k8s.io", version: "v1", package };
     vec![
-        ingress_class(&group_version),
-        ingress(&group_version),
-        ip_address(&group_version),
-        policy(&group_version),
-        service_cidr(&group_version),
+        ingress_class_resource(&group_version),
+        ingress_resource(&group_version),
+        ip_address_resource(&group_version),
+        policy_resource(&group_version),
+        service_cidr_resource(&group_version),
     ]
 }
 
-fn ingress_class(group_version: &GroupVersion) -> Resource {
+fn ingress_class_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
             column("Controller", "string", Cell::Path(".spec.controller".into())),
-            column("Parameters", "string", computed(class_parameters)),
+            column("Parameters", "string", computed(class_parameters_cell)),
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
@@ -52,7 +52,7 @@ fn ingress_class(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn class_parameters(class: &Value, _: Timestamp) -> Value {
+fn class_parameters_cell(class: &Value, _: Timestamp) -> Value {
     let Some(parameters) = get(&class["spec"], "parameters") else { return Value::from(NONE) };
     let kind = match text(parameters, "apiGroup") {
         "" => text(parameters, "kind").to_owned(),
@@ -61,7 +61,7 @@ fn class_parameters(class: &Value, _: Timestamp) -> Value {
     Value::from(format!("{kind}/{}", text(parameters, "name")))
 }
 
-fn ingress(group_version: &GroupVersion) -> Resource {
+fn ingress_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ing"]),
         subresources: with_status(),
@@ -72,8 +72,8 @@ fn ingress(group_version: &GroupVersion) -> Resource {
                 "string",
                 computed(|object, _| or_none(text(&object["spec"], "ingressClassName"))),
             ),
-            column("Hosts", "string", computed(hosts)),
-            column("Address", "string", computed(addresses)),
+            column("Hosts", "string", computed(hosts_cell)),
+            column("Address", "string", computed(addresses_cell)),
             column("Ports", "string", computed(|object, _| ports(object))),
             column("Age", "string", Cell::Age),
         ]),
@@ -88,7 +88,7 @@ fn ingress(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn hosts(ingress: &Value, _: Timestamp) -> Value {
+fn hosts_cell(ingress: &Value, _: Timestamp) -> Value {
     let rules = ingress["spec"]["rules"].array_or_empty().iter();
     let all: Vec<&str> = rules.map(|rule| text(rule, "host")).filter(|host| !host.is_empty()).collect();
     match all.len() {
@@ -98,7 +98,7 @@ fn hosts(ingress: &Value, _: Timestamp) -> Value {
     }
 }
 
-fn addresses(ingress: &Value, _: Timestamp) -> Value {
+fn addresses_cell(ingress: &Value, _: Timestamp) -> Value {
     let all = ingress["status"]["loadBalancer"]["ingress"].array_or_empty().iter();
     let all: Vec<&str> =
         all.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }).collect();
@@ -110,10 +110,10 @@ fn ports(ingress: &Value) -> Value {
     Value::from(if tls { "80, 443" } else { "80" })
 }
 
-fn ip_address(group_version: &GroupVersion) -> Resource {
+fn ip_address_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ip"]),
-        columns: columns(&[column("ParentRef", "string", computed(parent))]),
+        columns: columns(&[column("ParentRef", "string", computed(parent_cell))]),
         selectable: selectable(&[]),
         rules: Rules {
             validate: validate::address,
@@ -125,7 +125,7 @@ fn ip_address(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn parent(address: &Value, _: Timestamp) -> Value {
+fn parent_cell(address: &Value, _: Timestamp) -> Value {
     let parent = &address["spec"]["parentRef"];
     let parts = [text(parent, "resource"), text(parent, "namespace"), text(parent, "name")];
     let parts: Vec<&str> = parts.into_iter().filter(|p| !p.is_empty()).collect();
@@ -133,7 +133,7 @@ fn parent(address: &Value, _: Timestamp) -> Value {
     Value::from(if group.is_empty() { parts.join("/") } else { format!("{group}/{}", parts.join("/")) })
 }
 
-fn policy(group_version: &GroupVersion) -> Resource {
+fn policy_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["netpol"]),
         has_generation: true,
@@ -161,7 +161,7 @@ fn policy_defaults(policy: &mut Value) {
     }
 }
 
-fn service_cidr(group_version: &GroupVersion) -> Resource {
+fn service_cidr_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[

@@ -35,13 +35,13 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
         if controller.text().len() > MAX_CONTROLLER_BYTES {
             controller.too_long(errors, MAX_CONTROLLER_BYTES);
         }
-        domain_prefixed_path(&controller, errors);
+        validate_domain_prefixed_path(&controller, errors);
     }
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
-    object_reference(&parameters, errors);
+    validate_object_reference(&parameters, errors);
     let scope = parameters.get("scope");
     let namespace = parameters.get("namespace");
     match scope.text() {
@@ -57,7 +57,7 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
     }
 }
 
-fn object_reference(reference: &At, errors: &mut Errors) {
+fn validate_object_reference(reference: &At, errors: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {
         group.all_invalid(errors, names::is_dns1123_subdomain(group.text()));
@@ -67,7 +67,7 @@ fn object_reference(reference: &At, errors: &mut Errors) {
 }
 
 /// A name such as `example.com/controller`.
-pub(crate) fn domain_prefixed_path(at: &At, errors: &mut Errors) {
+pub(crate) fn validate_domain_prefixed_path(at: &At, errors: &mut Errors) {
     const PATH: &str = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
     if !at.must_be_set(errors) {
         return;
@@ -98,13 +98,13 @@ pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
         );
     }
     if backend.is_set() {
-        ingress_backend(&backend, errors);
+        validate_ingress_backend(&backend, errors);
     }
     for rule in rules.items() {
         let host = rule.get("host");
-        not_an_address(&host, errors);
+        validate_not_an_address(&host, errors);
         if !host.is_empty() {
-            ingress_host(&host, errors);
+            validate_ingress_host(&host, errors);
         }
         let http = rule.get("http");
         let paths = http.get("paths");
@@ -112,12 +112,12 @@ pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
             paths.must_be_set(errors);
         }
         for path in paths.items() {
-            ingress_path(&path, errors);
+            validate_ingress_path(&path, errors);
         }
     }
     for tls in spec.get("tls").items() {
         for host in tls.get("hosts").items() {
-            ingress_host(&host, errors);
+            validate_ingress_host(&host, errors);
         }
         check::name(&tls.get("secretName"), names::is_dns1123_subdomain, errors);
     }
@@ -153,17 +153,17 @@ pub(super) fn ingress_status(new: &Value, _: &Value, errors: &mut Errors) {
             check::ip(&ip, errors);
         }
         check::name(&host, names::is_dns1123_subdomain, errors);
-        not_an_address(&host, errors);
+        validate_not_an_address(&host, errors);
     }
 }
 
-fn not_an_address(host: &At, errors: &mut Errors) {
+fn validate_not_an_address(host: &At, errors: &mut Errors) {
     if check::parse_sloppy_ip(host.text()).is_some() {
         host.invalid(errors, "must be a DNS name, not an IP address");
     }
 }
 
-fn ingress_host(host: &At, errors: &mut Errors) {
+fn validate_ingress_host(host: &At, errors: &mut Errors) {
     let check = if host.text().contains('*') {
         names::is_wildcard_dns1123_subdomain
     } else {
@@ -172,7 +172,7 @@ fn ingress_host(host: &At, errors: &mut Errors) {
     host.all_invalid(errors, check(host.text()));
 }
 
-fn ingress_path(path: &At, errors: &mut Errors) {
+fn validate_ingress_path(path: &At, errors: &mut Errors) {
     let kind = path.get("pathType");
     let url_path = path.get("path");
     match kind.text() {
@@ -199,16 +199,16 @@ fn ingress_path(path: &At, errors: &mut Errors) {
         }
         _ => kind.not_supported(errors, &["Exact", "ImplementationSpecific", "Prefix"]),
     }
-    ingress_backend(&path.get("backend"), errors);
+    validate_ingress_backend(&path.get("backend"), errors);
 }
 
-fn ingress_backend(backend: &At, errors: &mut Errors) {
+fn validate_ingress_backend(backend: &At, errors: &mut Errors) {
     let service = backend.get("service");
     let resource = backend.get("resource");
     match (service.is_set(), resource.is_set()) {
         (true, true) => backend.invalid_as(errors, "", "cannot set both resource and service backends"),
         (false, false) => backend.invalid_as(errors, "", "resource or service backend is required"),
-        (false, true) => object_reference(&resource, errors),
+        (false, true) => validate_object_reference(&resource, errors),
         (true, false) => {
             let name = service.get("name");
             let port = service.get("port");
@@ -232,10 +232,10 @@ pub(super) fn policy(policy: &Value, errors: &mut Errors) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
             for port in rule.get("ports").items() {
-                policy_port(&port, errors);
+                validate_policy_port(&port, errors);
             }
             for peer in rule.get(peers).items() {
-                policy_peer(&peer, errors);
+                validate_policy_peer(&peer, errors);
             }
         }
     }
@@ -250,7 +250,7 @@ pub(super) fn policy(policy: &Value, errors: &mut Errors) {
     }
 }
 
-fn policy_port(port: &At, errors: &mut Errors) {
+fn validate_policy_port(port: &At, errors: &mut Errors) {
     let protocol = port.get("protocol");
     let first = port.get("port");
     let last = port.get("endPort");
@@ -278,14 +278,14 @@ fn policy_port(port: &At, errors: &mut Errors) {
     }
 }
 
-fn policy_peer(peer: &At, errors: &mut Errors) {
+fn validate_policy_peer(peer: &At, errors: &mut Errors) {
     let pods = peer.get("podSelector");
     let namespaces = peer.get("namespaceSelector");
     let block = peer.get("ipBlock");
     check::label_selector(&pods, errors);
     check::label_selector(&namespaces, errors);
     if block.is_set() {
-        ip_block(&block, errors);
+        validate_ip_block(&block, errors);
     }
     let selected = pods.is_set() || namespaces.is_set();
     if !selected && !block.is_set() {
@@ -295,7 +295,7 @@ fn policy_peer(peer: &At, errors: &mut Errors) {
     }
 }
 
-fn ip_block(block: &At, errors: &mut Errors) {
+fn validate_ip_block(block: &At, errors: &mut Errors) {
     let range = block.get("cidr");
     if !range.must_be_set(errors) {
         return;
@@ -335,7 +335,7 @@ pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
         _ => return ranges.invalid_as(errors, spec.value().cloned(), "may only hold up to 2 values"),
     }
     for range in ranges.items() {
-        canonical_cidr(&range, errors);
+        validate_canonical_cidr(&range, errors);
     }
     let families: Vec<bool> =
         ranges.texts().filter_map(check::parse_cidr).map(|net| net.addr().is_ipv4()).collect();
@@ -348,7 +348,7 @@ pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
     }
 }
 
-fn canonical_cidr(range: &At, errors: &mut Errors) {
+fn validate_canonical_cidr(range: &At, errors: &mut Errors) {
     if check::cidr(range, errors)
         && let Some(net) = check::parse_cidr(range.text()).filter(|net| net.to_string() != range.text())
     {

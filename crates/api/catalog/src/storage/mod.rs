@@ -18,23 +18,23 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let group_version =
         GroupVersion { arena, group: "storage.k8s.io", version: "v1", package: "io.k8s.api.storage.v1" };
     vec![
-        driver(&group_version),
-        node(&group_version),
-        capacity(&group_version),
-        class(&group_version),
-        attachment(&group_version),
-        attributes_class(&group_version),
+        driver_resource(&group_version),
+        node_resource(&group_version),
+        capacity_resource(&group_version),
+        class_resource(&group_version),
+        attachment_resource(&group_version),
+        attributes_class_resource(&group_version),
     ]
 }
 
-fn driver(group_version: &GroupVersion) -> Resource {
+fn driver_resource(group_version: &GroupVersion) -> Resource {
     let flag = |field: &'static str| Cell::Path(format!(".spec.{field}").into());
     Resource {
         columns: columns(&[
             column("AttachRequired", "boolean", flag("attachRequired")),
             column("PodInfoOnMount", "boolean", flag("podInfoOnMount")),
             column("StorageCapacity", "boolean", flag("storageCapacity")),
-            column("TokenRequests", "string", computed(token_requests)),
+            column("TokenRequests", "string", computed(token_requests_cell)),
             column("RequiresRepublish", "boolean", flag("requiresRepublish")),
             column("Modes", "string", computed(|object, _| crate::print::joined(modes(object).into_iter()))),
             column("Age", "string", Cell::Age),
@@ -65,7 +65,7 @@ fn modes(driver: &Value) -> Vec<&str> {
     driver["spec"]["volumeLifecycleModes"].array_or_empty().iter().filter_map(Value::as_str).collect()
 }
 
-fn token_requests(driver: &Value, _: Timestamp) -> Value {
+fn token_requests_cell(driver: &Value, _: Timestamp) -> Value {
     let requests = driver["spec"]["tokenRequests"].array_or_empty();
     match requests {
         [] => Value::from("<unset>"),
@@ -91,7 +91,7 @@ fn driver_defaults(driver: &mut Value) {
     }
 }
 
-fn node(group_version: &GroupVersion) -> Resource {
+fn node_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
             column(
@@ -111,7 +111,7 @@ fn node(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn capacity(group_version: &GroupVersion) -> Resource {
+fn capacity_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
             column("StorageClassName", "string", Cell::Path(".storageClassName".into())),
@@ -133,14 +133,18 @@ fn capacity(group_version: &GroupVersion) -> Resource {
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-fn class(group_version: &GroupVersion) -> Resource {
+fn class_resource(group_version: &GroupVersion) -> Resource {
     let mut all = columns(&[
         column("Provisioner", "string", Cell::Path(".provisioner".into())),
-        column("ReclaimPolicy", "string", computed(|object, _| or(object, "reclaimPolicy", "Delete"))),
+        column(
+            "ReclaimPolicy",
+            "string",
+            computed(|object, _| cell_or_default(object, "reclaimPolicy", "Delete")),
+        ),
         column(
             "VolumeBindingMode",
             "string",
-            computed(|object, _| or(object, "volumeBindingMode", "Immediate")),
+            computed(|object, _| cell_or_default(object, "volumeBindingMode", "Immediate")),
         ),
         column(
             "AllowVolumeExpansion",
@@ -177,11 +181,11 @@ fn class(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn or(object: &Value, field: &str, default: &'static str) -> Value {
+fn cell_or_default(object: &Value, field: &str, default: &'static str) -> Value {
     Value::from(if text(object, field).is_empty() { default } else { text(object, field) })
 }
 
-fn attachment(group_version: &GroupVersion) -> Resource {
+fn attachment_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[
@@ -208,7 +212,7 @@ fn attachment(group_version: &GroupVersion) -> Resource {
     }
 }
 
-fn attributes_class(group_version: &GroupVersion) -> Resource {
+fn attributes_class_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["vac"]),
         columns: columns(&[
@@ -218,7 +222,7 @@ fn attributes_class(group_version: &GroupVersion) -> Resource {
         rules: Rules {
             validate: validate::attributes_class,
             validate_update: |new, old, errors| {
-                validate::fixed(new, old, &["driverName", "parameters"], errors)
+                validate::immutable_fields(new, old, &["driverName", "parameters"], errors)
             },
             ..Rules::default()
         },

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check::{self, resources};
-use crate::core::{driver_name, inline_volume};
+use crate::core::{validate_driver_name, validate_inline_volume};
 
 /// The limits on the number and the total size of a class's parameters.
 const MAX_PARAMETERS: usize = 512;
@@ -19,11 +19,11 @@ const MAX_TOKEN_LIFETIME_SECONDS: i64 = 1 << 32;
 /// The minimum of `nodeAllocatableUpdatePeriodSeconds`.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
-pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
+pub(super) fn immutable_fields(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     for field in fields {
-        if !check::identical(new.get(field).value(), old.get(field).value()) {
+        if !check::equal_unless_sent_empty(new.get(field).value(), old.get(field).value()) {
             new.get(field).forbidden(errors, &format!("updates to {field} are forbidden."));
         }
     }
@@ -31,8 +31,8 @@ pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], errors: &mut Erro
 
 pub(super) fn class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
-    provisioner(&root.get("provisioner"), errors);
-    parameters(&root.get("parameters"), errors);
+    validate_provisioner(&root.get("provisioner"), errors);
+    validate_parameters(&root.get("parameters"), errors);
     let policy = root.get("reclaimPolicy");
     if !policy.is_empty() {
         check::supported(&policy, &["Delete", "Retain"], errors);
@@ -42,7 +42,7 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
     let mut terms = BTreeSet::from([BTreeMap::new()]);
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
-        let known = topology_term(&expressions, errors);
+        let known = validate_topology_term(&expressions, errors);
         if !terms.insert(known) {
             expressions.duplicate_as(errors, "");
         }
@@ -50,13 +50,13 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
 }
 
 pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
-    fixed(new, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
+    immutable_fields(new, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
     let new = At::root(new);
     let old = At::root(old);
     check::immutable(&new.get("volumeBindingMode"), &old.get("volumeBindingMode"), errors);
 }
 
-fn provisioner(provisioner: &At, errors: &mut Errors) {
+fn validate_provisioner(provisioner: &At, errors: &mut Errors) {
     if provisioner.must_be_set(errors) {
         let name = provisioner.text().to_lowercase();
         for message in names::is_qualified_name(&name) {
@@ -65,7 +65,7 @@ fn provisioner(provisioner: &At, errors: &mut Errors) {
     }
 }
 
-fn parameters(parameters: &At, errors: &mut Errors) {
+fn validate_parameters(parameters: &At, errors: &mut Errors) {
     if parameters.len_of_map() > MAX_PARAMETERS {
         return parameters.too_long(errors, MAX_PARAMETERS);
     }
@@ -82,7 +82,10 @@ fn parameters(parameters: &At, errors: &mut Errors) {
 }
 
 /// The keys and values of a topology term, for finding duplicates.
-fn topology_term<'v>(expressions: &At<'_, 'v>, errors: &mut Errors) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
+fn validate_topology_term<'v>(
+    expressions: &At<'_, 'v>,
+    errors: &mut Errors,
+) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
     let mut term = BTreeMap::new();
     for expression in expressions.items() {
         let key = expression.get("key");
@@ -155,7 +158,7 @@ pub(super) fn node(node: &Value, errors: &mut Errors) {
     for driver in spec.get("drivers").items() {
         let name = driver.get("name");
         let id = driver.get("nodeID");
-        driver_name(&name, errors);
+        validate_driver_name(&name, errors);
         id.must_be_set(errors);
         if id.text().len() > MAX_NODE_ID_BYTES {
             id.invalid(errors, format!("must be {MAX_NODE_ID_BYTES} characters or less"));
@@ -191,7 +194,8 @@ pub(super) fn node_update(new: &Value, old: &Value, errors: &mut Errors) {
     let positions = before.positions_by_name();
     for driver in drivers.items() {
         if let Some(old_driver) = positions.get(driver.get("name").text()).map(|at| before.index(*at)) {
-            let same = |field| check::same(driver.get(field).value(), old_driver.get(field).value());
+            let same =
+                |field| check::equal_ignoring_empty(driver.get(field).value(), old_driver.get(field).value());
             if !(same("nodeID") && same("topologyKeys")) {
                 drivers.invalid_as(errors, driver.value().cloned(), check::IMMUTABLE);
             }
@@ -206,7 +210,7 @@ pub(super) fn capacity(capacity: &Value, errors: &mut Errors) {
     let amount = root.get("capacity");
     class.all_invalid(errors, names::is_dns1123_subdomain(class.text()));
     if amount.is_set() {
-        resources::quantity(&amount, "storage", errors);
+        resources::validate_quantity(&amount, "storage", errors);
     }
 }
 
@@ -233,7 +237,7 @@ pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
             volume_name.required(errors, "must specify non empty persistentVolumeName");
         }
         (false, true) => {}
-        (true, false) => inline_volume(&inline, errors),
+        (true, false) => validate_inline_volume(&inline, errors),
     }
     let node = spec.get("nodeName");
     node.all_invalid(errors, names::is_dns1123_subdomain(node.text()));
@@ -266,7 +270,7 @@ pub(super) fn attachment_status(new: &Value, _: &Value, errors: &mut Errors) {
 pub(super) fn new_attachment(attachment: &Value, errors: &mut Errors) {
     let root = At::root(attachment);
     let spec = root.get("spec");
-    driver_name(&spec.get("attacher"), errors);
+    validate_driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
     let volume_name = source.get("persistentVolumeName");
     if volume_name.is_set() {
@@ -282,9 +286,9 @@ pub(super) fn attachment_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 pub(super) fn attributes_class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
-    provisioner(&root.get("driverName"), errors);
+    validate_provisioner(&root.get("driverName"), errors);
     let all = root.get("parameters");
-    parameters(&all, errors);
+    validate_parameters(&all, errors);
     if all.is_empty() {
         all.required(errors, "must contain at least one key/value pair");
     }

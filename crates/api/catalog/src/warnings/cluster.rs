@@ -9,7 +9,7 @@ use super::{ip, node_labels};
 pub(super) fn node(node: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(node, |root, warnings| {
         let spec = root.get("spec");
-        warnings.if_set(&spec.get("configSource"), "the feature is removed");
+        warnings.add_if_set(&spec.get("configSource"), "the feature is removed");
         if !spec.get("externalID").is_empty() {
             warnings.add("spec.externalID: this field is deprecated, and is unused by Kubernetes");
         }
@@ -21,7 +21,7 @@ pub(super) fn runtime_class(class: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(class, |root, warnings| {
         visit(root, "scheduling.nodeSelector", &mut |selector| {
             for message in selector.entries().filter_map(|(key, _)| node_labels::deprecation(key)) {
-                warnings.at(selector, message);
+                warnings.add_at(selector, message);
             }
         });
     })
@@ -35,6 +35,6 @@ pub(super) fn service_account(new: &Value, old: Option<&Value>) -> Vec<String> {
         return Vec::new();
     }
     Warnings::collect(new, |root, warnings| {
-        warnings.if_set(&root.get("metadata").get("annotations").key(KEY), ADVICE)
+        warnings.add_if_set(&root.get("metadata").get("annotations").key(KEY), ADVICE)
     })
 }

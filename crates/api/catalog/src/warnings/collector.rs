@@ -28,16 +28,16 @@ impl Warnings {
     }
 
     /// Adds `path: text`.
-    pub(super) fn at(&mut self, at: &At, text: impl Display) {
+    pub(super) fn add_at(&mut self, at: &At, text: impl Display) {
         if self.0.len() < MAX_WARNINGS {
             self.0.push(format!("{}: {text}", at.path()));
         }
     }
 
     /// Adds `path: text` if there is a value at the path.
-    pub(super) fn if_set(&mut self, at: &At, text: impl Display) {
+    pub(super) fn add_if_set(&mut self, at: &At, text: impl Display) {
         if at.is_set() {
-            self.at(at, text);
+            self.add_at(at, text);
         }
     }
 
@@ -48,7 +48,7 @@ impl Warnings {
             return;
         }
         let shown = go_quote(&quantity.to_string());
-        self.at(at, format_args!("fractional byte value {shown} is invalid, must be an integer"));
+        self.add_at(at, format_args!("fractional byte value {shown} is invalid, must be an integer"));
     }
 }
 

@@ -15,8 +15,10 @@ pub(super) fn address(at: &At, warnings: &mut Warnings) {
     match address {
         _ if address.to_string() == text => {}
         IpAddr::V4(_) => warnings
-            .at(at, format_args!("non-standard IP address {text:?} {INVALID_IN_FUTURE} \"{address}\"")),
-        IpAddr::V6(_) => warnings.at(at, format_args!("IPv6 address {text:?} {CANONICAL} (\"{address}\")")),
+            .add_at(at, format_args!("non-standard IP address {text:?} {INVALID_IN_FUTURE} \"{address}\"")),
+        IpAddr::V6(_) => {
+            warnings.add_at(at, format_args!("IPv6 address {text:?} {CANONICAL} (\"{address}\")"))
+        }
     }
 }
 
@@ -31,11 +33,12 @@ pub(super) fn cidr(at: &At, warnings: &mut Warnings) {
     if address != base {
         let single = format!("{}/{}", address.to_canonical(), if address.is_ipv4() { 32 } else { 128 });
         let choice = format_args!("should be {canonical:?} or {single:?}?");
-        warnings.at(at, format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
+        warnings.add_at(at, format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
     }
     if check::cidr_has_leading_zeros(text) || address != address.to_canonical() {
-        warnings.at(at, format_args!("non-standard CIDR value {text:?} {INVALID_IN_FUTURE} {canonical:?}"));
+        warnings
+            .add_at(at, format_args!("non-standard CIDR value {text:?} {INVALID_IN_FUTURE} {canonical:?}"));
     } else if address == base && text != canonical {
-        warnings.at(at, format_args!("IPv6 CIDR value {text:?} {CANONICAL} ({canonical:?})"));
+        warnings.add_at(at, format_args!("IPv6 CIDR value {text:?} {CANONICAL} ({canonical:?})"));
     }
 }

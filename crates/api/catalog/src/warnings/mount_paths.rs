@@ -61,13 +61,13 @@ impl<'v> Overlaps<'v> {
     }
 }
 
-pub(super) fn overlaps(volume: &At, warnings: &mut Warnings) {
+pub(super) fn warn_about_overlaps(volume: &At, warnings: &mut Warnings) {
     let name = go_quote(volume.get("name").text());
     for (field, name_field) in [("configMap", "name"), ("secret", "secretName"), ("downwardAPI", "")] {
         let source = volume.get(field);
         if source.is_set() {
-            let description = describe(field, source.get(name_field).text());
-            Overlaps::new(&name, &description).check(items(&source, ""), warnings);
+            let description = describe_source(field, source.get(name_field).text());
+            Overlaps::new(&name, &description).check(item_files(&source, ""), warnings);
         }
     }
     let mut projected = Overlaps::new(&name, "Projected");
@@ -82,7 +82,7 @@ pub(super) fn overlaps(volume: &At, warnings: &mut Warnings) {
     }
 }
 
-fn describe(field: &str, name: &str) -> String {
+fn describe_source(field: &str, name: &str) -> String {
     match field {
         "configMap" => format!("ConfigMap {}", go_quote(name)),
         "secret" => format!("Secret {}", go_quote(name)),
@@ -90,7 +90,7 @@ fn describe(field: &str, name: &str) -> String {
     }
 }
 
-fn items<'v>(source: &At<'_, 'v>, description: &str) -> Vec<File<'v>> {
+fn item_files<'v>(source: &At<'_, 'v>, description: &str) -> Vec<File<'v>> {
     source.get("items").items().map(|item| File::new(&item.get("path"), description)).collect()
 }
 
@@ -106,6 +106,6 @@ fn projected_files<'v>(field: &str, source: &At<'_, 'v>) -> Vec<File<'v>> {
             File::new(&source.get("keyPath"), "PodCertificate key"),
             File::new(&source.get("credentialBundlePath"), "PodCertificate credential bundle"),
         ],
-        _ => items(source, &describe(field, source.get("name").text())),
+        _ => item_files(source, &describe_source(field, source.get("name").text())),
     }
 }

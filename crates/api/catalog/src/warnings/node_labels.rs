@@ -26,12 +26,12 @@ pub(super) fn deprecation(key: &str) -> Option<&'static str> {
 }
 
 /// A field whose value is the key of a label.
-pub(super) fn key(at: &At, warnings: &mut Warnings) {
+pub(super) fn warn_about_key(at: &At, warnings: &mut Warnings) {
     if let Some(message) = deprecation(at.text()) {
-        warnings.at(at, format_args!("{} is {message}", at.text()));
+        warnings.add_at(at, format_args!("{} is {message}", at.text()));
     }
 }
 
-pub(super) fn selector(selector: &At, warnings: &mut Warnings) {
-    visit(selector, "nodeSelectorTerms.*.matchExpressions.*.key", &mut |at| key(at, warnings));
+pub(super) fn warn_about_selector(selector: &At, warnings: &mut Warnings) {
+    visit(selector, "nodeSelectorTerms.*.matchExpressions.*.key", &mut |at| warn_about_key(at, warnings));
 }

@@ -31,53 +31,55 @@ pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warning
     let metadata = pod.get("metadata");
     let spec = pod.get("spec");
     let annotations = metadata.get("annotations");
-    node_selection(&spec, warnings);
+    warn_about_node_selection(&spec, warnings);
     let advice = r#"non-functional in v1.16+; use the "priorityClassName" field instead"#;
-    warnings.if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
-    warnings.if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
-    warnings.if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
+    warnings.add_if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
+    warnings.add_if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
+    warnings.add_if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
     for volume in spec.get("volumes").items() {
-        storage::removed_source(&volume, warnings);
-        warnings.if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
+        storage::warn_about_removed_source(&volume, warnings);
+        warnings.add_if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
         visit(&volume, "ephemeral.volumeClaimTemplate.spec.resources", &mut |at| {
-            storage::claim_resources(at, warnings)
+            storage::warn_about_claim_resources(at, warnings)
         });
     }
     for volume in spec.get("volumes").items() {
-        mount_paths::overlaps(&volume, warnings);
+        mount_paths::warn_about_overlaps(&volume, warnings);
     }
-    duplicates(&spec.get("hostAliases"), "ip", warnings);
-    duplicates(&spec.get("imagePullSecrets"), "name", warnings);
+    warn_about_duplicates(&spec.get("hostAliases"), "ip", warnings);
+    warn_about_duplicates(&spec.get("imagePullSecrets"), "name", warnings);
     for secret in spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty()) {
-        warnings.at(&secret.get("name"), r#"invalid empty name """#);
+        warnings.add_at(&secret.get("name"), r#"invalid empty name """#);
     }
     for resource in IN_BYTES {
         warnings.fractional_bytes(&spec.get("overhead").key(resource));
     }
     if !spec.get("securityContext").get("seccompProfile").is_set() {
-        warnings.if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
+        warnings.add_if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
     }
     for path in CONTAINERS {
         visit(&spec, path, &mut |container| {
-            security_annotations(container, &spec, &annotations, holder, warnings);
+            warn_about_security_annotations(container, &spec, &annotations, holder, warnings);
             for resource in IN_BYTES {
                 for side in ["limits", "requests"] {
                     warnings.fractional_bytes(&container.get("resources").get(side).key(resource));
                 }
             }
-            hidden_variables(&container.get("env"), warnings);
+            warn_about_hidden_variables(&container.get("env"), warnings);
         });
     }
-    port_numbers(&spec, warnings);
-    port_names(&spec, warnings);
+    warn_about_port_numbers(&spec, warnings);
+    warn_about_port_names(&spec, warnings);
     let grace_period = spec.get("terminationGracePeriodSeconds");
     if grace_period.int().is_some_and(i64::is_negative) {
-        warnings.at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
+        warnings.add_at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
     }
     for path in ["affinity.podAffinity", "affinity.podAntiAffinity"] {
         visit(&spec, path, &mut |affinity| {
-            visit(&affinity.get(REQUIRED), "*", &mut |term| null_selector(term, warnings));
-            visit(&affinity.get(PREFERRED), "*.podAffinityTerm", &mut |term| null_selector(term, warnings));
+            visit(&affinity.get(REQUIRED), "*", &mut |term| warn_about_null_selector(term, warnings));
+            visit(&affinity.get(PREFERRED), "*.podAffinityTerm", &mut |term| {
+                warn_about_null_selector(term, warnings)
+            });
         });
     }
     for path in ["dnsConfig.nameservers.*", "hostAliases.*.ip"] {
@@ -85,47 +87,47 @@ pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warning
     }
 }
 
-fn node_selection(spec: &At, warnings: &mut Warnings) {
+fn warn_about_node_selection(spec: &At, warnings: &mut Warnings) {
     for (key, label) in spec.get("nodeSelector").entries() {
         if let Some(message) = node_labels::deprecation(key) {
-            warnings.at(&label, message);
+            warnings.add_at(&label, message);
         }
     }
     visit(spec, "affinity.nodeAffinity", &mut |affinity| {
-        node_labels::selector(&affinity.get(REQUIRED), warnings);
+        node_labels::warn_about_selector(&affinity.get(REQUIRED), warnings);
         visit(&affinity.get(PREFERRED), "*.preference.matchExpressions.*", &mut |requirement| {
-            node_labels::key(&requirement.get("key"), warnings);
+            node_labels::warn_about_key(&requirement.get("key"), warnings);
             for value in requirement.get("values").items() {
                 for message in names::is_valid_label_value(value.text()) {
-                    warnings.at(&value, format_args!("{} is invalid, {message}", value.text()));
+                    warnings.add_at(&value, format_args!("{} is invalid, {message}", value.text()));
                 }
             }
         });
     });
     for constraint in spec.get("topologySpreadConstraints").items() {
-        node_labels::key(&constraint.get("topologyKey"), warnings);
-        null_selector(&constraint, warnings);
+        node_labels::warn_about_key(&constraint.get("topologyKey"), warnings);
+        warn_about_null_selector(&constraint, warnings);
     }
 }
 
-fn null_selector(term: &At, warnings: &mut Warnings) {
+fn warn_about_null_selector(term: &At, warnings: &mut Warnings) {
     let selector = term.get("labelSelector");
     if !selector.is_set() {
-        warnings.at(&selector, "a null labelSelector results in matching no pod");
+        warnings.add_at(&selector, "a null labelSelector results in matching no pod");
     }
 }
 
-fn duplicates(list: &At, field: &str, warnings: &mut Warnings) {
+fn warn_about_duplicates(list: &At, field: &str, warnings: &mut Warnings) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
         let key = item.get(field);
         if !seen.insert(key.text()) {
-            warnings.at(&key, format_args!("duplicate {field} {}", go_quote(key.text())));
+            warnings.add_at(&key, format_args!("duplicate {field} {}", go_quote(key.text())));
         }
     }
 }
 
-fn security_annotations(
+fn warn_about_security_annotations(
     container: &At,
     spec: &At,
     annotations: &At,
@@ -136,7 +138,7 @@ fn security_annotations(
     let context = container.get("securityContext");
     if !context.get("seccompProfile").is_set() {
         let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
-        warnings.if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
+        warnings.add_if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
     }
     // A pod gets this warning when its annotation is copied to the field.
     if holder == Holder::Template && !context.get("appArmorProfile").is_set() {
@@ -144,13 +146,13 @@ fn security_annotations(
         let annotation = annotations.key(&key);
         let of_pod = spec.get("securityContext").get("appArmorProfile").value();
         if of_pod.is_none() || of_pod != app_armor::profile_of(annotation.text()).as_ref() {
-            warnings.if_set(&annotation, app_armor::DEPRECATED);
+            warnings.add_if_set(&annotation, app_armor::DEPRECATED);
         }
     }
 }
 
 /// A repeated variable is fine if it extends the earlier value, as in `PATH=$(PATH):/bin`.
-fn hidden_variables(env: &At, warnings: &mut Warnings) {
+fn warn_about_hidden_variables(env: &At, warnings: &mut Warnings) {
     let mut seen = BTreeSet::new();
     for variable in env.items() {
         let name = variable.get("name").text();
@@ -161,7 +163,7 @@ fn hidden_variables(env: &At, warnings: &mut Warnings) {
         let reference = format!("$({name})");
         if variable.get("valueFrom").is_set() || value == reference || !value.contains(&reference) {
             let name = go_quote(name);
-            warnings.at(
+            warnings.add_at(
                 &variable,
                 format_args!("hides previous definition of {name}, which may be dropped when using apply"),
             );
@@ -181,7 +183,7 @@ struct HostBinding<'v> {
     port: i64,
 }
 
-fn port_numbers(spec: &At, warnings: &mut Warnings) {
+fn warn_about_port_numbers(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<(i64, &str), Vec<HostBinding>> = BTreeMap::new();
     each_port(spec, &mut |at| {
         let ip = at.get("hostIP").text();
@@ -192,7 +194,7 @@ fn port_numbers(spec: &At, warnings: &mut Warnings) {
             let name = at.get("name").text();
             let shown =
                 format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{ip}}}");
-            warnings.at(at, format_args!("hostIP set without hostPort: {shown}"));
+            warnings.add_at(at, format_args!("hostIP set without hostPort: {shown}"));
         }
         let earlier = seen.entry((number, protocol)).or_default();
         for other in earlier.iter() {
@@ -205,7 +207,7 @@ fn port_numbers(spec: &At, warnings: &mut Warnings) {
             } else {
                 continue;
             };
-            warnings.at(at, format_args!("{problem} port definition with {}", other.path));
+            warnings.add_at(at, format_args!("{problem} port definition with {}", other.path));
         }
         if earlier.len() < MAX_COMPARED_PORTS {
             earlier.push(HostBinding { path: at.path(), ip, port });
@@ -213,13 +215,13 @@ fn port_numbers(spec: &At, warnings: &mut Warnings) {
     });
 }
 
-fn port_names(spec: &At, warnings: &mut Warnings) {
+fn warn_about_port_names(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<&str, String> = BTreeMap::new();
     each_port(spec, &mut |at| {
         let name = at.get("name").text();
         if let Some(first) = seen.get(name) {
             let effect = "services and probes that select ports by name will use";
-            warnings.at(
+            warnings.add_at(
                 at,
                 format_args!("duplicate port name {} with {first}, {effect} {first}", go_quote(name)),
             );

@@ -22,12 +22,14 @@ const REMOVED_SOURCES: [(&str, u8, u8); 8] = [
 ];
 
 /// Warns of a removed source in a pod's volume or a PersistentVolume's spec.
-pub(super) fn removed_source(volume: &At, warnings: &mut Warnings) {
+pub(super) fn warn_about_removed_source(volume: &At, warnings: &mut Warnings) {
     for (field, deprecated, removed) in REMOVED_SOURCES {
         let name = if field == "storageos" { "storageOS" } else { field };
-        let source = volume.at(name, volume.get(field).value());
-        warnings
-            .if_set(&source, format_args!("deprecated in v1.{deprecated}, non-functional in v1.{removed}+"));
+        let source = volume.child_with_value(name, volume.get(field).value());
+        warnings.add_if_set(
+            &source,
+            format_args!("deprecated in v1.{deprecated}, non-functional in v1.{removed}+"),
+        );
     }
 }
 
@@ -36,30 +38,30 @@ pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
         let metadata = root.get("metadata");
         let spec = root.get("spec");
         let annotations = metadata.get("annotations");
-        warnings.if_set(&annotations.key(CLASS_ANNOTATION), USE_CLASS_NAME);
+        warnings.add_if_set(&annotations.key(CLASS_ANNOTATION), USE_CLASS_NAME);
         let advice = r#"deprecated since v1.31; use "mountOptions" attribute instead"#;
-        warnings.if_set(&annotations.key("volume.beta.kubernetes.io/mount-options"), advice);
+        warnings.add_if_set(&annotations.key("volume.beta.kubernetes.io/mount-options"), advice);
         let policy = spec.get("persistentVolumeReclaimPolicy");
         if policy.text() == "Recycle" {
             let advice = "Instead, the recommended approach is to use dynamic provisioning.";
-            warnings.at(&policy, format_args!("The Recycle reclaim policy is deprecated. {advice}"));
+            warnings.add_at(&policy, format_args!("The Recycle reclaim policy is deprecated. {advice}"));
         }
-        node_labels::selector(&spec.get("nodeAffinity").get("required"), warnings);
+        node_labels::warn_about_selector(&spec.get("nodeAffinity").get("required"), warnings);
         // Upstream warns of these two in pods only.
         if !spec.get("flocker").is_set() && !spec.get("quobyte").is_set() {
-            removed_source(&spec, warnings);
+            warn_about_removed_source(&spec, warnings);
         }
     })
 }
 
 pub(super) fn claim(claim: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(claim, |root, warnings| {
-        warnings.if_set(&root.get("metadata").get("annotations").key(CLASS_ANNOTATION), USE_CLASS_NAME);
-        claim_resources(&root.get("spec").get("resources"), warnings);
+        warnings.add_if_set(&root.get("metadata").get("annotations").key(CLASS_ANNOTATION), USE_CLASS_NAME);
+        warn_about_claim_resources(&root.get("spec").get("resources"), warnings);
     })
 }
 
-pub(super) fn claim_resources(resources: &At, warnings: &mut Warnings) {
+pub(super) fn warn_about_claim_resources(resources: &At, warnings: &mut Warnings) {
     for side in ["requests", "limits"] {
         warnings.fractional_bytes(&resources.get(side).key("storage"));
     }
@@ -69,7 +71,7 @@ pub(super) fn class(class: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(class, |root, warnings| {
         visit(root, "allowedTopologies.*.matchLabelExpressions.*.key", &mut |key| {
             if let Some(message) = node_labels::deprecation(key.text()) {
-                warnings.at(key, message);
+                warnings.add_at(key, message);
             }
         });
     })
@@ -78,11 +80,11 @@ pub(super) fn class(class: &Value, _: Option<&Value>) -> Vec<String> {
 pub(super) fn capacity(capacity: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(capacity, |root, warnings| {
         let topology = root.get("nodeTopology");
-        visit(&topology, "matchExpressions.*.key", &mut |key| node_labels::key(key, warnings));
+        visit(&topology, "matchExpressions.*.key", &mut |key| node_labels::warn_about_key(key, warnings));
         let labels = topology.get("matchLabels");
         for (key, _) in labels.entries() {
             if let Some(message) = node_labels::deprecation(key) {
-                warnings.at(&labels.get(key), message);
+                warnings.add_at(&labels.get(key), message);
             }
         }
     })

@@ -102,7 +102,7 @@ fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
         return Err(KeyPairError::AlgorithmMismatch);
     }
     let public =
-        if algorithm == RSA { sequence(bits).first().map(|modulus| modulus.data) } else { Some(bits) };
+        if algorithm == RSA { der_sequence(bits).first().map(|modulus| modulus.data) } else { Some(bits) };
     if key.public.is_some_and(|own| Some(own.as_slice()) != public) {
         return Err(KeyPairError::KeyMismatch);
     }
@@ -110,7 +110,7 @@ fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
 }
 
 /// The first elements of a DER sequence, as many as any key has; none if it is no sequence.
-fn sequence(der: &[u8]) -> Vec<Any<'_>> {
+fn der_sequence(der: &[u8]) -> Vec<Any<'_>> {
     let outer = Any::from_der(der).ok().filter(|(_, outer)| outer.tag() == Tag::Sequence);
     let mut rest = outer.map_or(&[][..], |(_, outer)| outer.data);
     let next = || {
@@ -130,7 +130,7 @@ struct PrivateKey {
 impl PrivateKey {
     /// Reads PKCS #8, PKCS #1 or SEC 1.
     fn parse(der: &[u8]) -> Option<PrivateKey> {
-        match sequence(der).as_slice() {
+        match der_sequence(der).as_slice() {
             [_, algorithm, key, ..] if algorithm.tag() == Tag::Sequence => {
                 match Any::from_der(algorithm.data).ok()?.1.data {
                     RSA => PrivateKey::rsa(key.data),
@@ -144,13 +144,13 @@ impl PrivateKey {
     }
 
     fn rsa(der: &[u8]) -> Option<PrivateKey> {
-        let fields = sequence(der);
+        let fields = der_sequence(der);
         let valid = fields.len() == 9 && fields.iter().all(|field| field.tag() == Tag::Integer);
         valid.then(|| PrivateKey { algorithm: RSA, public: Some(fields[1].data.to_vec()) })
     }
 
     fn ecdsa(der: &[u8]) -> Option<PrivateKey> {
-        let fields = sequence(der);
+        let fields = der_sequence(der);
         let [_, scalar, optional @ ..] = fields.as_slice() else { return None };
         let bits = optional
             .iter()

@@ -16,7 +16,7 @@ fn spec_is_new(new: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| meta::generation(old) != meta::generation(new))
 }
 
-fn name(object: &Value, used_in: &str, warnings: &mut Warnings) {
+fn warn_about_name(object: &Value, used_in: &str, warnings: &mut Warnings) {
     let messages = names::is_dns1123_label(meta::name(object));
     if !messages.is_empty() {
         warnings.add(format_args!(
@@ -26,20 +26,20 @@ fn name(object: &Value, used_in: &str, warnings: &mut Warnings) {
     }
 }
 
-fn controller_name(new: &Value, old: Option<&Value>, warnings: &mut Warnings) {
+fn warn_about_controller_name(new: &Value, old: Option<&Value>, warnings: &mut Warnings) {
     if old.is_none() {
-        name(new, "Pod names and hostnames", warnings);
+        warn_about_name(new, "Pod names and hostnames", warnings);
     }
 }
 
-fn template(parent: &At, warnings: &mut Warnings) {
+fn warn_about_template(parent: &At, warnings: &mut Warnings) {
     spec_and_metadata(&parent.get("template"), Holder::Template, warnings);
 }
 
 pub(super) fn pod(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
         if old.is_none() {
-            name(new, "the Pod's hostname", warnings);
+            warn_about_name(new, "the Pod's hostname", warnings);
             spec_and_metadata(root, Holder::Pod, warnings);
         }
     })
@@ -48,16 +48,16 @@ pub(super) fn pod(new: &Value, old: Option<&Value>) -> Vec<String> {
 pub(super) fn pod_template(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
         if spec_is_new(new, old) {
-            template(root, warnings);
+            warn_about_template(root, warnings);
         }
     })
 }
 
 pub(super) fn replica_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
-        controller_name(new, old, warnings);
+        warn_about_controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            template(&root.get("spec"), warnings);
+            warn_about_template(&root.get("spec"), warnings);
         }
     })
 }
@@ -65,17 +65,19 @@ pub(super) fn replica_set(new: &Value, old: Option<&Value>) -> Vec<String> {
 /// As upstream, an update warns about the template that it replaces.
 pub(super) fn replication_controller(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(old.unwrap_or(new), |root, warnings| {
-        controller_name(new, old, warnings);
+        warn_about_controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            template(&root.get("spec"), warnings);
+            warn_about_template(&root.get("spec"), warnings);
         }
     })
 }
 
 pub(super) fn daemon_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
-        if old.is_none_or(|old| !check::same(new.pointer("/spec/template"), old.pointer("/spec/template"))) {
-            template(&root.get("spec"), warnings);
+        if old.is_none_or(|old| {
+            !check::equal_ignoring_empty(new.pointer("/spec/template"), old.pointer("/spec/template"))
+        }) {
+            warn_about_template(&root.get("spec"), warnings);
         }
     })
 }
@@ -84,23 +86,25 @@ pub(super) fn stateful_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
         let spec = root.get("spec");
         if spec_is_new(new, old) {
-            template(&spec, warnings);
+            warn_about_template(&spec, warnings);
         }
         // Upstream's paths leave out `spec` on create, and capitalize it on update.
         for claim in spec.get("volumeClaimTemplates").items() {
             let resources = claim.get("spec").get("resources").value();
             let parent = if old.is_some() { claim.get("Spec") } else { claim };
-            storage::claim_resources(&parent.at("resources", resources), warnings);
+            storage::warn_about_claim_resources(&parent.child_with_value("resources", resources), warnings);
         }
         let limit = spec.get("revisionHistoryLimit");
         if limit.int().is_some_and(i64::is_negative) {
-            warnings
-                .at(&limit, "a negative value retains all historical revisions; a value >= 0 is recommended");
+            warnings.add_at(
+                &limit,
+                "a negative value retains all historical revisions; a value >= 0 is recommended",
+            );
         }
     })
 }
 
-fn job_spec(spec: &At, warnings: &mut Warnings) {
+fn warn_about_job_spec(spec: &At, warnings: &mut Warnings) {
     let above = |field, limit| spec.get(field).int().is_some_and(|number| number > limit);
     if spec.get("completionMode").text() == "Indexed"
         && above("completions", 100_000)
@@ -108,25 +112,25 @@ fn job_spec(spec: &At, warnings: &mut Warnings) {
     {
         let text = "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
             Kubernetes might not be able to track completedIndexes when a big number of indexes fail";
-        warnings.at(spec, text);
+        warnings.add_at(spec, text);
     }
-    template(spec, warnings);
+    warn_about_template(spec, warnings);
 }
 
 pub(super) fn job(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
-        controller_name(new, old, warnings);
+        warn_about_controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            job_spec(&root.get("spec"), warnings);
+            warn_about_job_spec(&root.get("spec"), warnings);
         }
     })
 }
 
 pub(super) fn cron_job(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
-        controller_name(new, old, warnings);
+        warn_about_controller_name(new, old, warnings);
         if spec_is_new(new, old) {
-            visit(root, "spec.jobTemplate.spec", &mut |spec| job_spec(spec, warnings));
+            visit(root, "spec.jobTemplate.spec", &mut |spec| warn_about_job_spec(spec, warnings));
         }
         if old.is_some() && root.get("spec").get("schedule").text().contains("TZ") {
             warnings.add(

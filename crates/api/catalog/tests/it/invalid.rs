@@ -82,7 +82,7 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
         object = empty_fields::for_validation(&resource, &empty, &object).unwrap_or(object);
         if resource.storage == Storage::Stored {
             meta::validate_meta(&object, resource.namespaced(), rules.name, &mut errors);
-            meta::validate_owners_of_finalizers(&object, &mut errors);
+            meta::validate_finalizer_domains(&object, &mut errors);
         }
         // Data sources are validated after each has been copied to the other field.
         if resource.kind == "PersistentVolumeClaim" {

@@ -1,8 +1,8 @@
 //! The estimated cost of a function call apart from its arguments, and the bounds of its result.
 
 use super::bounds::Bounds;
-use crate::ast::{Call, Class, Expr, Literal, Node};
-use crate::cost::{Charge, Estimate, NEW_LIST, Range, pairwise};
+use crate::ast::{Call, CostClass, Expr, Literal, Node};
+use crate::cost::{Charge, Estimate, NEW_LIST, Range, pairwise_cost};
 
 const ONE: Range = Range::exactly(1);
 
@@ -14,8 +14,8 @@ pub(super) fn estimate<'e>(call: &Call, operands: &[Bounds<'e>], items: Range) -
         return found;
     }
     let sizes: Vec<Range> = operands.iter().map(|operand| operand.size).collect();
-    let elements = (class == Class::TextList && items.max < u64::MAX).then_some(items);
-    let Estimate { cost, result } = candidates(call, &sizes, elements, class);
+    let elements = (class == CostClass::TextList && items.max < u64::MAX).then_some(items);
+    let Estimate { cost, result } = estimate_overloads(call, &sizes, elements, class);
     let size = result.unwrap_or(Range::ANY);
     match (call.function.as_str(), operands) {
         ("_[_]" | "_[?_]" | "first" | "last", [base, ..]) => (cost, base.items()),
@@ -24,10 +24,10 @@ pub(super) fn estimate<'e>(call: &Call, operands: &[Bounds<'e>], items: Range) -
             (cost, base.clone())
         }
         ("_+_", [left, right]) => (cost, left.union(right).resized(size)),
-        ("_==_", _) if class == Class::Opaque => (cost.at_most(1), Bounds::UNKNOWN),
+        ("_==_", _) if class == CostClass::Opaque => (cost.at_most(1), Bounds::UNKNOWN),
         ("charAt", _) => (cost, Bounds::sized(Range::up_to(1))),
         ("split" | "findAll", [text, ..]) => {
-            let limit = constant(call.arguments.get(1)).and_then(|limit| u64::try_from(limit).ok());
+            let limit = integer_literal(call.arguments.get(1)).and_then(|limit| u64::try_from(limit).ok());
             (cost, Bounds::list(size, Bounds::sized(Range::up_to(text.size.max))).capped(limit))
         }
         _ => (cost, Bounds::sized(size)),
@@ -35,14 +35,14 @@ pub(super) fn estimate<'e>(call: &Call, operands: &[Bounds<'e>], items: Range) -
 }
 
 /// The union over all overloads that the call can resolve to.
-fn candidates(call: &Call, sizes: &[Range], elements: Option<Range>, first: Class) -> Estimate {
+fn estimate_overloads(call: &Call, sizes: &[Range], elements: Option<Range>, first: CostClass) -> Estimate {
     let overloads = call.resolved.function.map_or(&[][..], |function| &function.overloads);
     let estimates = call.resolved.overloads.iter().map(|index| {
         let charge = match overloads[*index].charge {
             // Upstream has no estimate for these, and counts them as one.
             Charge::Free | Charge::Parse | Charge::MatchesFunction => Charge::One,
             // It takes a target without an item type for a string.
-            Charge::Walk if first == Class::Other => Charge::Text(0),
+            Charge::Walk if first == CostClass::Other => Charge::Text(0),
             other => other,
         };
         charge.estimate(sizes, elements)
@@ -55,10 +55,10 @@ fn candidates(call: &Call, sizes: &[Range], elements: Option<Range>, first: Clas
 }
 
 /// Functions of the lists extension, whose estimates depend on constant arguments.
-fn list_function<'e>(call: &Call, operands: &[Bounds<'e>], class: Class) -> Option<(Range, Bounds<'e>)> {
+fn list_function<'e>(call: &Call, operands: &[Bounds<'e>], class: CostClass) -> Option<(Range, Bounds<'e>)> {
     let list = operands.first()?;
     let argument =
-        |index: usize| constant(call.arguments.get(index)).map(|value| value.max(0).unsigned_abs());
+        |index: usize| integer_literal(call.arguments.get(index)).map(|value| value.max(0).unsigned_abs());
     let (work, result) = match call.function.as_str() {
         "lists.range" => {
             let size = Range::up_to(argument(0).unwrap_or(u64::MAX));
@@ -74,14 +74,14 @@ fn list_function<'e>(call: &Call, operands: &[Bounds<'e>], class: Class) -> Opti
             (list.size.times(Range::exactly(depth)), Bounds::sized(list.size))
         }
         "reverse" => (list.size, list.clone()),
-        "distinct" => (pairwise(list.size, false), list.clone()),
-        "sort" => (pairwise(list.size, class == Class::TextList), list.clone()),
+        "distinct" => (pairwise_cost(list.size, false), list.clone()),
+        "sort" => (pairwise_cost(list.size, class == CostClass::TextList), list.clone()),
         _ => return None,
     };
     Some((work.plus(Range::exactly(1 + NEW_LIST)), result))
 }
 
-fn constant(argument: Option<&Expr>) -> Option<i64> {
+fn integer_literal(argument: Option<&Expr>) -> Option<i64> {
     match argument?.node {
         Node::Literal(Literal::Int(value)) => Some(value),
         _ => None,

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use self::bounds::Bounds;
 use self::path::{FieldPath, Step};
-use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, ListItem, Literal, Node, Select};
-use crate::cost::{NEW_LIST, NEW_MAP, NEW_MESSAGE, Range, pairwise};
+use crate::ast::{Bind, Call, Comprehension, CostClass, Entry, Expr, Fold, ListItem, Literal, Node, Select};
+use crate::cost::{NEW_LIST, NEW_MAP, NEW_MESSAGE, Range, pairwise_cost};
 use crate::types::{Schema, Type};
 
 /// The cost of a name or a selection.
@@ -22,7 +22,7 @@ const STEP: Range = Range::exactly(1);
 
 pub(crate) fn estimate(expr: &Expr, variables: &BTreeMap<String, Arc<Schema>>) -> Range {
     let root = variables.get("self").map(|schema| &**schema);
-    Estimator { variables, root, scopes: Vec::new() }.at(expr).0
+    Estimator { variables, root, scopes: Vec::new() }.estimate_expr(expr).0
 }
 
 /// The size bounds and field path of a value.
@@ -56,16 +56,16 @@ struct Estimator<'e> {
 }
 
 impl<'e> Estimator<'e> {
-    fn at(&mut self, expr: &'e Expr) -> (Range, Operand<'e>) {
+    fn estimate_expr(&mut self, expr: &'e Expr) -> (Range, Operand<'e>) {
         let (cost, Operand { mut bounds, path }) = match &expr.node {
-            Node::Literal(literal) => (Range::ZERO, Operand::computed(constant(literal))),
+            Node::Literal(literal) => (Range::ZERO, Operand::computed(literal_bounds(literal))),
             Node::Ident(name) => (STEP, self.name(name)),
             Node::Select(select) => self.select(select),
             Node::Call(call) => self.call(call),
             Node::List(items) => self.list(items),
             Node::Map(entries) => self.map(entries),
             Node::Message(message) => {
-                let fields = message.fields.iter().map(|field| self.at(&field.value).0);
+                let fields = message.fields.iter().map(|field| self.estimate_expr(&field.value).0);
                 (fields.fold(Range::exactly(NEW_MESSAGE), Range::plus), Operand::computed(Bounds::UNKNOWN))
             }
             Node::Fold(fold) => self.fold(fold),
@@ -73,7 +73,7 @@ impl<'e> Estimator<'e> {
             Node::OptionalMap { bind, .. } => self.bind(bind, false),
         };
         let looked_up = path.size(self.root, None);
-        if expr.class == Class::Scalar && looked_up.is_none() {
+        if expr.class == CostClass::Scalar && looked_up.is_none() {
             bounds = bounds.capped(Some(1));
         }
         (cost, Operand { bounds: bounds.capped(looked_up), path })
@@ -99,14 +99,14 @@ impl<'e> Estimator<'e> {
         if let Some(name) = &select.variable {
             return (STEP, self.name(name));
         }
-        let (cost, operand) = self.at(&select.operand);
+        let (cost, operand) = self.estimate_expr(&select.operand);
         if select.test_only {
             return (cost, Operand::computed(Bounds::UNKNOWN));
         }
         if select.optional {
             return (cost.plus(STEP), Operand::computed(operand.bounds.field(&select.field)));
         }
-        let charged = matches!(select.operand.class, Class::Map | Class::Object);
+        let charged = matches!(select.operand.class, CostClass::Map | CostClass::Object);
         (if charged { cost.plus(STEP) } else { cost }, operand.part(Step::Field(&select.field)))
     }
 
@@ -114,13 +114,13 @@ impl<'e> Estimator<'e> {
         // Arguments come before the target, as upstream: the order matters to paths.
         let mut found: Vec<(Range, Operand<'e>)> = Vec::with_capacity(call.arguments.len() + 1);
         for operand in call.arguments.iter().chain(&call.target) {
-            found.push(self.at(operand));
+            found.push(self.estimate_expr(operand));
         }
         found.rotate_right(usize::from(call.target.is_some()));
-        self.called(call, &found)
+        self.combine_call(call, &found)
     }
 
-    fn called(&self, call: &'e Call, found: &[(Range, Operand<'e>)]) -> (Range, Operand<'e>) {
+    fn combine_call(&self, call: &'e Call, found: &[(Range, Operand<'e>)]) -> (Range, Operand<'e>) {
         let operands = found.iter().fold(Range::ZERO, |sum, (cost, _)| sum.plus(*cost));
         match (call.function.as_str(), found) {
             ("_&&_" | "_||_", [(left, _), _]) => {
@@ -129,7 +129,7 @@ impl<'e> Estimator<'e> {
             ("_?_:_", [(condition, _), (yes, one), (no, other)]) => {
                 (condition.plus(yes.union(*no)), Operand::computed(one.bounds.union(&other.bounds)))
             }
-            ("_[_]", [(_, base), _]) if call.arguments[0].class != Class::Optional => {
+            ("_[_]", [(_, base), _]) if call.arguments[0].class != CostClass::Optional => {
                 (operands.plus(STEP), base.part(Step::Items))
             }
             _ => {
@@ -144,8 +144,8 @@ impl<'e> Estimator<'e> {
     }
 
     /// Adds an element of a literal to the cost and to the bounds of the elements before it.
-    fn element(&mut self, element: &'e Expr, cost: &mut Range, bounds: &mut Bounds<'e>) {
-        let (own, operand) = self.at(element);
+    fn add_element(&mut self, element: &'e Expr, cost: &mut Range, bounds: &mut Bounds<'e>) {
+        let (own, operand) = self.estimate_expr(element);
         *cost = cost.plus(own);
         *bounds = bounds.union(&operand.bounds);
     }
@@ -154,7 +154,7 @@ impl<'e> Estimator<'e> {
         let mut cost = Range::exactly(NEW_LIST);
         let mut inner = Bounds::ABSENT;
         for item in items {
-            self.element(&item.value, &mut cost, &mut inner);
+            self.add_element(&item.value, &mut cost, &mut inner);
         }
         (cost, Operand::computed(Bounds::list(Range::exactly(items.len() as u64), inner)))
     }
@@ -164,16 +164,16 @@ impl<'e> Estimator<'e> {
         let mut keys = Bounds::ABSENT;
         let mut values = Bounds::ABSENT;
         for entry in entries {
-            self.element(&entry.key, &mut cost, &mut keys);
-            self.element(&entry.value, &mut cost, &mut values);
+            self.add_element(&entry.key, &mut cost, &mut keys);
+            self.add_element(&entry.value, &mut cost, &mut values);
         }
         (cost, Operand::computed(Bounds::map(Range::exactly(entries.len() as u64), keys.size, values)))
     }
 
     fn bind(&mut self, bind: &'e Bind, keeps_path: bool) -> (Range, Operand<'e>) {
-        let (cost, value) = self.at(&bind.value);
+        let (cost, value) = self.estimate_expr(&bind.value);
         self.scopes.push((&bind.name, if keeps_path { value } else { Operand::computed(value.bounds) }));
-        let (body, result) = self.at(&bind.body);
+        let (body, result) = self.estimate_expr(&bind.body);
         self.scopes.pop();
         (cost.plus(body).plus(Range::exactly(NEW_LIST)), Operand::computed(result.bounds))
     }
@@ -181,12 +181,12 @@ impl<'e> Estimator<'e> {
     /// Declares the variables of a comprehension, and returns the bounds of the first.
     fn declare(&mut self, fold: &'e Comprehension, range: &Operand<'e>) -> Bounds<'e> {
         let step = match (fold.range.class, &fold.second) {
-            (Class::List | Class::TextList, Some(_)) => Step::Indices,
-            (Class::List | Class::TextList, None) => Step::Items,
+            (CostClass::List | CostClass::TextList, Some(_)) => Step::Indices,
+            (CostClass::List | CostClass::TextList, None) => Step::Items,
             _ => Step::Keys,
         };
         let mut first = range.part(step);
-        if fold.range.class == Class::Other {
+        if fold.range.class == CostClass::Other {
             // A dynamic range may be a list.
             first.bounds = first.bounds.union(&range.bounds.items());
         }
@@ -199,11 +199,11 @@ impl<'e> Estimator<'e> {
     }
 
     fn fold(&mut self, fold: &'e Comprehension) -> (Range, Operand<'e>) {
-        let (range_cost, range) = self.at(&fold.range);
+        let (range_cost, range) = self.estimate_expr(&fold.range);
         let depth = self.scopes.len();
         let first = self.declare(fold, &range);
-        let filter = fold.filter.as_ref().map(|filter| self.at(filter).0);
-        let (body, result) = self.at(&fold.body);
+        let filter = fold.filter.as_ref().map(|filter| self.estimate_expr(filter).0);
+        let (body, result) = self.estimate_expr(&fold.body);
         // The body may have overwritten the paths of the variable and of the range.
         let first = first.capped(self.scopes[depth].1.path.size(self.root, None));
         self.scopes.truncate(depth);
@@ -222,19 +222,19 @@ impl<'e> Estimator<'e> {
 
 /// The cost of a comprehension apart from its range.
 fn loop_cost(fold: Fold, count: Range, filter: Option<Range>, body: Range) -> Range {
-    let price = fold.price();
+    let price = fold.cost();
     let taken = Range::exactly(price.taken);
     let skipped = Range::exactly(price.skipped);
     let step = match filter {
         Some(filter) => filter.plus(taken.plus(body).union(skipped)),
-        None if fold.asks() => body.plus(taken.union(skipped)),
+        None if fold.has_predicate_body() => body.plus(taken.union(skipped)),
         None => body.plus(taken),
     };
-    let sorting = if fold == Fold::SortBy { pairwise(count, false) } else { Range::ZERO };
+    let sorting = if fold == Fold::SortBy { pairwise_cost(count, false) } else { Range::ZERO };
     count.times(step.plus(Range::exactly(price.each))).plus(Range::exactly(price.once)).plus(sorting)
 }
 
-fn constant<'e>(literal: &Literal) -> Bounds<'e> {
+fn literal_bounds<'e>(literal: &Literal) -> Bounds<'e> {
     Bounds::sized(Range::exactly(match literal {
         Literal::String(text) => text.chars().count() as u64,
         Literal::Bytes(bytes) => bytes.len() as u64,

@@ -1,6 +1,6 @@
 //! The authorizer library: `authorizer.group('apps').resource('deployments').check('get').allowed()`.
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::{Authorization, One};
 use crate::meter::Meter;
 use crate::opaque::Opaque;
@@ -14,7 +14,7 @@ macro_rules! resource_part {
             "kubernetes.authorization.ResourceCheck.(string) -> kubernetes.authorization.ResourceCheck",
             One,
             |_, args| {
-                step(args, |stage, text| match stage {
+                advance_stage(args, |stage, text| match stage {
                     Stage::Resource(authorizer, attributes) => Some(Stage::Resource(
                         authorizer,
                         Attributes { $field: text.to_owned(), ..attributes },
@@ -32,7 +32,7 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         "kubernetes.authorization.Authorizer.(string) -> kubernetes.authorization.PathCheck",
         One,
         |_, args| {
-            step(args, |stage, text| match stage {
+            advance_stage(args, |stage, text| match stage {
                 Stage::Authorizer(authorizer, attributes) => {
                     Some(Stage::Path(authorizer, Attributes { path: Some(text.to_owned()), ..attributes }))
                 }
@@ -45,7 +45,7 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         "kubernetes.authorization.Authorizer.(string) -> kubernetes.authorization.GroupCheck",
         One,
         |_, args| {
-            step(args, |stage, text| match stage {
+            advance_stage(args, |stage, text| match stage {
                 Stage::Authorizer(authorizer, attributes) => {
                     Some(Stage::Group(authorizer, Attributes { group: text.to_owned(), ..attributes }))
                 }
@@ -58,8 +58,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         "kubernetes.authorization.Authorizer.(string, string) -> kubernetes.authorization.Authorizer",
         One,
         |_, args| {
-            let name = text(&args[2])?.to_owned();
-            step(args, |stage, namespace| match stage {
+            let name = expect_str(&args[2])?.to_owned();
+            advance_stage(args, |stage, namespace| match stage {
                 Stage::Authorizer(authorizer, attributes) => {
                     let service_account = Some((namespace.to_owned(), name));
                     Some(Stage::Authorizer(authorizer, Attributes { service_account, ..attributes }))
@@ -73,7 +73,7 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         "kubernetes.authorization.GroupCheck.(string) -> kubernetes.authorization.ResourceCheck",
         One,
         |_, args| {
-            step(args, |stage, text| match stage {
+            advance_stage(args, |stage, text| match stage {
                 Stage::Group(authorizer, attributes) => {
                     Some(Stage::Resource(authorizer, Attributes { resource: text.to_owned(), ..attributes }))
                 }
@@ -99,33 +99,38 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         check,
     ),
     ("allowed", "kubernetes.authorization.Decision.() -> bool", One, |_, args| {
-        decision(args).map(|found| Value::Bool(found.allowed))
+        expect_decision(args).map(|found| Value::Bool(found.allowed))
     }),
     ("reason", "kubernetes.authorization.Decision.() -> string", One, |_, args| {
-        decision(args).map(|found| Value::text(found.reason.as_str()))
+        expect_decision(args).map(|found| Value::text(found.reason.as_str()))
     }),
     ("errored", "kubernetes.authorization.Decision.() -> bool", One, |_, args| {
-        decision(args).map(|found| Value::Bool(found.error.is_some()))
+        expect_decision(args).map(|found| Value::Bool(found.error.is_some()))
     }),
     ("error", "kubernetes.authorization.Decision.() -> string", One, |_, args| {
-        decision(args).map(|found| Value::text(found.error.as_deref().unwrap_or_default()))
+        expect_decision(args).map(|found| Value::text(found.error.as_deref().unwrap_or_default()))
     }),
 ];
 
-fn stage<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Stage<'a>, EvalError> {
-    let Opaque::Authorization(stage) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+fn expect_stage<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Stage<'a>, EvalError> {
+    let Opaque::Authorization(stage) = super::expect_opaque(value)? else {
+        return Err(EvalError::NoOverload);
+    };
     Ok(stage)
 }
 
-fn step<'a>(args: &[Value<'a>], next: impl FnOnce(Stage<'a>, &str) -> Option<Stage<'a>>) -> Outcome<'a> {
-    next(stage(&args[0])?.clone(), text(&args[1])?)
+fn advance_stage<'a>(
+    args: &[Value<'a>],
+    next: impl FnOnce(Stage<'a>, &str) -> Option<Stage<'a>>,
+) -> Outcome<'a> {
+    next(expect_stage(&args[0])?.clone(), expect_str(&args[1])?)
         .map(Opaque::Authorization)
         .map(Value::opaque)
         .ok_or(EvalError::NoOverload)
 }
 
 fn check<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    step(args, |stage, verb| match stage {
+    advance_stage(args, |stage, verb| match stage {
         Stage::Path(authorizer, attributes) | Stage::Resource(authorizer, attributes) => {
             Some(Stage::Decision(authorizer.authorize(&Attributes { verb: verb.to_owned(), ..attributes })))
         }
@@ -133,8 +138,8 @@ fn check<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     })
 }
 
-fn decision<'v>(args: &'v [Value<'_>]) -> Result<&'v Decision, EvalError> {
-    match stage(&args[0])? {
+fn expect_decision<'v>(args: &'v [Value<'_>]) -> Result<&'v Decision, EvalError> {
+    match expect_stage(&args[0])? {
         Stage::Decision(decision) => Ok(decision),
         _ => Err(EvalError::NoOverload),
     }

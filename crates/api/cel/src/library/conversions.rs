@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::{Decode, Encode, One, Parse};
 use crate::meter::Meter;
 use crate::opaque::Opaque;
@@ -19,24 +19,24 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("size", "list(A).() -> int", One, size),
     ("size", "map(A, B).() -> int", One, size),
     ("type", "(A) -> type(A)", One, |_, args| Ok(Value::Type(Rc::new(args[0].ty())))),
-    ("dyn", "(A) -> dyn", One, same),
-    ("int", "(int) -> int", One, same),
+    ("dyn", "(A) -> dyn", One, identity),
+    ("int", "(int) -> int", One, identity),
     ("int", "(uint) -> int", One, to_int),
     ("int", "(double) -> int", One, to_int),
     ("int", "(string) -> int", One, to_int),
     ("int", "(timestamp) -> int", One, to_int),
     ("int", "(duration) -> int", One, to_int),
-    ("uint", "(uint) -> uint", One, same),
+    ("uint", "(uint) -> uint", One, identity),
     ("uint", "(int) -> uint", One, to_uint),
     ("uint", "(double) -> uint", One, to_uint),
     ("uint", "(string) -> uint", One, to_uint),
-    ("double", "(double) -> double", One, same),
+    ("double", "(double) -> double", One, identity),
     ("double", "(int) -> double", One, to_double),
     ("double", "(uint) -> double", One, to_double),
     ("double", "(string) -> double", One, to_double),
-    ("bool", "(bool) -> bool", One, same),
+    ("bool", "(bool) -> bool", One, identity),
     ("bool", "(string) -> bool", One, to_bool),
-    ("string", "(string) -> string", One, same),
+    ("string", "(string) -> string", One, identity),
     ("string", "(bool) -> string", One, to_string),
     ("string", "(int) -> string", One, to_string),
     ("string", "(uint) -> string", One, to_string),
@@ -46,26 +46,30 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("string", "(duration) -> string", One, to_string),
     ("string", "(net.IP) -> string", One, to_string),
     ("string", "(net.CIDR) -> string", One, to_string),
-    ("bytes", "(bytes) -> bytes", One, same),
-    ("bytes", "(string) -> bytes", Encode, |_, args| Ok(Value::Bytes(text(&args[0])?.as_bytes().into()))),
-    ("timestamp", "(timestamp) -> timestamp", One, same),
+    ("bytes", "(bytes) -> bytes", One, identity),
+    ("bytes", "(string) -> bytes", Encode, |_, args| {
+        Ok(Value::Bytes(expect_str(&args[0])?.as_bytes().into()))
+    }),
+    ("timestamp", "(timestamp) -> timestamp", One, identity),
     ("timestamp", "(int) -> timestamp", One, |_, args| {
-        let found = Timestamp::from_seconds(super::int(&args[0])?);
+        let found = Timestamp::from_seconds(super::expect_int(&args[0])?);
         found.map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
     }),
     ("timestamp", "(string) -> timestamp", Parse, |_, args| {
-        let found = Timestamp::parse(text(&args[0])?).map(Value::Timestamp);
-        found.ok_or_else(|| conversion(&args[0], "google.protobuf.Timestamp"))
+        let found = Timestamp::parse(expect_str(&args[0])?).map(Value::Timestamp);
+        found.ok_or_else(|| conversion_error(&args[0], "google.protobuf.Timestamp"))
     }),
-    ("duration", "(duration) -> duration", One, same),
-    ("duration", "(int) -> duration", One, |_, args| Ok(Value::Duration(Duration(super::int(&args[0])?)))),
+    ("duration", "(duration) -> duration", One, identity),
+    ("duration", "(int) -> duration", One, |_, args| {
+        Ok(Value::Duration(Duration(super::expect_int(&args[0])?)))
+    }),
     ("duration", "(string) -> duration", Parse, |_, args| {
-        let found = Duration::parse(text(&args[0])?).map(Value::Duration);
-        found.ok_or_else(|| conversion(&args[0], "google.protobuf.Duration"))
+        let found = Duration::parse(expect_str(&args[0])?).map(Value::Duration);
+        found.ok_or_else(|| conversion_error(&args[0], "google.protobuf.Duration"))
     }),
 ];
 
-fn same<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn identity<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(args[0].clone())
 }
 
@@ -73,7 +77,7 @@ fn size<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::Int(i64::try_from(args[0].size()).unwrap_or(i64::MAX)))
 }
 
-fn conversion(value: &Value<'_>, to: &str) -> EvalError {
+fn conversion_error(value: &Value<'_>, to: &str) -> EvalError {
     EvalError::failed(format!("type conversion error from '{}' to '{to}'", value.ty()))
 }
 
@@ -84,7 +88,7 @@ fn to_int<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         // Both ends of the range are not numbers that a double can hold.
         Value::Double(value) if value.abs() < 9_223_372_036_854_775_807.0 => *value as i64,
         Value::Double(_) => return Err(overflow()),
-        Value::String(text) => text.as_str().parse().map_err(|_| conversion(&args[0], "int"))?,
+        Value::String(text) => text.as_str().parse().map_err(|_| conversion_error(&args[0], "int"))?,
         Value::Timestamp(value) => value.seconds(),
         Value::Duration(value) => value.0,
         _ => return Err(EvalError::NoOverload),
@@ -99,7 +103,7 @@ fn to_uint<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         Value::Double(_) => return Err(overflow()),
         Value::String(text) => {
             let parsed = text.as_str().parse::<u64>().ok().filter(|_| !text.as_str().starts_with('+'));
-            parsed.ok_or_else(|| conversion(&args[0], "uint"))?
+            parsed.ok_or_else(|| conversion_error(&args[0], "uint"))?
         }
         _ => return Err(EvalError::NoOverload),
     }))
@@ -114,17 +118,17 @@ fn to_double<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
             let overflows =
                 |value: &f64| value.is_infinite() && text.as_str().contains(|c: char| c.is_ascii_digit());
             let parsed = text.as_str().parse::<f64>().ok().filter(|value| !overflows(value));
-            parsed.ok_or_else(|| conversion(&args[0], "double"))?
+            parsed.ok_or_else(|| conversion_error(&args[0], "double"))?
         }
         _ => return Err(EvalError::NoOverload),
     }))
 }
 
 fn to_bool<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    match text(&args[0])? {
+    match expect_str(&args[0])? {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Value::Bool(true)),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Value::Bool(false)),
-        _ => Err(conversion(&args[0], "bool")),
+        _ => Err(conversion_error(&args[0], "bool")),
     }
 }
 
@@ -135,16 +139,16 @@ fn to_string<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
             .map(Value::text)
             .map_err(|_| EvalError::failed("invalid UTF-8 in bytes, cannot convert to string"));
     }
-    Ok(Value::text(shown(&args[0])))
+    Ok(Value::text(display_value(&args[0])))
 }
 
-pub(crate) fn shown(value: &Value<'_>) -> String {
+pub(crate) fn display_value(value: &Value<'_>) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Bool(value) => value.to_string(),
         Value::Int(value) => value.to_string(),
         Value::Uint(value) => value.to_string(),
-        Value::Double(value) => double(*value),
+        Value::Double(value) => format_double(*value),
         Value::String(text) => text.as_str().to_owned(),
         Value::Timestamp(value) => value.to_string(),
         Value::Duration(value) => value.to_string(),
@@ -170,7 +174,7 @@ pub(super) fn type_name(ty: &crate::types::Type) -> String {
 }
 
 /// The shortest text that reads back, with an exponent for what is very large or small, as Go writes it.
-fn double(value: f64) -> String {
+fn format_double(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "+Inf".to_owned() } else { "-Inf".to_owned() };
     }

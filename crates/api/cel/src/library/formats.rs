@@ -3,18 +3,18 @@
 use api_machinery::names;
 use base64::Engine as _;
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::{One, Text as Walked};
 use crate::opaque::{NamedFormat, Opaque, Url};
 use crate::time::Timestamp;
 use crate::value::{EvalError, Value};
 
-fn prefix(value: &str, check: fn(&str) -> Vec<String>) -> Vec<String> {
+fn check_prefix(value: &str, check: fn(&str) -> Vec<String>) -> Vec<String> {
     // A prefix may end where a generated suffix begins.
     check(&value.strip_suffix('-').map_or(value.to_owned(), |rest| format!("{rest}a")))
 }
 
-fn one(is_valid: bool, message: &str) -> Vec<String> {
+fn message_unless(is_valid: bool, message: &str) -> Vec<String> {
     if is_valid { Vec::new() } else { vec![message.to_owned()] }
 }
 
@@ -23,26 +23,37 @@ static FORMATS: [NamedFormat; 13] = [
     NamedFormat { name: "dns1123Subdomain", check: names::is_dns1123_subdomain },
     NamedFormat { name: "dns1035Label", check: names::is_dns1035_label },
     NamedFormat { name: "qualifiedName", check: names::is_qualified_name },
-    NamedFormat { name: "dns1123LabelPrefix", check: |value| prefix(value, names::is_dns1123_label) },
-    NamedFormat { name: "dns1123SubdomainPrefix", check: |value| prefix(value, names::is_dns1123_subdomain) },
-    NamedFormat { name: "dns1035LabelPrefix", check: |value| prefix(value, names::is_dns1035_label) },
+    NamedFormat { name: "dns1123LabelPrefix", check: |value| check_prefix(value, names::is_dns1123_label) },
+    NamedFormat {
+        name: "dns1123SubdomainPrefix",
+        check: |value| check_prefix(value, names::is_dns1123_subdomain),
+    },
+    NamedFormat { name: "dns1035LabelPrefix", check: |value| check_prefix(value, names::is_dns1035_label) },
     NamedFormat { name: "labelValue", check: names::is_valid_label_value },
-    NamedFormat { name: "uuid", check: |value| one(is_uuid(value), "does not match the UUID format") },
+    NamedFormat {
+        name: "uuid",
+        check: |value| message_unless(is_uuid(value), "does not match the UUID format"),
+    },
     NamedFormat {
         name: "byte",
         check: |value| {
             let is_valid = base64::engine::general_purpose::STANDARD.decode(value).is_ok();
-            one(is_valid, "invalid base64")
+            message_unless(is_valid, "invalid base64")
         },
     },
-    NamedFormat { name: "date", check: |value| one(Timestamp::parse_date(value).is_some(), "invalid date") },
+    NamedFormat {
+        name: "date",
+        check: |value| message_unless(Timestamp::parse_date(value).is_some(), "invalid date"),
+    },
     NamedFormat {
         name: "datetime",
-        check: |value| one(Timestamp::parse(value).is_some(), "invalid datetime"),
+        check: |value| message_unless(Timestamp::parse(value).is_some(), "invalid datetime"),
     },
     NamedFormat {
         name: "uri",
-        check: |value| one(Url::parse(value).is_some(), &format!("parse {value:?}: invalid URI for request")),
+        check: |value| {
+            message_unless(Url::parse(value).is_some(), &format!("parse {value:?}: invalid URI for request"))
+        },
     },
 ];
 
@@ -57,7 +68,7 @@ macro_rules! named {
     ($($function:literal => $index:literal),* $(,)?) => {
         &[$(($function, "() -> kubernetes.NamedFormat", One, |_, _| Ok(value(&FORMATS[$index])))),*,
             ("format.named", "(string) -> optional_type(kubernetes.NamedFormat)", One, |_, args| {
-                let wanted = text(&args[0])?;
+                let wanted = expect_str(&args[0])?;
                 let found = FORMATS.iter().find(|format| format.name == wanted);
                 Ok(found.map_or(Value::Optional(None), |format| Value::some(value(format))))
             }),
@@ -89,7 +100,7 @@ fn value<'a>(format: &'static NamedFormat) -> Value<'a> {
 fn validate<'a>(args: &[Value<'a>]) -> Outcome<'a> {
     let Value::Opaque(opaque) = &args[0] else { return Err(EvalError::NoOverload) };
     let Opaque::Format(format) = &**opaque else { return Err(EvalError::NoOverload) };
-    let errors = (format.check)(text(&args[1])?);
+    let errors = (format.check)(expect_str(&args[1])?);
     if errors.is_empty() {
         return Ok(Value::Optional(None));
     }

@@ -6,11 +6,11 @@ use std::cmp::Ordering;
 
 use small_code::StableSort;
 
-use super::lists::list;
+use super::lists::expect_list;
 use super::operators::{compare, equal};
-use super::{Declaration, Outcome, int};
+use super::{Declaration, Outcome, expect_int};
 use crate::cost::Charge::One;
-use crate::cost::{NEW_LIST, Range, pairwise};
+use crate::cost::{NEW_LIST, Range, pairwise_cost};
 use crate::meter::Meter;
 use crate::value::MAX_VALUE_DEPTH;
 use crate::value::{EvalError, List, Value};
@@ -29,21 +29,21 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("sort", "list(bytes).() -> list(bytes)", One, sort),
     ("distinct", "list(A).() -> list(A)", One, distinct),
     ("reverse", "list(A).() -> list(A)", One, |meter, args| {
-        let list = list(&args[0])?;
+        let list = expect_list(&args[0])?;
         meter.charge(NEW_LIST + list.len() as u64)?;
         Ok(Value::list((0..list.len()).rev().filter_map(|index| list.get(index)).collect()))
     }),
     ("lists.range", "(int) -> list(int)", One, |meter, args| {
-        let end = int(&args[0])?.max(0);
+        let end = expect_int(&args[0])?.max(0);
         meter.charge(NEW_LIST + end.unsigned_abs())?;
         Ok(Value::list((0..end).map(Value::Int).collect()))
     }),
 ];
 
 fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let list = list(&args[0])?;
-    let start = int(&args[1])?;
-    let end = int(&args[2])?;
+    let list = expect_list(&args[0])?;
+    let start = expect_int(&args[1])?;
+    let end = expect_int(&args[2])?;
     let refused = |why: &str| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
     let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(end)) else {
         return refused("negative indexes not supported");
@@ -59,9 +59,9 @@ fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn flatten<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let levels = usize::try_from(args.get(1).map_or(Ok(1), int)?);
+    let levels = usize::try_from(args.get(1).map_or(Ok(1), expect_int)?);
     let levels = levels.map_err(|_| EvalError::failed("level must be non-negative"))?;
-    let list = list(&args[0])?;
+    let list = expect_list(&args[0])?;
     meter.charge(NEW_LIST + list.len() as u64)?;
     let mut items = Vec::new();
     flatten_into(meter, list, 0, levels, &mut items)?;
@@ -89,9 +89,9 @@ fn flatten_into<'a>(
 }
 
 fn distinct<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let list = list(&args[0])?;
+    let list = expect_list(&args[0])?;
     meter.charge(NEW_LIST)?;
-    meter.charge(pairwise(Range::exactly(list.len() as u64), false).max)?;
+    meter.charge(pairwise_cost(Range::exactly(list.len() as u64), false).max)?;
     let mut unique: Vec<Value<'a>> = Vec::new();
     'items: for item in list.iter() {
         for seen in &unique {
@@ -106,12 +106,12 @@ fn distinct<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 
 fn sort<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     meter.charge(NEW_LIST)?;
-    sort_by_keys(meter, list(&args[0])?.iter().map(|item| (item.clone(), item)).collect())
+    sort_by_keys(meter, expect_list(&args[0])?.iter().map(|item| (item.clone(), item)).collect())
 }
 
 /// The items of `(key, item)` pairs in the order of their keys.
 pub(crate) fn sort_by_keys<'a>(meter: &mut Meter<'a>, mut pairs: Vec<(Value<'a>, Value<'a>)>) -> Outcome<'a> {
-    meter.charge(pairwise(Range::exactly(pairs.len() as u64), false).max)?;
+    meter.charge(pairwise_cost(Range::exactly(pairs.len() as u64), false).max)?;
     if let Some((first, _)) = pairs.first() {
         if compare(first, first).is_err() {
             return Err(EvalError::failed("list elements must be comparable"));

@@ -27,7 +27,7 @@ const SORTED: &[Declaration] = for_types!(
 );
 const MIN: &[Declaration] = for_types!(
     "min",
-    |_, args| extreme(args, Ordering::Less),
+    |_, args| min_or_max(args, Ordering::Less),
     "list(int).() -> int",
     "list(uint).() -> uint",
     "list(double).() -> double",
@@ -39,7 +39,7 @@ const MIN: &[Declaration] = for_types!(
 );
 const MAX: &[Declaration] = for_types!(
     "max",
-    |_, args| extreme(args, Ordering::Greater),
+    |_, args| min_or_max(args, Ordering::Greater),
     "list(int).() -> int",
     "list(uint).() -> uint",
     "list(double).() -> double",
@@ -60,11 +60,11 @@ const OTHERS: [Declaration; 9] = [
     ("lastIndexOf", "list(A).(A) -> int", Walk, |meter, args| index_of(meter, args, true)),
     ("sets.contains", "(list(A), list(A)) -> bool", Pairs(1), |meter, args| {
         let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
-        Ok(Value::Bool(holds_all(meter, a, b)?))
+        Ok(Value::Bool(contains_all(meter, a, b)?))
     }),
     ("sets.equivalent", "(list(A), list(A)) -> bool", Pairs(2), |meter, args| {
         let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
-        Ok(Value::Bool(holds_all(meter, a, b)? && holds_all(meter, b, a)?))
+        Ok(Value::Bool(contains_all(meter, a, b)? && contains_all(meter, b, a)?))
     }),
     ("sets.intersects", "(list(A), list(A)) -> bool", Pairs(1), |meter, args| {
         let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
@@ -79,7 +79,7 @@ const OTHERS: [Declaration; 9] = [
 
 pub(super) const TABLES: [&[Declaration]; 4] = [SORTED, MIN, MAX, &OTHERS];
 
-pub(super) fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalError> {
+pub(super) fn expect_list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalError> {
     match value {
         Value::List(list) => Ok(list),
         _ => Err(EvalError::NoOverload),
@@ -88,7 +88,7 @@ pub(super) fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalErr
 
 fn is_sorted<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let mut last: Option<Value<'a>> = None;
-    for item in list(&args[0])?.iter() {
+    for item in expect_list(&args[0])?.iter() {
         if let Some(last) = &last
             && compare(last, &item)? == Some(Ordering::Greater)
         {
@@ -99,9 +99,9 @@ fn is_sorted<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::Bool(true))
 }
 
-fn extreme<'a>(args: &[Value<'a>], wanted: Ordering) -> Outcome<'a> {
+fn min_or_max<'a>(args: &[Value<'a>], wanted: Ordering) -> Outcome<'a> {
     let mut best: Option<Value<'a>> = None;
-    for item in list(&args[0])?.iter() {
+    for item in expect_list(&args[0])?.iter() {
         let better = match &best {
             None => true,
             Some(best) => compare(&item, best)? == Some(wanted),
@@ -117,10 +117,12 @@ fn extreme<'a>(args: &[Value<'a>], wanted: Ordering) -> Outcome<'a> {
 fn sum<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], zero: Value<'a>) -> Outcome<'a> {
     let add = super::function("_+_").ok_or(EvalError::NoOverload)?;
     let mut total = zero;
-    for item in list(&args[0])?.iter() {
+    for item in expect_list(&args[0])?.iter() {
         let pair = [total, item];
-        let fitting =
-            add.overloads.iter().find(|o| o.params.iter().zip(&pair).all(|(ty, v)| super::fits(ty, v)));
+        let fitting = add
+            .overloads
+            .iter()
+            .find(|o| o.params.iter().zip(&pair).all(|(ty, v)| super::value_has_type(ty, v)));
         total = (fitting.ok_or(EvalError::NoOverload)?.call)(meter, &pair)?;
     }
     Ok(total)
@@ -128,7 +130,7 @@ fn sum<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], zero: Value<'a>) -> Outcom
 
 fn index_of<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], last: bool) -> Outcome<'a> {
     let mut found = -1;
-    for (index, item) in list(&args[0])?.iter().enumerate() {
+    for (index, item) in expect_list(&args[0])?.iter().enumerate() {
         if equal(meter, &item, &args[1])? {
             found = i64::try_from(index).unwrap_or(i64::MAX);
             if !last {
@@ -139,7 +141,7 @@ fn index_of<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], last: bool) -> Outcom
     Ok(Value::Int(found))
 }
 
-fn holds_all<'a>(meter: &mut Meter<'a>, list: &List<'a>, wanted: &List<'a>) -> Result<bool, EvalError> {
+fn contains_all<'a>(meter: &mut Meter<'a>, list: &List<'a>, wanted: &List<'a>) -> Result<bool, EvalError> {
     for item in wanted.iter() {
         if !contains(meter, list, &item)? {
             return Ok(false);

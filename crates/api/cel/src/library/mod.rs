@@ -22,7 +22,7 @@ mod url;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-pub(crate) use conversions::shown;
+pub(crate) use conversions::display_value;
 pub(crate) use list_extensions::sort_by_keys;
 pub(crate) use operators::index;
 pub use operators::{equal, join_lists};
@@ -114,13 +114,13 @@ fn parse_signature(signature: &'static str) -> Signature {
     let method = !target.is_empty();
     let mut params = Vec::new();
     if method {
-        params.push(type_of(target.trim_end_matches('.')));
+        params.push(parse_type(target.trim_end_matches('.')));
     }
-    params.extend(split(&arguments[1..arguments.len() - 1]).into_iter().map(type_of));
-    Signature { method, params, result: type_of(result) }
+    params.extend(split_type_list(&arguments[1..arguments.len() - 1]).into_iter().map(parse_type));
+    Signature { method, params, result: parse_type(result) }
 }
 
-fn split(text: &'static str) -> Vec<&'static str> {
+fn split_type_list(text: &'static str) -> Vec<&'static str> {
     let mut depth = 0;
     let mut start = 0;
     let mut parts = Vec::new();
@@ -142,20 +142,20 @@ fn split(text: &'static str) -> Vec<&'static str> {
     parts
 }
 
-fn type_of(text: &'static str) -> Type {
+fn parse_type(text: &'static str) -> Type {
     let inner = |prefix: &str| text.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(')'));
     if let Some(items) = inner("list(") {
-        return Type::list(type_of(items));
+        return Type::list(parse_type(items));
     }
     if let Some(value) = inner("optional_type(") {
-        return Type::optional(type_of(value));
+        return Type::optional(parse_type(value));
     }
     if let Some(value) = inner("type(") {
-        return Type::Type(Arc::new(type_of(value)));
+        return Type::Type(Arc::new(parse_type(value)));
     }
     if let Some(entry) = inner("map(") {
-        let parts = split(entry);
-        return Type::map(type_of(parts[0]), type_of(parts[1]));
+        let parts = split_type_list(entry);
+        return Type::map(parse_type(parts[0]), parse_type(parts[1]));
     }
     match text {
         "dyn" => Type::Dyn,
@@ -174,7 +174,7 @@ fn type_of(text: &'static str) -> Type {
 }
 
 /// Whether a value can be an argument of that type; what is inside lists and maps is looked at as far as it decides.
-pub(crate) fn fits(ty: &Type, value: &Value<'_>) -> bool {
+pub(crate) fn value_has_type(ty: &Type, value: &Value<'_>) -> bool {
     match (ty, value) {
         (Type::Dyn | Type::Param(_), _)
         | (Type::Null, Value::Null)
@@ -192,26 +192,26 @@ pub(crate) fn fits(ty: &Type, value: &Value<'_>) -> bool {
         (Type::List(inner), Value::List(list)) => match **inner {
             // `flatten` leaves items that are no lists as they are.
             Type::Dyn | Type::Param(_) | Type::List(_) => true,
-            _ => list.get(0).is_none_or(|first| fits(inner, &first)),
+            _ => list.get(0).is_none_or(|first| value_has_type(inner, &first)),
         },
         (Type::Opaque(name), Value::Opaque(opaque)) => opaque.ty() == Type::Opaque(name),
         _ => false,
     }
 }
 
-pub(crate) fn text<'v>(value: &'v Value<'_>) -> Result<&'v str, EvalError> {
+pub(crate) fn expect_str<'v>(value: &'v Value<'_>) -> Result<&'v str, EvalError> {
     match value {
         Value::String(text) => Ok(text.as_str()),
         _ => Err(EvalError::NoOverload),
     }
 }
 
-fn opaque<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Opaque<'a>, EvalError> {
+fn expect_opaque<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Opaque<'a>, EvalError> {
     let Value::Opaque(opaque) = value else { return Err(EvalError::NoOverload) };
     Ok(&**opaque)
 }
 
-pub(crate) fn int(value: &Value<'_>) -> Result<i64, EvalError> {
+pub(crate) fn expect_int(value: &Value<'_>) -> Result<i64, EvalError> {
     match value {
         Value::Int(value) => Ok(*value),
         _ => Err(EvalError::NoOverload),

@@ -4,71 +4,75 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{Declaration, text};
+use super::{Declaration, expect_str};
 use crate::cost::Charge::{InRange, One, RangeInRange, Text as Walked};
 use crate::opaque::Opaque;
 use crate::value::{EvalError, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
-    ("ip", "(string) -> net.IP", Walked(0), |_, args| parse_ip(text(&args[0])?).map(ip)),
-    ("isIP", "(string) -> bool", Walked(0), |_, args| Ok(Value::Bool(parse_ip(text(&args[0])?).is_ok()))),
+    ("ip", "(string) -> net.IP", Walked(0), |_, args| parse_ip(expect_str(&args[0])?).map(ip_value)),
+    ("isIP", "(string) -> bool", Walked(0), |_, args| {
+        Ok(Value::Bool(parse_ip(expect_str(&args[0])?).is_ok()))
+    }),
     ("ip.isCanonical", "(string) -> bool", Walked(0), |_, args| {
-        let source = text(&args[0])?;
+        let source = expect_str(&args[0])?;
         Ok(Value::Bool(parse_ip(source)?.to_string() == source))
     }),
     ("family", "net.IP.() -> int", One, |_, args| {
-        Ok(Value::Int(if address(&args[0])?.is_ipv4() { 4 } else { 6 }))
+        Ok(Value::Int(if expect_ip(&args[0])?.is_ipv4() { 4 } else { 6 }))
     }),
     ("isUnspecified", "net.IP.() -> bool", One, |_, args| {
-        Ok(Value::Bool(address(&args[0])?.is_unspecified()))
+        Ok(Value::Bool(expect_ip(&args[0])?.is_unspecified()))
     }),
-    ("isLoopback", "net.IP.() -> bool", One, |_, args| Ok(Value::Bool(address(&args[0])?.is_loopback()))),
+    ("isLoopback", "net.IP.() -> bool", One, |_, args| Ok(Value::Bool(expect_ip(&args[0])?.is_loopback()))),
     ("isLinkLocalMulticast", "net.IP.() -> bool", One, |_, args| {
-        Ok(Value::Bool(match address(&args[0])? {
+        Ok(Value::Bool(match expect_ip(&args[0])? {
             IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],
             IpAddr::V6(ip) => ip.segments()[0] & 0xff0f == 0xff02,
         }))
     }),
     ("isLinkLocalUnicast", "net.IP.() -> bool", One, |_, args| {
-        Ok(Value::Bool(match address(&args[0])? {
+        Ok(Value::Bool(match expect_ip(&args[0])? {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 == 0xfe80,
         }))
     }),
     ("isGlobalUnicast", "net.IP.() -> bool", One, |_, args| {
-        let ip = address(&args[0])?;
+        let ip = expect_ip(&args[0])?;
         let local = match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
             IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 == 0xfe80,
         };
         Ok(Value::Bool(!(local || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())))
     }),
-    ("cidr", "(string) -> net.CIDR", Walked(0), |_, args| parse_cidr(text(&args[0])?).map(cidr)),
-    ("isCIDR", "(string) -> bool", Walked(0), |_, args| Ok(Value::Bool(parse_cidr(text(&args[0])?).is_ok()))),
+    ("cidr", "(string) -> net.CIDR", Walked(0), |_, args| parse_cidr(expect_str(&args[0])?).map(cidr_value)),
+    ("isCIDR", "(string) -> bool", Walked(0), |_, args| {
+        Ok(Value::Bool(parse_cidr(expect_str(&args[0])?).is_ok()))
+    }),
     ("containsIP", "net.CIDR.(net.IP) -> bool", InRange { parses_text: false }, |_, args| {
-        Ok(Value::Bool(range(&args[0])?.contains(&address(&args[1])?)))
+        Ok(Value::Bool(expect_cidr(&args[0])?.contains(&expect_ip(&args[1])?)))
     }),
     ("containsIP", "net.CIDR.(string) -> bool", InRange { parses_text: true }, |_, args| {
-        Ok(Value::Bool(range(&args[0])?.contains(&parse_ip(text(&args[1])?)?)))
+        Ok(Value::Bool(expect_cidr(&args[0])?.contains(&parse_ip(expect_str(&args[1])?)?)))
     }),
     ("containsCIDR", "net.CIDR.(net.CIDR) -> bool", RangeInRange { parses_text: false }, |_, args| {
-        Ok(Value::Bool(range(&args[0])?.contains(&range(&args[1])?)))
+        Ok(Value::Bool(expect_cidr(&args[0])?.contains(&expect_cidr(&args[1])?)))
     }),
     ("containsCIDR", "net.CIDR.(string) -> bool", RangeInRange { parses_text: true }, |_, args| {
-        Ok(Value::Bool(range(&args[0])?.contains(&parse_cidr(text(&args[1])?)?)))
+        Ok(Value::Bool(expect_cidr(&args[0])?.contains(&parse_cidr(expect_str(&args[1])?)?)))
     }),
-    ("ip", "net.CIDR.() -> net.IP", One, |_, args| Ok(ip(range(&args[0])?.addr()))),
-    ("masked", "net.CIDR.() -> net.CIDR", One, |_, args| Ok(cidr(range(&args[0])?.trunc()))),
+    ("ip", "net.CIDR.() -> net.IP", One, |_, args| Ok(ip_value(expect_cidr(&args[0])?.addr()))),
+    ("masked", "net.CIDR.() -> net.CIDR", One, |_, args| Ok(cidr_value(expect_cidr(&args[0])?.trunc()))),
     ("prefixLength", "net.CIDR.() -> int", One, |_, args| {
-        Ok(Value::Int(i64::from(range(&args[0])?.prefix_len())))
+        Ok(Value::Int(i64::from(expect_cidr(&args[0])?.prefix_len())))
     }),
 ];
 
-fn ip<'a>(address: IpAddr) -> Value<'a> {
+fn ip_value<'a>(address: IpAddr) -> Value<'a> {
     Value::opaque(Opaque::Ip(address))
 }
 
-fn cidr<'a>(cidr: IpNet) -> Value<'a> {
+fn cidr_value<'a>(cidr: IpNet) -> Value<'a> {
     Value::opaque(Opaque::Cidr(cidr))
 }
 
@@ -95,12 +99,12 @@ fn parse_cidr(source: &str) -> Result<IpNet, EvalError> {
     IpNet::new(address, prefix).map_err(|_| wrong())
 }
 
-fn address(value: &Value<'_>) -> Result<IpAddr, EvalError> {
-    let Opaque::Ip(ip) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+fn expect_ip(value: &Value<'_>) -> Result<IpAddr, EvalError> {
+    let Opaque::Ip(ip) = super::expect_opaque(value)? else { return Err(EvalError::NoOverload) };
     Ok(*ip)
 }
 
-fn range(value: &Value<'_>) -> Result<IpNet, EvalError> {
-    let Opaque::Cidr(cidr) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+fn expect_cidr(value: &Value<'_>) -> Result<IpNet, EvalError> {
+    let Opaque::Cidr(cidr) = super::expect_opaque(value)? else { return Err(EvalError::NoOverload) };
     Ok(*cidr)
 }

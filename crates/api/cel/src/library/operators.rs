@@ -61,11 +61,11 @@ const OTHERS: [Declaration; 41] = [
     ("_[?_]", "(map(A, B), A) -> optional_type(B)", One, intrinsic),
     ("_[?_]", "(optional_type(list(A)), int) -> optional_type(A)", One, intrinsic),
     ("_[?_]", "(optional_type(map(A, B)), A) -> optional_type(B)", One, intrinsic),
-    ("_+_", "(int, int) -> int", One, arithmetic),
-    ("_+_", "(uint, uint) -> uint", One, arithmetic),
-    ("_+_", "(double, double) -> double", One, |_, args| doubles(args, |a, b| a + b)),
+    ("_+_", "(int, int) -> int", One, add_integers),
+    ("_+_", "(uint, uint) -> uint", One, add_integers),
+    ("_+_", "(double, double) -> double", One, |_, args| double_operation(args, |a, b| a + b)),
     ("_+_", "(string, string) -> string", AddText, |_, args| {
-        Ok(Value::text([super::text(&args[0])?, super::text(&args[1])?].concat()))
+        Ok(Value::text([super::expect_str(&args[0])?, super::expect_str(&args[1])?].concat()))
     }),
     ("_+_", "(bytes, bytes) -> bytes", AddText, |_, args| match args {
         [Value::Bytes(a), Value::Bytes(b)] => Ok(Value::Bytes([&a[..], &b[..]].concat().into())),
@@ -75,27 +75,29 @@ const OTHERS: [Declaration; 41] = [
         [Value::List(a), Value::List(b)] => join_lists(meter, a, b),
         _ => Err(EvalError::NoOverload),
     }),
-    ("_+_", "(timestamp, duration) -> timestamp", One, moved),
-    ("_+_", "(duration, timestamp) -> timestamp", One, moved),
-    ("_+_", "(duration, duration) -> duration", One, moved),
-    ("_-_", "(int, int) -> int", One, |_, args| ints(args, i64::checked_sub, "integer overflow")),
+    ("_+_", "(timestamp, duration) -> timestamp", One, add_duration),
+    ("_+_", "(duration, timestamp) -> timestamp", One, add_duration),
+    ("_+_", "(duration, duration) -> duration", One, add_duration),
+    ("_-_", "(int, int) -> int", One, |_, args| int_operation(args, i64::checked_sub, "integer overflow")),
     ("_-_", "(uint, uint) -> uint", One, |_, args| {
-        uints(args, u64::checked_sub, "unsigned integer overflow")
+        uint_operation(args, u64::checked_sub, "unsigned integer overflow")
     }),
-    ("_-_", "(double, double) -> double", One, |_, args| doubles(args, |a, b| a - b)),
-    ("_-_", "(timestamp, timestamp) -> duration", One, moved_back),
-    ("_-_", "(timestamp, duration) -> timestamp", One, moved_back),
-    ("_-_", "(duration, duration) -> duration", One, moved_back),
-    ("_*_", "(int, int) -> int", One, |_, args| ints(args, i64::checked_mul, "integer overflow")),
+    ("_-_", "(double, double) -> double", One, |_, args| double_operation(args, |a, b| a - b)),
+    ("_-_", "(timestamp, timestamp) -> duration", One, subtract_time),
+    ("_-_", "(timestamp, duration) -> timestamp", One, subtract_time),
+    ("_-_", "(duration, duration) -> duration", One, subtract_time),
+    ("_*_", "(int, int) -> int", One, |_, args| int_operation(args, i64::checked_mul, "integer overflow")),
     ("_*_", "(uint, uint) -> uint", One, |_, args| {
-        uints(args, u64::checked_mul, "unsigned integer overflow")
+        uint_operation(args, u64::checked_mul, "unsigned integer overflow")
     }),
-    ("_*_", "(double, double) -> double", One, |_, args| doubles(args, |a, b| a * b)),
+    ("_*_", "(double, double) -> double", One, |_, args| double_operation(args, |a, b| a * b)),
     ("_/_", "(int, int) -> int", One, divide),
-    ("_/_", "(uint, uint) -> uint", One, |_, args| uints(args, u64::checked_div, "division by zero")),
-    ("_/_", "(double, double) -> double", One, |_, args| doubles(args, |a, b| a / b)),
-    ("_%_", "(int, int) -> int", One, divide_rest),
-    ("_%_", "(uint, uint) -> uint", One, |_, args| uints(args, u64::checked_rem, "modulus by zero")),
+    ("_/_", "(uint, uint) -> uint", One, |_, args| {
+        uint_operation(args, u64::checked_div, "division by zero")
+    }),
+    ("_/_", "(double, double) -> double", One, |_, args| double_operation(args, |a, b| a / b)),
+    ("_%_", "(int, int) -> int", One, remainder),
+    ("_%_", "(uint, uint) -> uint", One, |_, args| uint_operation(args, u64::checked_rem, "modulus by zero")),
     ("-_", "(int) -> int", One, negate),
     ("-_", "(double) -> double", One, negate),
 ];
@@ -103,14 +105,22 @@ const OTHERS: [Declaration; 41] = [
 /// The operators, under the function names that the parser gives them.
 pub(super) const TABLES: [&[Declaration]; 5] = [&LESS, &LESS_EQUAL, &GREATER, &GREATER_EQUAL, &OTHERS];
 
-fn ints<'a>(args: &[Value<'a>], op: fn(i64, i64) -> Option<i64>, message: &'static str) -> Outcome<'a> {
+fn int_operation<'a>(
+    args: &[Value<'a>],
+    op: fn(i64, i64) -> Option<i64>,
+    message: &'static str,
+) -> Outcome<'a> {
     match args {
         [Value::Int(a), Value::Int(b)] => op(*a, *b).map(Value::Int).ok_or(EvalError::Failed(message.into())),
         _ => Err(EvalError::NoOverload),
     }
 }
 
-fn uints<'a>(args: &[Value<'a>], op: fn(u64, u64) -> Option<u64>, message: &'static str) -> Outcome<'a> {
+fn uint_operation<'a>(
+    args: &[Value<'a>],
+    op: fn(u64, u64) -> Option<u64>,
+    message: &'static str,
+) -> Outcome<'a> {
     match args {
         [Value::Uint(a), Value::Uint(b)] => {
             op(*a, *b).map(Value::Uint).ok_or(EvalError::Failed(message.into()))
@@ -119,28 +129,28 @@ fn uints<'a>(args: &[Value<'a>], op: fn(u64, u64) -> Option<u64>, message: &'sta
     }
 }
 
-fn doubles<'a>(args: &[Value<'a>], op: fn(f64, f64) -> f64) -> Outcome<'a> {
+fn double_operation<'a>(args: &[Value<'a>], op: fn(f64, f64) -> f64) -> Outcome<'a> {
     match args {
         [Value::Double(a), Value::Double(b)] => Ok(Value::Double(op(*a, *b))),
         _ => Err(EvalError::NoOverload),
     }
 }
 
-fn arithmetic<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn add_integers<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
-        [Value::Int(_), _] => ints(args, i64::checked_add, "integer overflow"),
-        _ => uints(args, u64::checked_add, "unsigned integer overflow"),
+        [Value::Int(_), _] => int_operation(args, i64::checked_add, "integer overflow"),
+        _ => uint_operation(args, u64::checked_add, "unsigned integer overflow"),
     }
 }
 
 fn divide<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let by_zero = matches!(args, [_, Value::Int(0)]);
-    ints(args, i64::checked_div, if by_zero { "division by zero" } else { "integer overflow" })
+    int_operation(args, i64::checked_div, if by_zero { "division by zero" } else { "integer overflow" })
 }
 
-fn divide_rest<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn remainder<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let by_zero = matches!(args, [_, Value::Int(0)]);
-    ints(args, i64::checked_rem, if by_zero { "modulus by zero" } else { "integer overflow" })
+    int_operation(args, i64::checked_rem, if by_zero { "modulus by zero" } else { "integer overflow" })
 }
 
 fn negate<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
@@ -153,10 +163,10 @@ fn negate<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn moved<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn add_duration<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Timestamp(at), Value::Duration(by)] | [Value::Duration(by), Value::Timestamp(at)] => {
-            at.plus(*by).map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
+            at.checked_add(*by).map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
         }
         [Value::Duration(a), Value::Duration(b)] => {
             let sum = a.0.checked_add(b.0).ok_or(EvalError::failed("integer overflow"))?;
@@ -166,14 +176,14 @@ fn moved<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn moved_back<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn subtract_time<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Timestamp(a), Value::Timestamp(b)] => {
             a.since(*b).map(Value::Duration).ok_or(EvalError::failed("integer overflow"))
         }
         [first, Value::Duration(by)] => {
             let back = by.0.checked_neg().ok_or(EvalError::failed("integer overflow"))?;
-            moved(meter, &[first.clone(), Value::Duration(crate::time::Duration(back))])
+            add_duration(meter, &[first.clone(), Value::Duration(crate::time::Duration(back))])
         }
         _ => Err(EvalError::NoOverload),
     }
@@ -193,11 +203,11 @@ pub(super) fn compare(a: &Value<'_>, b: &Value<'_>) -> Result<Option<Ordering>, 
         (Value::Bytes(a), Value::Bytes(b)) => Some(a.cmp(b)),
         (Value::Timestamp(a), Value::Timestamp(b)) => Some(a.cmp(b)),
         (Value::Duration(a), Value::Duration(b)) => Some(a.cmp(b)),
-        _ => numeric(a, b).ok_or(EvalError::NoOverload)?,
+        _ => compare_numbers(a, b).ok_or(EvalError::NoOverload)?,
     })
 }
 
-fn whole(value: &Value<'_>) -> Option<i128> {
+fn as_integer(value: &Value<'_>) -> Option<i128> {
     match value {
         Value::Int(value) => Some(i128::from(*value)),
         Value::Uint(value) => Some(i128::from(*value)),
@@ -206,17 +216,19 @@ fn whole(value: &Value<'_>) -> Option<i128> {
 }
 
 /// The order of two numbers of any kind; nothing if one of them is none, `Some(None)` for what is not a number.
-fn numeric(a: &Value<'_>, b: &Value<'_>) -> Option<Option<Ordering>> {
+fn compare_numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Option<Ordering>> {
     match (a, b) {
         (Value::Double(a), Value::Double(b)) => Some(a.partial_cmp(b)),
-        (Value::Double(a), b) => whole(b).map(|b| against_whole(*a, b)),
-        (a, Value::Double(b)) => whole(a).map(|a| against_whole(*b, a).map(Ordering::reverse)),
-        _ => Some(Some(whole(a)?.cmp(&whole(b)?))),
+        (Value::Double(a), b) => as_integer(b).map(|b| compare_double_with_integer(*a, b)),
+        (a, Value::Double(b)) => {
+            as_integer(a).map(|a| compare_double_with_integer(*b, a).map(Ordering::reverse))
+        }
+        _ => Some(Some(as_integer(a)?.cmp(&as_integer(b)?))),
     }
 }
 
 /// A double and a whole number. The language rounds the latter to a double.
-fn against_whole(double: f64, whole: i128) -> Option<Ordering> {
+fn compare_double_with_integer(double: f64, whole: i128) -> Option<Ordering> {
     double.partial_cmp(&(whole as f64))
 }
 
@@ -334,7 +346,7 @@ fn is_in<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [wanted, Value::List(list)] => Ok(Value::Bool(contains(meter, list, wanted)?)),
         [wanted, Value::Map(map)] => {
-            Ok(Value::Bool(Key::of(wanted).is_some_and(|key| map.get(&key).is_some())))
+            Ok(Value::Bool(Key::from_value(wanted).is_some_and(|key| map.get(&key).is_some())))
         }
         _ => Err(EvalError::NoOverload),
     }
@@ -347,7 +359,7 @@ pub(super) fn intrinsic<'a>(_: &mut Meter<'a>, _: &[Value<'a>]) -> Outcome<'a> {
 
 /// `operand[key]`, or `operand[?key]` if `optional`.
 pub(crate) fn index<'a>(operand: &Value<'a>, key: &Value<'a>, optional: bool) -> Outcome<'a> {
-    let missing = || EvalError::NoKey(super::conversions::shown(key));
+    let missing = || EvalError::NoKey(super::conversions::display_value(key));
     let found = match operand {
         Value::Optional(None) => return Ok(Value::Optional(None)),
         Value::Optional(Some(inner)) => return index(inner, key, true),
@@ -357,7 +369,7 @@ pub(crate) fn index<'a>(operand: &Value<'a>, key: &Value<'a>, optional: bool) ->
             item.ok_or_else(|| EvalError::failed(format!("index out of bounds: {position}")))
         }
         // A value that is no valid key is in no map.
-        Value::Map(map) => Key::of(key).and_then(|key| map.get(&key)).ok_or_else(missing),
+        Value::Map(map) => Key::from_value(key).and_then(|key| map.get(&key)).ok_or_else(missing),
         _ => Err(missing()),
     };
     if optional { Ok(found.map_or(Value::Optional(None), Value::some)) } else { found }
@@ -375,7 +387,7 @@ fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
 
 /// `a + b`. Sets and map lists are merged: an item in both keeps its position.
 pub fn join_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Outcome<'a> {
-    meter.charge_made(a.len() + b.len())?;
+    meter.charge_new_list(a.len() + b.len())?;
     let mut items: Vec<Value<'a>> = a.iter().collect();
     match a.kind() {
         ListKind::Atomic => items.extend(b.iter()),

@@ -1,6 +1,6 @@
 //! The optional types library.
 
-use super::lists::list;
+use super::lists::expect_list;
 use super::operators::intrinsic;
 use super::{Declaration, Outcome};
 use crate::cost::Charge::One;
@@ -24,20 +24,20 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("orValue", "optional_type(A).(A) -> A", One, intrinsic),
     ("or", "optional_type(A).(optional_type(A)) -> optional_type(A)", One, intrinsic),
     ("first", "list(A).() -> optional_type(A)", One, |_, args| {
-        Ok(list(&args[0])?.get(0).map_or(Value::Optional(None), Value::some))
+        Ok(expect_list(&args[0])?.get(0).map_or(Value::Optional(None), Value::some))
     }),
     ("last", "list(A).() -> optional_type(A)", One, |_, args| {
-        let list = list(&args[0])?;
+        let list = expect_list(&args[0])?;
         Ok(list.get(list.len().saturating_sub(1)).map_or(Value::Optional(None), Value::some))
     }),
-    ("optional.unwrap", "(list(optional_type(A))) -> list(A)", One, present),
-    ("unwrapOpt", "list(optional_type(A)).() -> list(A)", One, present),
+    ("optional.unwrap", "(list(optional_type(A))) -> list(A)", One, unwrap_present),
+    ("unwrapOpt", "list(optional_type(A)).() -> list(A)", One, unwrap_present),
 ];
 
 /// The values of those optionals of a list that have one.
-fn present<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let list = list(&args[0])?;
-    meter.charge_made(list.len())?;
+fn unwrap_present<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    let list = expect_list(&args[0])?;
+    meter.charge_new_list(list.len())?;
     let mut values = Vec::new();
     for item in list.iter() {
         let Value::Optional(inner) = item else { return Err(EvalError::NoOverload) };

@@ -1,6 +1,6 @@
 //! Regular expressions.
 
-use super::{Declaration, Outcome, int, text};
+use super::{Declaration, Outcome, expect_int, expect_str};
 use crate::cost::Charge::{Find, Matches, MatchesFunction};
 use crate::meter::Meter;
 use crate::value::Value;
@@ -9,8 +9,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("matches", "(string, string) -> bool", MatchesFunction, matches),
     ("matches", "string.(string) -> bool", Matches, matches),
     ("find", "string.(string) -> string", Find, |meter, args| {
-        let subject = text(&args[0])?;
-        let pattern = meter.pattern(text(&args[1])?, subject)?;
+        let subject = expect_str(&args[0])?;
+        let pattern = meter.pattern(expect_str(&args[1])?, subject)?;
         Ok(Value::text(pattern.find(subject, 1).first().copied().unwrap_or_default()))
     }),
     ("findAll", "string.(string) -> list(string)", Find, find_all),
@@ -18,19 +18,19 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
 ];
 
 fn matches<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let subject = text(&args[0])?;
-    let pattern = meter.pattern(text(&args[1])?, subject)?;
+    let subject = expect_str(&args[0])?;
+    let pattern = meter.pattern(expect_str(&args[1])?, subject)?;
     Ok(Value::Bool(pattern.is_match(subject)))
 }
 
 fn find_all<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let subject = text(&args[0])?;
-    let pattern = meter.pattern(text(&args[1])?, subject)?;
+    let subject = expect_str(&args[0])?;
+    let pattern = meter.pattern(expect_str(&args[1])?, subject)?;
     let limit = match args.get(2) {
-        Some(limit) => usize::try_from(int(limit)?).unwrap_or(usize::MAX),
+        Some(limit) => usize::try_from(expect_int(limit)?).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let found = pattern.find(subject, limit);
-    meter.charge_made(found.len())?;
+    meter.charge_new_list(found.len())?;
     Ok(Value::list(found.into_iter().map(Value::text).collect()))
 }

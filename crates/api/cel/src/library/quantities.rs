@@ -4,21 +4,23 @@ use std::cmp::Ordering;
 
 use api_machinery::quantity::{Notation, Quantity, QuantityError};
 
-use super::{Declaration, text};
+use super::{Declaration, expect_str};
 use crate::cost::Charge::{One, Text as Walked};
 use crate::opaque::Opaque;
 use crate::value::{EvalError, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("quantity", "(string) -> kubernetes.Quantity", Walked(0), |_, args| {
-        parse(text(&args[0])?).map(value).map_err(|error| EvalError::failed(error.to_string()))
+        parse(expect_str(&args[0])?).map(quantity_value).map_err(|error| EvalError::failed(error.to_string()))
     }),
-    ("isQuantity", "(string) -> bool", Walked(0), |_, args| Ok(Value::Bool(parse(text(&args[0])?).is_ok()))),
+    ("isQuantity", "(string) -> bool", Walked(0), |_, args| {
+        Ok(Value::Bool(parse(expect_str(&args[0])?).is_ok()))
+    }),
     ("sign", "kubernetes.Quantity.() -> int", One, |_, args| {
-        Ok(Value::Int(of(&args[0])?.nanos().signum() as i64))
+        Ok(Value::Int(expect_quantity(&args[0])?.nanos().signum() as i64))
     }),
     ("sign", "(kubernetes.Quantity) -> int", One, |_, args| {
-        Ok(Value::Int(of(&args[0])?.nanos().signum() as i64))
+        Ok(Value::Int(expect_quantity(&args[0])?.nanos().signum() as i64))
     }),
     ("isInteger", "kubernetes.Quantity.() -> bool", One, |_, args| {
         Ok(Value::Bool(units(&args[0])?.is_some()))
@@ -28,28 +30,28 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         found.ok_or(EvalError::failed("cannot convert value to integer"))
     }),
     ("asApproximateFloat", "kubernetes.Quantity.() -> double", One, |_, args| {
-        Ok(Value::Double(of(&args[0])?.nanos() as f64 / 1e9))
+        Ok(Value::Double(expect_quantity(&args[0])?.nanos() as f64 / 1e9))
     }),
     ("isGreaterThan", "kubernetes.Quantity.(kubernetes.Quantity) -> bool", One, |_, args| {
-        Ok(Value::Bool(compared(args)?.is_gt()))
+        Ok(Value::Bool(compare_quantities(args)?.is_gt()))
     }),
     ("isLessThan", "kubernetes.Quantity.(kubernetes.Quantity) -> bool", One, |_, args| {
-        Ok(Value::Bool(compared(args)?.is_lt()))
+        Ok(Value::Bool(compare_quantities(args)?.is_lt()))
     }),
     ("compareTo", "kubernetes.Quantity.(kubernetes.Quantity) -> int", One, |_, args| {
-        Ok(Value::Int(compared(args)? as i64))
+        Ok(Value::Int(compare_quantities(args)? as i64))
     }),
     ("add", "kubernetes.Quantity.(kubernetes.Quantity) -> kubernetes.Quantity", One, |_, args| {
-        Ok(value(of(&args[0])?.plus(of(&args[1])?)))
+        Ok(quantity_value(expect_quantity(&args[0])?.plus(expect_quantity(&args[1])?)))
     }),
     ("add", "kubernetes.Quantity.(int) -> kubernetes.Quantity", One, |_, args| {
-        Ok(value(of(&args[0])?.plus(whole(&args[1])?)))
+        Ok(quantity_value(expect_quantity(&args[0])?.plus(quantity_from_int(&args[1])?)))
     }),
     ("sub", "kubernetes.Quantity.(kubernetes.Quantity) -> kubernetes.Quantity", One, |_, args| {
-        Ok(value(of(&args[0])?.minus(of(&args[1])?)))
+        Ok(quantity_value(expect_quantity(&args[0])?.minus(expect_quantity(&args[1])?)))
     }),
     ("sub", "kubernetes.Quantity.(int) -> kubernetes.Quantity", One, |_, args| {
-        Ok(value(of(&args[0])?.minus(whole(&args[1])?)))
+        Ok(quantity_value(expect_quantity(&args[0])?.minus(quantity_from_int(&args[1])?)))
     }),
 ];
 
@@ -63,21 +65,21 @@ fn parse(text: &str) -> Result<Quantity, QuantityError> {
     Quantity::parse(&format!("0{suffix}"))
 }
 
-fn value<'a>(quantity: Quantity) -> Value<'a> {
+fn quantity_value<'a>(quantity: Quantity) -> Value<'a> {
     Value::opaque(Opaque::Quantity(quantity))
 }
 
-fn of(value: &Value<'_>) -> Result<Quantity, EvalError> {
-    let Opaque::Quantity(quantity) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+fn expect_quantity(value: &Value<'_>) -> Result<Quantity, EvalError> {
+    let Opaque::Quantity(quantity) = super::expect_opaque(value)? else { return Err(EvalError::NoOverload) };
     Ok(*quantity)
 }
 
-fn whole(value: &Value<'_>) -> Result<Quantity, EvalError> {
-    super::int(value).map(|units| Quantity::from_units(units, Notation::DecimalSi))
+fn quantity_from_int(value: &Value<'_>) -> Result<Quantity, EvalError> {
+    super::expect_int(value).map(|units| Quantity::from_units(units, Notation::DecimalSi))
 }
 
 fn units(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
-    let nanos = of(value)?.nanos();
+    let nanos = expect_quantity(value)?.nanos();
     // Parsing caps larger amounts at `i64::MAX`, so that one is not known to fit.
     let units = i64::try_from(nanos / 1_000_000_000)
         .ok()
@@ -85,6 +87,6 @@ fn units(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
     Ok(units.filter(|_| nanos % 1_000_000_000 == 0))
 }
 
-fn compared(args: &[Value<'_>]) -> Result<Ordering, EvalError> {
-    Ok(of(&args[0])?.cmp(&of(&args[1])?))
+fn compare_quantities(args: &[Value<'_>]) -> Result<Ordering, EvalError> {
+    Ok(expect_quantity(&args[0])?.cmp(&expect_quantity(&args[1])?))
 }

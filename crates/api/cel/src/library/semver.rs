@@ -1,6 +1,6 @@
 //! Semantic versions, of semver.org 2.0.0.
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::{One, Text as Walked};
 use crate::meter::Meter;
 use crate::opaque::{Opaque, Semver};
@@ -11,22 +11,22 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("semver", "(string, bool) -> kubernetes.Semver", Walked(0), semver),
     ("isSemver", "(string) -> bool", Walked(0), is_semver),
     ("isSemver", "(string, bool) -> bool", Walked(0), is_semver),
-    ("major", "kubernetes.Semver.() -> int", One, |_, args| part(args, 0)),
-    ("minor", "kubernetes.Semver.() -> int", One, |_, args| part(args, 1)),
-    ("patch", "kubernetes.Semver.() -> int", One, |_, args| part(args, 2)),
+    ("major", "kubernetes.Semver.() -> int", One, |_, args| version_number(args, 0)),
+    ("minor", "kubernetes.Semver.() -> int", One, |_, args| version_number(args, 1)),
+    ("patch", "kubernetes.Semver.() -> int", One, |_, args| version_number(args, 2)),
     ("isGreaterThan", "kubernetes.Semver.(kubernetes.Semver) -> bool", One, |_, args| {
-        Ok(Value::Bool(of(&args[0])?.compare(of(&args[1])?).is_gt()))
+        Ok(Value::Bool(expect_semver(&args[0])?.compare(expect_semver(&args[1])?).is_gt()))
     }),
     ("isLessThan", "kubernetes.Semver.(kubernetes.Semver) -> bool", One, |_, args| {
-        Ok(Value::Bool(of(&args[0])?.compare(of(&args[1])?).is_lt()))
+        Ok(Value::Bool(expect_semver(&args[0])?.compare(expect_semver(&args[1])?).is_lt()))
     }),
     ("compareTo", "kubernetes.Semver.(kubernetes.Semver) -> int", One, |_, args| {
-        Ok(Value::Int(of(&args[0])?.compare(of(&args[1])?) as i64))
+        Ok(Value::Int(expect_semver(&args[0])?.compare(expect_semver(&args[1])?) as i64))
     }),
 ];
 
-fn parsed(args: &[Value<'_>]) -> Result<Result<Semver, &'static str>, EvalError> {
-    let source = text(&args[0])?;
+fn parse_arguments(args: &[Value<'_>]) -> Result<Result<Semver, &'static str>, EvalError> {
+    let source = expect_str(&args[0])?;
     Ok(match args.get(1) {
         Some(Value::Bool(true)) => Semver::parse(&Semver::normalised(source)),
         _ => Semver::parse(source),
@@ -34,19 +34,19 @@ fn parsed(args: &[Value<'_>]) -> Result<Result<Semver, &'static str>, EvalError>
 }
 
 fn semver<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let version = parsed(args)?.map_err(EvalError::failed)?;
+    let version = parse_arguments(args)?.map_err(EvalError::failed)?;
     Ok(Value::opaque(Opaque::Semver(version)))
 }
 
 fn is_semver<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    Ok(Value::Bool(parsed(args)?.is_ok()))
+    Ok(Value::Bool(parse_arguments(args)?.is_ok()))
 }
 
-fn of<'v>(value: &'v Value<'_>) -> Result<&'v Semver, EvalError> {
-    let Opaque::Semver(version) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+fn expect_semver<'v>(value: &'v Value<'_>) -> Result<&'v Semver, EvalError> {
+    let Opaque::Semver(version) = super::expect_opaque(value)? else { return Err(EvalError::NoOverload) };
     Ok(version)
 }
 
-fn part<'a>(args: &[Value<'a>], index: usize) -> Outcome<'a> {
-    Ok(Value::Int(i64::try_from(of(&args[0])?.numbers[index]).unwrap_or(i64::MAX)))
+fn version_number<'a>(args: &[Value<'a>], index: usize) -> Outcome<'a> {
+    Ok(Value::Int(i64::try_from(expect_semver(&args[0])?.numbers[index]).unwrap_or(i64::MAX)))
 }

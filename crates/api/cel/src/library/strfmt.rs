@@ -2,9 +2,9 @@
 
 use small_code::StableSort;
 
-use super::conversions::{shown, type_name};
+use super::conversions::{display_value, type_name};
 use super::strings::quote;
-use super::{Outcome, text};
+use super::{Outcome, expect_str};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
@@ -13,7 +13,7 @@ const MAX_PRECISION: usize = 1000;
 pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[1] else { return Err(EvalError::NoOverload) };
     let mut out = String::new();
-    let mut characters = text(&args[0])?.chars().peekable();
+    let mut characters = expect_str(&args[0])?.chars().peekable();
     let mut next = 0;
     while let Some(character) = characters.next() {
         if character != '%' {
@@ -30,27 +30,28 @@ pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'
             while let Some(digit) = characters.next_if(char::is_ascii_digit) {
                 digits.push(digit);
             }
-            let parsed: usize = digits.parse().map_err(|_| problem("unable to find end of precision"))?;
+            let parsed: usize =
+                digits.parse().map_err(|_| clause_syntax_error("unable to find end of precision"))?;
             if parsed > MAX_PRECISION {
-                return Err(problem("precision is too large"));
+                return Err(clause_syntax_error("precision is too large"));
             }
             precision = Some(parsed);
         }
-        let verb = characters.next().ok_or_else(|| problem("unexpected end of string"))?;
+        let verb = characters.next().ok_or_else(|| clause_syntax_error("unexpected end of string"))?;
         let value = list.get(next).ok_or_else(|| EvalError::failed(format!("index {next} out of range")))?;
         next += 1;
         let before = out.len();
-        clause(meter, verb, precision, &value, &mut out)?;
+        write_clause(meter, verb, precision, &value, &mut out)?;
         meter.charge_text(out.len() - before)?;
     }
     Ok(Value::text(out))
 }
 
-fn problem(what: &str) -> EvalError {
+fn clause_syntax_error(what: &str) -> EvalError {
     EvalError::failed(format!("could not parse formatting clause: {what}"))
 }
 
-fn refused(verb: char, value: &Value<'_>) -> EvalError {
+fn wrong_type_error(verb: char, value: &Value<'_>) -> EvalError {
     let rule = match verb {
         'd' => "decimal clause can only be used on integers",
         'f' => "fixed-point clause can only be used on doubles",
@@ -66,7 +67,7 @@ fn refused(verb: char, value: &Value<'_>) -> EvalError {
     EvalError::failed(format!("error during formatting: {rule}, was given {}", type_name(&value.ty())))
 }
 
-fn clause<'a>(
+fn write_clause<'a>(
     meter: &mut Meter<'a>,
     verb: char,
     precision: Option<usize>,
@@ -74,11 +75,11 @@ fn clause<'a>(
     out: &mut String,
 ) -> Result<(), EvalError> {
     match verb {
-        's' => plain(meter, value, out, 0)?,
+        's' => write_as_string(meter, value, out, 0)?,
         'd' => match value {
             Value::Int(number) => out.push_str(&number.to_string()),
             Value::Uint(number) => out.push_str(&number.to_string()),
-            _ => return Err(refused(verb, value)),
+            _ => return Err(wrong_type_error(verb, value)),
         },
         'f' | 'e' => {
             let number = match value {
@@ -88,7 +89,7 @@ fn clause<'a>(
                 Value::String(text) if text.as_str() == "NaN" => f64::NAN,
                 Value::String(text) if text.as_str() == "Infinity" => f64::INFINITY,
                 Value::String(text) if text.as_str() == "-Infinity" => f64::NEG_INFINITY,
-                _ => return Err(refused(verb, value)),
+                _ => return Err(wrong_type_error(verb, value)),
             };
             let precision = precision.unwrap_or(6);
             out.push_str(&match verb {
@@ -102,12 +103,12 @@ fn clause<'a>(
             Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:b}"))),
             Value::Uint(number) => out.push_str(&format!("{number:b}")),
             Value::Bool(flag) => out.push(if *flag { '1' } else { '0' }),
-            _ => return Err(refused(verb, value)),
+            _ => return Err(wrong_type_error(verb, value)),
         },
         'o' => match value {
             Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:o}"))),
             Value::Uint(number) => out.push_str(&format!("{number:o}")),
-            _ => return Err(refused(verb, value)),
+            _ => return Err(wrong_type_error(verb, value)),
         },
         'x' | 'X' => {
             let digits = match value {
@@ -115,11 +116,11 @@ fn clause<'a>(
                 Value::Uint(number) => format!("{number:x}"),
                 Value::String(text) => text.as_str().bytes().map(|byte| format!("{byte:02x}")).collect(),
                 Value::Bytes(bytes) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
-                _ => return Err(refused(verb, value)),
+                _ => return Err(wrong_type_error(verb, value)),
             };
             out.push_str(&if verb == 'X' { digits.to_uppercase() } else { digits });
         }
-        other => return Err(problem(&format!("unrecognized formatting clause \"{other}\""))),
+        other => return Err(clause_syntax_error(&format!("unrecognized formatting clause \"{other}\""))),
     }
     Ok(())
 }
@@ -155,7 +156,7 @@ fn fixed_point(number: f64, precision: usize) -> String {
 }
 
 /// Values as `%s` shows them: inside lists and maps, as literals.
-fn plain<'a>(
+fn write_as_string<'a>(
     meter: &mut Meter<'a>,
     value: &Value<'a>,
     out: &mut String,
@@ -172,12 +173,13 @@ fn plain<'a>(
                 if index > 0 {
                     out.push_str(", ");
                 }
-                plain(meter, &item, out, depth + 1)?;
+                write_as_string(meter, &item, out, depth + 1)?;
             }
             out.push(']');
         }
         Value::Map(map) => {
-            let mut entries: Vec<_> = map.iter().map(|(key, item)| (literal(&key.value()), item)).collect();
+            let mut entries: Vec<_> =
+                map.iter().map(|(key, item)| (literal(&key.to_value()), item)).collect();
             entries.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
             out.push('{');
             for (index, (key, item)) in entries.iter().enumerate() {
@@ -187,18 +189,18 @@ fn plain<'a>(
                 }
                 out.push_str(key);
                 out.push(':');
-                plain(meter, item, out, depth + 1)?;
+                write_as_string(meter, item, out, depth + 1)?;
             }
             out.push('}');
         }
-        Value::Optional(_) | Value::Opaque(_) => return Err(refused('s', value)),
+        Value::Optional(_) | Value::Opaque(_) => return Err(wrong_type_error('s', value)),
         scalar if depth > 0 => {
             let text = literal(scalar);
             meter.charge_work(text.len() / 2)?;
             out.push_str(&text);
         }
         Value::Bytes(bytes) => out.push_str(&String::from_utf8_lossy(bytes)),
-        scalar => out.push_str(&shown(scalar)),
+        scalar => out.push_str(&display_value(scalar)),
     }
     Ok(())
 }
@@ -208,9 +210,9 @@ fn literal(scalar: &Value<'_>) -> String {
         Value::String(text) => quote(text.as_str()),
         Value::Bytes(bytes) => format!("b{}", quote(&String::from_utf8_lossy(bytes))),
         Value::Double(number) if number.is_finite() => format!("{number:.6}"),
-        Value::Double(_) => quote(&shown(scalar)),
+        Value::Double(_) => quote(&display_value(scalar)),
         Value::Timestamp(at) => format!("timestamp(\"{at}\")"),
         Value::Duration(length) => format!("duration(\"{length}\")"),
-        other => shown(other),
+        other => display_value(other),
     }
 }

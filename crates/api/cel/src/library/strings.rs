@@ -1,19 +1,19 @@
 //! Strings. Positions and lengths count characters, not bytes.
 
-use super::{Declaration, Outcome, int, text};
+use super::{Declaration, Outcome, expect_int, expect_str};
 use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("contains", "string.(string) -> bool", Contains, |_, args| {
-        Ok(Value::Bool(text(&args[0])?.contains(text(&args[1])?)))
+        Ok(Value::Bool(expect_str(&args[0])?.contains(expect_str(&args[1])?)))
     }),
     ("startsWith", "string.(string) -> bool", Walked(1), |_, args| {
-        Ok(Value::Bool(text(&args[0])?.starts_with(text(&args[1])?)))
+        Ok(Value::Bool(expect_str(&args[0])?.starts_with(expect_str(&args[1])?)))
     }),
     ("endsWith", "string.(string) -> bool", Walked(1), |_, args| {
-        Ok(Value::Bool(text(&args[0])?.ends_with(text(&args[1])?)))
+        Ok(Value::Bool(expect_str(&args[0])?.ends_with(expect_str(&args[1])?)))
     }),
     ("charAt", "string.(int) -> string", Parse, char_at),
     ("indexOf", "string.(string) -> int", Walked(0), index_of),
@@ -21,12 +21,12 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("lastIndexOf", "string.(string) -> int", Walked(0), last_index_of),
     ("lastIndexOf", "string.(string, int) -> int", Walked(0), last_index_of),
     ("lowerAscii", "string.() -> string", Walked(0), |_, args| {
-        Ok(Value::text(text(&args[0])?.to_ascii_lowercase()))
+        Ok(Value::text(expect_str(&args[0])?.to_ascii_lowercase()))
     }),
     ("upperAscii", "string.() -> string", Walked(0), |_, args| {
-        Ok(Value::text(text(&args[0])?.to_ascii_uppercase()))
+        Ok(Value::text(expect_str(&args[0])?.to_ascii_uppercase()))
     }),
-    ("trim", "string.() -> string", Walked(0), |_, args| Ok(Value::text(text(&args[0])?.trim()))),
+    ("trim", "string.() -> string", Walked(0), |_, args| Ok(Value::text(expect_str(&args[0])?.trim()))),
     ("replace", "string.(string, string) -> string", Replace, replace),
     ("replace", "string.(string, string, int) -> string", Replace, replace),
     ("split", "string.(string) -> list(string)", Split, split),
@@ -35,15 +35,15 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("substring", "string.(int, int) -> string", Walked(0), substring),
     ("join", "list(string).() -> string", Join, join),
     ("join", "list(string).(string) -> string", Join, join),
-    ("strings.quote", "(string) -> string", Quote, |_, args| Ok(Value::text(quote(text(&args[0])?)))),
+    ("strings.quote", "(string) -> string", Quote, |_, args| Ok(Value::text(quote(expect_str(&args[0])?)))),
     (crate::mutation::ESCAPE, "(string) -> string", Walked(0), |_, args| {
-        Ok(Value::text(text(&args[0])?.replace('~', "~0").replace('/', "~1")))
+        Ok(Value::text(expect_str(&args[0])?.replace('~', "~0").replace('/', "~1")))
     }),
     ("format", "string.(list(dyn)) -> string", Walked(0), super::strfmt::format),
 ];
 
 /// The byte where a character begins, or the end.
-fn byte_of(text: &str, position: usize) -> usize {
+fn byte_offset(text: &str, position: usize) -> usize {
     text.char_indices().nth(position).map_or(text.len(), |(byte, _)| byte)
 }
 
@@ -55,44 +55,44 @@ fn in_range(position: i64, length: usize) -> Result<usize, EvalError> {
 }
 
 fn char_at<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let text = text(&args[0])?;
-    let position = in_range(int(&args[1])?, text.chars().count())?;
+    let text = expect_str(&args[0])?;
+    let position = in_range(expect_int(&args[1])?, text.chars().count())?;
     Ok(Value::text(text.chars().nth(position).map(String::from).unwrap_or_default()))
 }
 
-fn position(found: Option<usize>, text: &str) -> Value<'static> {
+fn character_position(found: Option<usize>, text: &str) -> Value<'static> {
     let count = found.map(|byte| text[..byte].chars().count());
     Value::Int(count.and_then(|count| i64::try_from(count).ok()).unwrap_or(-1))
 }
 
 fn index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (text, wanted) = (text(&args[0])?, text(&args[1])?);
-    let from = args.get(2).map_or(Ok(0), int)?;
+    let (text, wanted) = (expect_str(&args[0])?, expect_str(&args[1])?);
+    let from = args.get(2).map_or(Ok(0), expect_int)?;
     if wanted.is_empty() {
         return Ok(Value::Int(from));
     }
-    let start = byte_of(text, in_range(from, text.chars().count())?);
-    Ok(position(text[start..].find(wanted).map(|byte| byte + start), text))
+    let start = byte_offset(text, in_range(from, text.chars().count())?);
+    Ok(character_position(text[start..].find(wanted).map(|byte| byte + start), text))
 }
 
 fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (text, wanted) = (text(&args[0])?, text(&args[1])?);
+    let (text, wanted) = (expect_str(&args[0])?, expect_str(&args[1])?);
     let length = text.chars().count();
     let until = match args.get(2) {
-        Some(last) => in_range(int(last)?, length)?,
+        Some(last) => in_range(expect_int(last)?, length)?,
         None => length,
     };
     // A match must begin at or before `until`.
-    let end = byte_of(text, until.saturating_add(wanted.chars().count()));
-    Ok(position(text[..end].rfind(wanted), text))
+    let end = byte_offset(text, until.saturating_add(wanted.chars().count()));
+    Ok(character_position(text[..end].rfind(wanted), text))
 }
 
 fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let source = text(&args[0])?;
-    let from = text(&args[1])?;
-    let to = text(&args[2])?;
+    let source = expect_str(&args[0])?;
+    let from = expect_str(&args[1])?;
+    let to = expect_str(&args[2])?;
     let limit = match args.get(3) {
-        Some(limit) => usize::try_from(int(limit)?).unwrap_or(usize::MAX),
+        Some(limit) => usize::try_from(expect_int(limit)?).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let found = if from.is_empty() { source.chars().count() + 1 } else { source.matches(from).count() };
@@ -101,18 +101,18 @@ fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let source = text(&args[0])?;
-    let separator = text(&args[1])?;
-    let limit = match args.get(2).map(int).transpose()? {
+    let source = expect_str(&args[0])?;
+    let separator = expect_str(&args[1])?;
+    let limit = match args.get(2).map(expect_int).transpose()? {
         Some(0) => return Ok(Value::list(Vec::new())),
         Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let count =
         if separator.is_empty() { source.chars().count() } else { source.matches(separator).count() + 1 };
-    meter.charge_made(count.min(limit))?;
+    meter.charge_new_list(count.min(limit))?;
     let parts = if separator.is_empty() {
-        characters(source, limit)
+        split_characters(source, limit)
     } else {
         source.splitn(limit, separator).collect()
     };
@@ -120,7 +120,7 @@ fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 /// Single characters; the last part is what is left.
-fn characters(source: &str, limit: usize) -> Vec<&str> {
+fn split_characters(source: &str, limit: usize) -> Vec<&str> {
     let mut starts: Vec<usize> = source.char_indices().map(|(byte, _)| byte).take(limit).collect();
     starts.push(source.len());
     let mut parts: Vec<&str> = starts.windows(2).map(|pair| &source[pair[0]..pair[1]]).collect();
@@ -131,24 +131,24 @@ fn characters(source: &str, limit: usize) -> Vec<&str> {
 }
 
 fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let source = text(&args[0])?;
+    let source = expect_str(&args[0])?;
     let length = source.chars().count();
-    let start = int(&args[1])?;
-    let end = args.get(2).map(int).transpose()?;
+    let start = expect_int(&args[1])?;
+    let end = args.get(2).map(expect_int).transpose()?;
     if let Some(end) = end.filter(|end| start > *end) {
         return Err(EvalError::failed(format!("invalid substring range. start: {start}, end: {end}")));
     }
     let start = in_range(start, length)?;
     let end = end.map_or(Ok(length), |end| in_range(end, length))?;
-    Ok(Value::text(&source[byte_of(source, start)..byte_of(source, end)]))
+    Ok(Value::text(&source[byte_offset(source, start)..byte_offset(source, end)]))
 }
 
 fn join<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[0] else { return Err(EvalError::NoOverload) };
-    let separator = args.get(1).map_or(Ok(""), text)?;
+    let separator = args.get(1).map_or(Ok(""), expect_str)?;
     let mut joined = String::new();
     for (index, item) in list.iter().enumerate() {
-        let item = text(&item)?.to_owned();
+        let item = expect_str(&item)?.to_owned();
         meter.charge_text(separator.len() + item.len())?;
         if index > 0 {
             joined.push_str(separator);

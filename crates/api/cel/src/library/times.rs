@@ -2,7 +2,7 @@
 
 use jiff::civil::DateTime;
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::One;
 use crate::value::{EvalError, Value};
 
@@ -34,9 +34,9 @@ pub(super) const DECLARATIONS: &[Declaration] = parts! {
 };
 
 fn part<'a>(args: &[Value<'a>], part: fn(&DateTime) -> i64) -> Outcome<'a> {
-    let zone = args.get(1).map(text).transpose()?.unwrap_or("UTC");
+    let zone = args.get(1).map(expect_str).transpose()?.unwrap_or("UTC");
     match &args[0] {
-        Value::Timestamp(at) => match at.at(zone) {
+        Value::Timestamp(at) => match at.in_zone(zone) {
             Some(local) => Ok(Value::Int(part(&local))),
             None => Err(EvalError::failed(format!("unknown time zone {zone}"))),
         },

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use small_code::CollectBTree;
 
-use super::{Declaration, Outcome, text};
+use super::{Declaration, Outcome, expect_str};
 use crate::cost::Charge::{One, Parse, Text as Walked};
 use crate::meter::Meter;
 use crate::opaque::{Opaque, Url, percent_decode};
@@ -13,39 +13,41 @@ use crate::value::{EvalError, Key, Map, Text, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("url", "(string) -> kubernetes.URL", Walked(0), |_, args| {
-        let source = text(&args[0])?;
+        let source = expect_str(&args[0])?;
         let url = Url::parse(source);
         let url = url.ok_or_else(|| {
             EvalError::failed(format!("URL parse error during conversion from string: {source}"))
         })?;
         Ok(Value::opaque(Opaque::Url(url)))
     }),
-    ("isURL", "(string) -> bool", Parse, |_, args| Ok(Value::Bool(Url::parse(text(&args[0])?).is_some()))),
+    ("isURL", "(string) -> bool", Parse, |_, args| {
+        Ok(Value::Bool(Url::parse(expect_str(&args[0])?).is_some()))
+    }),
     ("getScheme", "kubernetes.URL.() -> string", One, |_, args| {
-        of(args).map(|url| Value::text(url.scheme.as_str()))
+        expect_url(args).map(|url| Value::text(url.scheme.as_str()))
     }),
     ("getHost", "kubernetes.URL.() -> string", One, |_, args| {
-        of(args).map(|url| Value::text(url.host.as_str()))
+        expect_url(args).map(|url| Value::text(url.host.as_str()))
     }),
     ("getHostname", "kubernetes.URL.() -> string", One, |_, args| {
-        of(args).map(|url| Value::text(url.host_parts().0))
+        expect_url(args).map(|url| Value::text(url.host_parts().0))
     }),
     ("getPort", "kubernetes.URL.() -> string", One, |_, args| {
-        of(args).map(|url| Value::text(url.host_parts().1))
+        expect_url(args).map(|url| Value::text(url.host_parts().1))
     }),
     ("getEscapedPath", "kubernetes.URL.() -> string", One, |_, args| {
-        of(args).map(|url| Value::text(url.path.as_str()))
+        expect_url(args).map(|url| Value::text(url.path.as_str()))
     }),
     ("getQuery", "kubernetes.URL.() -> map(string, list(string))", One, query),
 ];
 
-fn of<'v>(args: &'v [Value<'_>]) -> Result<&'v Url, EvalError> {
-    let Opaque::Url(url) = super::opaque(&args[0])? else { return Err(EvalError::NoOverload) };
+fn expect_url<'v>(args: &'v [Value<'_>]) -> Result<&'v Url, EvalError> {
+    let Opaque::Url(url) = super::expect_opaque(&args[0])? else { return Err(EvalError::NoOverload) };
     Ok(url)
 }
 
 fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let url = of(args)?;
+    let url = expect_url(args)?;
     meter.charge_text(url.query.len())?;
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in url.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {

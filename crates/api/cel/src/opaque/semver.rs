@@ -6,12 +6,12 @@ use std::cmp::Ordering;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Semver {
     pub(crate) numbers: [u64; 3],
-    pre_release: Vec<Part>,
+    pre_release: Vec<Identifier>,
 }
 
 /// A pre-release identifier. Numeric ones sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum Identifier {
     Number(u64),
     Word(String),
 }
@@ -23,12 +23,12 @@ impl Semver {
         let (core, pre) = rest.split_once('-').map_or((rest, None), |(core, pre)| (core, Some(pre)));
         let parts: Vec<&str> = core.split('.').collect();
         let [major, minor, patch] = parts[..] else { return Err("No Major.Minor.Patch elements found") };
-        let numbers = [number(major)?, number(minor)?, number(patch)?];
+        let numbers = [parse_number(major)?, parse_number(minor)?, parse_number(patch)?];
         let words = |text: &str| text.split('.').all(|part| !part.is_empty() && part.chars().all(is_word));
         if !pre.is_none_or(words) || !build.is_none_or(words) {
             return Err("Invalid character(s) found in prerelease or build");
         }
-        let pre_release = pre.map_or(Ok(Vec::new()), |pre| pre.split('.').map(part_of).collect())?;
+        let pre_release = pre.map_or(Ok(Vec::new()), |pre| pre.split('.').map(parse_identifier).collect())?;
         Ok(Semver { numbers, pre_release })
     }
 
@@ -65,7 +65,7 @@ fn is_word(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == '-'
 }
 
-fn number(text: &str) -> Result<u64, &'static str> {
+fn parse_number(text: &str) -> Result<u64, &'static str> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err("Invalid character(s) found in version number");
     }
@@ -75,10 +75,10 @@ fn number(text: &str) -> Result<u64, &'static str> {
     text.parse().map_err(|_| "Version number is too large")
 }
 
-fn part_of(text: &str) -> Result<Part, &'static str> {
+fn parse_identifier(text: &str) -> Result<Identifier, &'static str> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        number(text).map(Part::Number)
+        parse_number(text).map(Identifier::Number)
     } else {
-        Ok(Part::Word(text.to_owned()))
+        Ok(Identifier::Word(text.to_owned()))
     }
 }

@@ -6,7 +6,7 @@ use crate::source::Issue;
 
 /// The kind of a token.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Kind {
+pub(super) enum TokenKind {
     /// A name, reserved ones included.
     Ident(String),
     /// A constant, words such as `true` included.
@@ -20,7 +20,7 @@ pub(super) enum Kind {
 /// A token and its offset in characters.
 #[derive(Clone, Debug)]
 pub(super) struct Token {
-    pub kind: Kind,
+    pub kind: TokenKind,
     pub offset: u32,
     pub text: String,
 }
@@ -30,8 +30,8 @@ const SYMBOLS: &[&str] = &[
     "[", "]", "{", "}",
 ];
 
-/// All tokens, ending with [`Kind::End`], or the first lexical error.
-pub(super) fn tokens(source: &str) -> Result<Vec<Token>, Issue> {
+/// All tokens, ending with [`TokenKind::End`], or the first lexical error.
+pub(super) fn tokenize(source: &str) -> Result<Vec<Token>, Issue> {
     let characters: Vec<char> = source.chars().collect();
     let mut lexer = Lexer { characters: &characters, at: 0 };
     let mut tokens = Vec::new();
@@ -39,7 +39,7 @@ pub(super) fn tokens(source: &str) -> Result<Vec<Token>, Issue> {
         lexer.skip_blanks();
         let start = lexer.at;
         let kind = lexer.token()?;
-        let done = kind == Kind::End;
+        let done = kind == TokenKind::End;
         let text = if done { "<EOF>".to_owned() } else { characters[start..lexer.at].iter().collect() };
         tokens.push(Token { kind, offset: offset(start), text });
         if done {
@@ -84,8 +84,8 @@ impl Lexer<'_> {
         }
     }
 
-    fn token(&mut self) -> Result<Kind, Issue> {
-        let Some(first) = self.peek(0) else { return Ok(Kind::End) };
+    fn token(&mut self) -> Result<TokenKind, Issue> {
+        let Some(first) = self.peek(0) else { return Ok(TokenKind::End) };
         let second_is_digit = self.peek(1).is_some_and(|c| c.is_ascii_digit());
         if first.is_ascii_digit() || (first == '.' && second_is_digit) {
             return self.number();
@@ -99,7 +99,7 @@ impl Lexer<'_> {
         for symbol in SYMBOLS {
             if symbol.chars().enumerate().all(|(index, c)| self.peek(index) == Some(c)) {
                 self.at += symbol.len();
-                return Ok(Kind::Symbol(symbol));
+                return Ok(TokenKind::Symbol(symbol));
             }
         }
         Err(self.unrecognised(self.at, self.at + 1))
@@ -114,28 +114,28 @@ impl Lexer<'_> {
         }
     }
 
-    fn word(&mut self) -> Kind {
+    fn word(&mut self) -> TokenKind {
         let start = self.at;
         while self.peek(0).is_some_and(|c| c.is_ascii_alphanumeric() || c == '_') {
             self.at += 1;
         }
         let word: String = self.characters[start..self.at].iter().collect();
         match word.as_str() {
-            "true" => Kind::Literal(Literal::Bool(true)),
-            "false" => Kind::Literal(Literal::Bool(false)),
-            "null" => Kind::Literal(Literal::Null),
-            "in" => Kind::Symbol("in"),
-            _ => Kind::Ident(word),
+            "true" => TokenKind::Literal(Literal::Bool(true)),
+            "false" => TokenKind::Literal(Literal::Bool(false)),
+            "null" => TokenKind::Literal(Literal::Null),
+            "in" => TokenKind::Symbol("in"),
+            _ => TokenKind::Ident(word),
         }
     }
 
-    fn digits(&mut self, allowed: impl Fn(char) -> bool) {
+    fn skip_digits(&mut self, allowed: impl Fn(char) -> bool) {
         while self.peek(0).is_some_and(&allowed) {
             self.at += 1;
         }
     }
 
-    fn number(&mut self) -> Result<Kind, Issue> {
+    fn number(&mut self) -> Result<TokenKind, Issue> {
         let start = self.at;
         let hexadecimal = self.peek(0) == Some('0')
             && matches!(self.peek(1), Some('x' | 'X'))
@@ -143,20 +143,20 @@ impl Lexer<'_> {
         let mut fractional = false;
         if hexadecimal {
             self.at += 2;
-            self.digits(|c| c.is_ascii_hexdigit());
+            self.skip_digits(|c| c.is_ascii_hexdigit());
         } else {
-            self.digits(|c| c.is_ascii_digit());
+            self.skip_digits(|c| c.is_ascii_digit());
             if self.peek(0) == Some('.') && self.peek(1).is_some_and(|c| c.is_ascii_digit()) {
                 fractional = true;
                 self.at += 1;
-                self.digits(|c| c.is_ascii_digit());
+                self.skip_digits(|c| c.is_ascii_digit());
             }
             let signed = usize::from(matches!(self.peek(1), Some('+' | '-')));
             let exponent = matches!(self.peek(0), Some('e' | 'E'));
             if exponent && self.peek(1 + signed).is_some_and(|c| c.is_ascii_digit()) {
                 fractional = true;
                 self.at += 1 + signed;
-                self.digits(|c| c.is_ascii_digit());
+                self.skip_digits(|c| c.is_ascii_digit());
             }
         }
         let text: String = self.characters[start..self.at].iter().collect();
@@ -182,7 +182,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn string(&mut self, prefix: StringPrefix) -> Result<Kind, Issue> {
+    fn string(&mut self, prefix: StringPrefix) -> Result<TokenKind, Issue> {
         let StringPrefix { raw, bytes, length } = prefix;
         let start = self.at;
         self.at += length;
@@ -204,7 +204,7 @@ impl Lexer<'_> {
         let decoded = if bytes { literal::bytes(body, raw) } else { literal::string(body, raw) };
         self.at += width;
         match decoded {
-            Some(literal) => Ok(Kind::Literal(literal)),
+            Some(literal) => Ok(TokenKind::Literal(literal)),
             None => Err(self.unrecognised(start, self.at)),
         }
     }

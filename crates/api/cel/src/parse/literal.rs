@@ -1,6 +1,6 @@
 //! Number and string literals, with the escapes of the CEL specification.
 
-use super::lexer::Kind;
+use super::lexer::TokenKind;
 use crate::ast::Literal;
 
 /// A number that does not fit its type.
@@ -14,25 +14,25 @@ pub(super) enum InvalidNumber {
     Uint,
 }
 
-pub(super) fn double(text: &str) -> Result<Kind, InvalidNumber> {
+pub(super) fn double(text: &str) -> Result<TokenKind, InvalidNumber> {
     match text.parse::<f64>() {
-        Ok(value) if value.is_finite() => Ok(Kind::Literal(Literal::Double(value))),
+        Ok(value) if value.is_finite() => Ok(TokenKind::Literal(Literal::Double(value))),
         _ => Err(InvalidNumber::Double),
     }
 }
 
-pub(super) fn integer(text: &str, unsigned: bool) -> Result<Kind, InvalidNumber> {
+pub(super) fn integer(text: &str, unsigned: bool) -> Result<TokenKind, InvalidNumber> {
     let hexadecimal = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
     let magnitude = match hexadecimal {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse::<u64>(),
     };
     match (magnitude, unsigned) {
-        (Ok(value), true) => Ok(Kind::Literal(Literal::Uint(value))),
+        (Ok(value), true) => Ok(TokenKind::Literal(Literal::Uint(value))),
         (Err(_), true) => Err(InvalidNumber::Uint),
-        (Ok(value), false) if value == 1 << 63 => Ok(Kind::SmallestInt),
+        (Ok(value), false) if value == 1 << 63 => Ok(TokenKind::SmallestInt),
         (Ok(value), false) => match i64::try_from(value) {
-            Ok(value) => Ok(Kind::Literal(Literal::Int(value))),
+            Ok(value) => Ok(TokenKind::Literal(Literal::Int(value))),
             Err(_) => Err(InvalidNumber::Int),
         },
         (Err(_), false) => Err(InvalidNumber::Int),
@@ -41,10 +41,10 @@ pub(super) fn integer(text: &str, unsigned: bool) -> Result<Kind, InvalidNumber>
 
 pub(super) fn string(body: &[char], raw: bool) -> Option<Literal> {
     if raw {
-        return Some(Literal::String(lines(body)));
+        return Some(Literal::String(normalize_line_ends(body)));
     }
     let mut text = String::with_capacity(body.len());
-    walk(body, |piece| match piece {
+    visit_pieces(body, |piece| match piece {
         Piece::Plain(c) | Piece::Code(c) => text.push(c),
         Piece::Byte(byte) => text.push(char::from(byte)),
     })?;
@@ -53,11 +53,11 @@ pub(super) fn string(body: &[char], raw: bool) -> Option<Literal> {
 
 pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
     if raw {
-        return Some(Literal::Bytes(lines(body).into_bytes()));
+        return Some(Literal::Bytes(normalize_line_ends(body).into_bytes()));
     }
     let mut bytes = Vec::with_capacity(body.len());
     let mut has_unicode_escape = false;
-    walk(body, |piece| match piece {
+    visit_pieces(body, |piece| match piece {
         Piece::Plain(c) => bytes.extend(c.encode_utf8(&mut [0; 4]).bytes()),
         Piece::Byte(byte) => bytes.push(byte),
         Piece::Code(_) => has_unicode_escape = true,
@@ -67,7 +67,7 @@ pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
 }
 
 /// Line ends are normalized to a line feed.
-fn lines(body: &[char]) -> String {
+fn normalize_line_ends(body: &[char]) -> String {
     body.iter().collect::<String>().replace("\r\n", "\n").replace('\r', "\n")
 }
 
@@ -80,7 +80,7 @@ enum Piece {
 }
 
 /// Reports the pieces of a literal in order; `None` for an invalid escape.
-fn walk(body: &[char], mut report: impl FnMut(Piece)) -> Option<()> {
+fn visit_pieces(body: &[char], mut report: impl FnMut(Piece)) -> Option<()> {
     let mut at = 0;
     while at < body.len() {
         let character = body[at];

@@ -1,6 +1,6 @@
 //! Macro expansion: calls whose arguments are variable names and expressions over them.
 
-use super::{Parsed, call, tree};
+use super::{Parsed, new_call, new_node};
 use crate::ast::{Bind, Comprehension, Expr, Fold, Node};
 use crate::source::Issue;
 
@@ -9,15 +9,15 @@ pub(super) fn expand(target: Option<Expr>, name: &str, mut arguments: Vec<Expr>,
     let on_cel =
         target.as_ref().is_some_and(|target| matches!(&target.node, Node::Ident(name) if name == "cel"));
     match (&target, name, arguments.len()) {
-        (None, "has", 1) => return has(arguments.remove(0)),
-        (Some(_), "bind", 3) if on_cel => return bind(arguments, offset),
+        (None, "has", 1) => return expand_has(arguments.remove(0)),
+        (Some(_), "bind", 3) if on_cel => return expand_bind(arguments, offset),
         (Some(_), "optMap" | "optFlatMap", 2) => {
             let body = arguments.remove(1);
-            let name_of = variable(&arguments[0], "")?;
-            let value = target.ok_or_else(|| wrong(offset, "a target"))?;
+            let name_of = variable_name(&arguments[0], "")?;
+            let value = target.ok_or_else(|| missing_part_issue(offset, "a target"))?;
             let child_depth = value.depth.max(body.depth);
             let bind = Bind { name: name_of, value, body };
-            return tree(
+            return new_node(
                 offset,
                 Node::OptionalMap { bind: Box::new(bind), flat: name == "optFlatMap" },
                 child_depth,
@@ -25,19 +25,19 @@ pub(super) fn expand(target: Option<Expr>, name: &str, mut arguments: Vec<Expr>,
         }
         _ => {}
     }
-    let Some(fold) = fold(name, arguments.len()).filter(|_| target.is_some()) else {
-        return call(offset, name, target, arguments);
+    let Some(fold) = fold_by_name(name, arguments.len()).filter(|_| target.is_some()) else {
+        return new_call(offset, name, target, arguments);
     };
-    let range = target.ok_or_else(|| wrong(offset, "a target"))?;
-    comprehension(fold, range, arguments, offset)
+    let range = target.ok_or_else(|| missing_part_issue(offset, "a target"))?;
+    expand_comprehension(fold, range, arguments, offset)
 }
 
-fn wrong(offset: u32, what: &str) -> Issue {
+fn missing_part_issue(offset: u32, what: &str) -> Issue {
     Issue { offset, message: format!("macro needs {what}") }
 }
 
 /// A macro by its name and how many arguments it is given.
-fn fold(name: &str, arguments: usize) -> Option<Fold> {
+fn fold_by_name(name: &str, arguments: usize) -> Option<Fold> {
     Some(match (name, arguments) {
         ("all", 2 | 3) => Fold::All,
         ("exists", 2 | 3) => Fold::Exists,
@@ -52,23 +52,23 @@ fn fold(name: &str, arguments: usize) -> Option<Fold> {
     })
 }
 
-fn comprehension(fold: Fold, range: Expr, mut arguments: Vec<Expr>, offset: u32) -> Parsed {
-    let body = arguments.pop().ok_or_else(|| wrong(offset, "a body"))?;
+fn expand_comprehension(fold: Fold, range: Expr, mut arguments: Vec<Expr>, offset: u32) -> Parsed {
+    let body = arguments.pop().ok_or_else(|| missing_part_issue(offset, "a body"))?;
     // `map` has one variable and perhaps a filter; the others with more than a body have two variables.
     let has_two_variables = fold != Fold::Map && arguments.len() >= 2;
     let filter = if arguments.len() > 1 + usize::from(has_two_variables) { arguments.pop() } else { None };
-    let first = variable(&arguments[0], "")?;
-    let second = if has_two_variables { Some(variable(&arguments[1], "")?) } else { None };
+    let first = variable_name(&arguments[0], "")?;
+    let second = if has_two_variables { Some(variable_name(&arguments[1], "")?) } else { None };
     if second.as_ref() == Some(&first) {
         let message = format!("duplicate variable name: {first}");
         return Err(Issue { offset: arguments[1].offset, message });
     }
     let child_depth = filter.iter().map(|filter| filter.depth).fold(range.depth.max(body.depth), u32::max);
     let node = Comprehension { fold, range, first, second, filter, body };
-    tree(offset, Node::Fold(Box::new(node)), child_depth)
+    new_node(offset, Node::Fold(Box::new(node)), child_depth)
 }
 
-fn variable(expr: &Expr, prefix: &str) -> Result<String, Issue> {
+fn variable_name(expr: &Expr, prefix: &str) -> Result<String, Issue> {
     match &expr.node {
         Node::Ident(name) => Ok(name.clone()),
         _ => {
@@ -78,21 +78,21 @@ fn variable(expr: &Expr, prefix: &str) -> Result<String, Issue> {
     }
 }
 
-fn has(argument: Expr) -> Parsed {
+fn expand_has(argument: Expr) -> Parsed {
     let Expr { offset, depth, node, class } = argument;
     match node {
         Node::Select(mut select) if !select.test_only => {
             select.test_only = true;
             Ok(Expr { offset, depth, node: Node::Select(select), class })
         }
-        _ => Err(Issue { offset, message: "invalid argument to has() macro".to_owned() }),
+        _ => Err(Issue { offset, message: "invalid argument to expand_has() macro".to_owned() }),
     }
 }
 
-fn bind(mut arguments: Vec<Expr>, offset: u32) -> Parsed {
+fn expand_bind(mut arguments: Vec<Expr>, offset: u32) -> Parsed {
     let body = arguments.remove(2);
     let value = arguments.remove(1);
-    let name = variable(&arguments[0], "cel.bind() variable ")?;
+    let name = variable_name(&arguments[0], "cel.bind() variable ")?;
     let child_depth = value.depth.max(body.depth);
-    tree(offset, Node::Bind(Box::new(Bind { name, value, body })), child_depth)
+    new_node(offset, Node::Bind(Box::new(Bind { name, value, body })), child_depth)
 }

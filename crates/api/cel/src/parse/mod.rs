@@ -6,11 +6,11 @@ mod lexer;
 mod literal;
 mod macros;
 
-use lexer::{Kind, Token};
+use lexer::{Token, TokenKind};
 
-use crate::ast::{Call, Class, Entry, Expr, ListItem, Literal, Member, Message, Node, Select};
+use crate::ast::{Call, CostClass, Entry, Expr, ListItem, Literal, Member, Message, Node, Select};
 use crate::source::{CompileError, Issue, MAX_SOURCE};
-use crate::types::RESERVED;
+use crate::types::RESERVED_WORDS;
 
 const MAX_DEPTH: u32 = 250;
 
@@ -44,10 +44,10 @@ pub fn parse(source: &str) -> Result<Expr, CompileError> {
         let message = format!("expression code point size exceeds limit: size: {size}, limit {MAX_SOURCE}");
         return Err(refuse(Issue { offset: 0, message }));
     }
-    let tokens = lexer::tokens(source).map_err(refuse)?;
+    let tokens = lexer::tokenize(source).map_err(refuse)?;
     let mut parser = Parser { tokens, at: 0, depth: 0 };
     let parsed = parser.expression().and_then(|expr| match parser.peek() {
-        Kind::End => Ok(expr),
+        TokenKind::End => Ok(expr),
         _ => Err(parser.unexpected("<EOF>")),
     });
     parsed.map_err(refuse)
@@ -63,19 +63,19 @@ struct Parser {
 type Parsed = Result<Expr, Issue>;
 
 /// A node over others; too deep a tree is refused.
-fn tree(offset: u32, node: Node, child_depth: u32) -> Parsed {
+fn new_node(offset: u32, node: Node, child_depth: u32) -> Parsed {
     let depth = child_depth + 1;
     if depth > MAX_DEPTH {
         let message = format!("expression recursion limit exceeded: {MAX_DEPTH}");
         return Err(Issue { offset, message });
     }
-    Ok(Expr { offset, depth, node, class: Class::Other })
+    Ok(Expr { offset, depth, node, class: CostClass::Other })
 }
 
-fn call(offset: u32, function: &str, target: Option<Expr>, arguments: Vec<Expr>) -> Parsed {
+fn new_call(offset: u32, function: &str, target: Option<Expr>, arguments: Vec<Expr>) -> Parsed {
     let child_depth = target.iter().chain(&arguments).map(|expr| expr.depth).max().unwrap_or(0);
     let call = Call { target, function: function.to_owned(), arguments, resolved: Default::default() };
-    tree(offset, Node::Call(Box::new(call)), child_depth)
+    new_node(offset, Node::Call(Box::new(call)), child_depth)
 }
 
 impl Parser {
@@ -83,7 +83,7 @@ impl Parser {
         &self.tokens[self.at]
     }
 
-    fn peek(&self) -> &Kind {
+    fn peek(&self) -> &TokenKind {
         &self.token().kind
     }
 
@@ -99,12 +99,12 @@ impl Parser {
         token
     }
 
-    fn is(&self, symbol: &str) -> bool {
-        matches!(self.peek(), Kind::Symbol(found) if *found == symbol)
+    fn is_at(&self, symbol: &str) -> bool {
+        matches!(self.peek(), TokenKind::Symbol(found) if *found == symbol)
     }
 
     fn eat(&mut self, symbol: &str) -> bool {
-        let found = self.is(symbol);
+        let found = self.is_at(symbol);
         if found {
             self.advance();
         }
@@ -117,14 +117,14 @@ impl Parser {
 
     fn unexpected(&self, expected: &str) -> Issue {
         let token = self.token();
-        let found = if token.kind == Kind::End { "<EOF>" } else { &token.text };
+        let found = if token.kind == TokenKind::End { "<EOF>" } else { &token.text };
         // ANTLR calls a token extraneous if the expected one follows it.
         let is_extraneous = self.tokens.get(self.at + 1).is_some_and(|next| match &next.kind {
-            Kind::End => expected == "<EOF>",
-            Kind::Symbol(symbol) => {
+            TokenKind::End => expected == "<EOF>",
+            TokenKind::Symbol(symbol) => {
                 expected == PRIMARY && matches!(*symbol, "[" | "{" | "(" | "." | "-" | "!")
             }
-            Kind::Ident(_) | Kind::Literal(_) | Kind::SmallestInt => expected == PRIMARY,
+            TokenKind::Ident(_) | TokenKind::Literal(_) | TokenKind::SmallestInt => expected == PRIMARY,
         });
         let problem = if is_extraneous { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {problem} input '{found}' expecting {expected}");
@@ -137,13 +137,13 @@ impl Parser {
             let message = format!("expression recursion limit exceeded: {MAX_NESTING}");
             return Err(Issue { offset: self.offset(), message });
         }
-        let condition = self.chain("||", "_||_")?;
+        let condition = self.logical_chain("||", "_||_")?;
         let offset = self.offset();
         let parsed = if self.eat("?") {
-            let yes = self.chain("||", "_||_")?;
+            let yes = self.logical_chain("||", "_||_")?;
             self.expect(":")?;
             let no = self.expression()?;
-            call(offset, "_?_:_", None, vec![condition, yes, no])
+            new_call(offset, "_?_:_", None, vec![condition, yes, no])
         } else {
             Ok(condition)
         };
@@ -152,11 +152,11 @@ impl Parser {
     }
 
     /// `a && b && c` as a balanced tree, so that long chains are not deep.
-    fn chain(&mut self, symbol: &str, function: &str) -> Parsed {
+    fn logical_chain(&mut self, symbol: &str, function: &str) -> Parsed {
         let mut terms = Vec::new();
         let mut offsets = Vec::new();
         loop {
-            terms.push(if symbol == "||" { self.chain("&&", "_&&_")? } else { self.binary(1)? });
+            terms.push(if symbol == "||" { self.logical_chain("&&", "_&&_")? } else { self.binary(1)? });
             offsets.push(self.offset());
             if !self.eat(symbol) {
                 break;
@@ -171,79 +171,83 @@ impl Parser {
         loop {
             let found = OPERATORS
                 .iter()
-                .find(|(symbol, _, precedence)| *precedence >= min_precedence && self.is(symbol));
+                .find(|(symbol, _, precedence)| *precedence >= min_precedence && self.is_at(symbol));
             let Some((_, function, precedence)) = found else { return Ok(left) };
             let offset = self.advance().offset;
             let right = self.binary(precedence + 1)?;
-            left = call(offset, function, None, vec![left, right])?;
+            left = new_call(offset, function, None, vec![left, right])?;
         }
     }
 
     fn unary(&mut self) -> Parsed {
         for (symbol, function) in [("!", "!_"), ("-", "-_")] {
-            if !self.is(symbol) {
+            if !self.is_at(symbol) {
                 continue;
             }
             let offset = self.offset();
             let mut count = 0;
-            while self.is(symbol) {
+            while self.is_at(symbol) {
                 let negative = self.tokens[self.at + 1].kind.clone();
                 if symbol == "-"
                     && count % 2 == 0
-                    && !matches!(negative, Kind::Symbol(_))
+                    && !matches!(negative, TokenKind::Symbol(_))
                     && let Some(expr) = self.negative_literal(&negative)?
                 {
-                    return self.members(expr);
+                    return self.member_suffixes(expr);
                 }
                 self.advance();
                 count += 1;
             }
             let operand = self.member()?;
-            return if count % 2 == 0 { Ok(operand) } else { call(offset, function, None, vec![operand]) };
+            return if count % 2 == 0 {
+                Ok(operand)
+            } else {
+                new_call(offset, function, None, vec![operand])
+            };
         }
         self.member()
     }
 
     /// `-1` is a constant, not a call.
-    fn negative_literal(&mut self, next: &Kind) -> Result<Option<Expr>, Issue> {
+    fn negative_literal(&mut self, next: &TokenKind) -> Result<Option<Expr>, Issue> {
         let literal = match next {
-            Kind::SmallestInt => Literal::Int(i64::MIN),
-            Kind::Literal(Literal::Int(value)) => Literal::Int(-value),
-            Kind::Literal(Literal::Double(value)) => Literal::Double(-value),
+            TokenKind::SmallestInt => Literal::Int(i64::MIN),
+            TokenKind::Literal(Literal::Int(value)) => Literal::Int(-value),
+            TokenKind::Literal(Literal::Double(value)) => Literal::Double(-value),
             _ => return Ok(None),
         };
         let offset = self.advance().offset;
         self.advance();
-        tree(offset, Node::Literal(literal), 0).map(Some)
+        new_node(offset, Node::Literal(literal), 0).map(Some)
     }
 
     fn member(&mut self) -> Parsed {
         let primary = self.primary()?;
-        self.members(primary)
+        self.member_suffixes(primary)
     }
 
-    fn members(&mut self, mut expr: Expr) -> Parsed {
+    fn member_suffixes(&mut self, mut expr: Expr) -> Parsed {
         loop {
             let offset = self.offset();
             if self.eat(".") {
                 let optional = self.eat("?");
                 let field = if optional { self.name()? } else { self.name_after_dot()? };
-                if !optional && self.is("(") {
+                if !optional && self.is_at("(") {
                     let at = self.offset();
                     let arguments = self.arguments()?;
                     expr = macros::expand(Some(expr), &field, arguments, at)?;
                 } else {
                     let depth = expr.depth;
                     let select = Select { operand: expr, field, test_only: false, optional, variable: None };
-                    expr = tree(offset, Node::Select(Box::new(select)), depth)?;
+                    expr = new_node(offset, Node::Select(Box::new(select)), depth)?;
                 }
             } else if self.eat("[") {
                 let function = if self.eat("?") { "_[?_]" } else { "_[_]" };
                 let index = self.expression()?;
                 self.expect("]")?;
-                expr = call(offset, function, None, vec![expr, index])?;
-            } else if self.is("{")
-                && let Some(name) = expr.dotted()
+                expr = new_call(offset, function, None, vec![expr, index])?;
+            } else if self.is_at("{")
+                && let Some(name) = expr.dotted_name()
             {
                 expr = self.message(name, expr.offset)?;
             } else {
@@ -255,7 +259,7 @@ impl Parser {
     fn message(&mut self, name: String, offset: u32) -> Parsed {
         self.expect("{")?;
         let mut fields = Vec::new();
-        while !self.is("}") {
+        while !self.is_at("}") {
             let optional = self.eat("?");
             let name = self.name()?;
             self.expect(":")?;
@@ -266,20 +270,20 @@ impl Parser {
         }
         self.expect("}")?;
         let child_depth = fields.iter().map(|field| field.value.depth).max().unwrap_or(0);
-        tree(offset, Node::Message(Box::new(Message { name, fields, ty: None })), child_depth)
+        new_node(offset, Node::Message(Box::new(Message { name, fields, ty: None })), child_depth)
     }
 
     fn name(&mut self) -> Result<String, Issue> {
         match self.peek() {
-            Kind::Ident(_) => Ok(self.advance().text),
+            TokenKind::Ident(_) => Ok(self.advance().text),
             _ => Err(self.unexpected("IDENTIFIER")),
         }
     }
 
     fn name_after_dot(&mut self) -> Result<String, Issue> {
         let next = match self.peek() {
-            Kind::Ident(_) => return self.name(),
-            Kind::End => "",
+            TokenKind::Ident(_) => return self.name(),
+            TokenKind::End => "",
             _ => self.token().text.as_str(),
         };
         let message = format!("Syntax error: no viable alternative at input '.{next}'");
@@ -289,26 +293,26 @@ impl Parser {
     fn primary(&mut self) -> Parsed {
         let offset = self.offset();
         match self.peek().clone() {
-            Kind::Literal(literal) => {
+            TokenKind::Literal(literal) => {
                 self.advance();
-                tree(offset, Node::Literal(literal), 0)
+                new_node(offset, Node::Literal(literal), 0)
             }
-            Kind::SmallestInt => Err(Issue { offset, message: "invalid int literal".to_owned() }),
-            Kind::Symbol("(") => {
+            TokenKind::SmallestInt => Err(Issue { offset, message: "invalid int literal".to_owned() }),
+            TokenKind::Symbol("(") => {
                 self.advance();
                 let inner = self.expression()?;
                 self.expect(")")?;
                 Ok(inner)
             }
-            Kind::Symbol("[") => self.list(),
-            Kind::Symbol("{") => self.map(),
+            TokenKind::Symbol("[") => self.list(),
+            TokenKind::Symbol("{") => self.map(),
             // A leading dot means the outermost scope, which is the only one.
-            Kind::Symbol(".") => {
+            TokenKind::Symbol(".") => {
                 self.advance();
                 let name = self.name_after_dot()?;
                 self.identifier(name, offset)
             }
-            Kind::Ident(name) => {
+            TokenKind::Ident(name) => {
                 self.advance();
                 self.identifier(name, offset)
             }
@@ -317,15 +321,15 @@ impl Parser {
     }
 
     fn identifier(&mut self, name: String, offset: u32) -> Parsed {
-        if RESERVED.contains(&name.as_str()) {
+        if RESERVED_WORDS.contains(&name.as_str()) {
             return Err(Issue { offset, message: format!("Syntax error: reserved identifier: {name}") });
         }
-        if self.is("(") {
+        if self.is_at("(") {
             let at = self.offset();
             let arguments = self.arguments()?;
             return macros::expand(None, &name, arguments, at);
         }
-        tree(offset, Node::Ident(name), 0)
+        new_node(offset, Node::Ident(name), 0)
     }
 
     fn arguments(&mut self) -> Result<Vec<Expr>, Issue> {
@@ -346,7 +350,7 @@ impl Parser {
     fn list(&mut self) -> Parsed {
         let offset = self.advance().offset;
         let mut items = Vec::new();
-        while !self.is("]") {
+        while !self.is_at("]") {
             let optional = self.eat("?");
             items.push(ListItem { optional, value: self.expression()? });
             if !self.eat(",") {
@@ -355,13 +359,13 @@ impl Parser {
         }
         self.expect("]")?;
         let child_depth = items.iter().map(|item| item.value.depth).max().unwrap_or(0);
-        tree(offset, Node::List(items), child_depth)
+        new_node(offset, Node::List(items), child_depth)
     }
 
     fn map(&mut self) -> Parsed {
         let offset = self.advance().offset;
         let mut entries = Vec::new();
-        while !self.is("}") {
+        while !self.is_at("}") {
             let optional = self.eat("?");
             let key = self.expression()?;
             self.expect(":")?;
@@ -373,7 +377,7 @@ impl Parser {
         self.expect("}")?;
         let child_depth =
             entries.iter().map(|entry| entry.key.depth.max(entry.value.depth)).max().unwrap_or(0);
-        tree(offset, Node::Map(entries), child_depth)
+        new_node(offset, Node::Map(entries), child_depth)
     }
 }
 
@@ -385,5 +389,5 @@ fn balance(mut terms: Vec<Expr>, offsets: &[u32], function: &str) -> Parsed {
     let middle = terms.len().div_ceil(2);
     let right = balance(terms.split_off(middle), &offsets[middle..], function)?;
     let left = balance(terms, &offsets[..middle], function)?;
-    call(offsets[middle - 1], function, None, vec![left, right])
+    new_call(offsets[middle - 1], function, None, vec![left, right])
 }

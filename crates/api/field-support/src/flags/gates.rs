@@ -1,6 +1,6 @@
 //! Feature gates. Skiff's behaviour is fixed, so a gate can only confirm it; `gates.txt` records that behaviour.
 
-use super::syntax::{ValueError, boolean};
+use super::syntax::{ValueError, parse_bool};
 use super::table::{Record, records};
 
 /// One of upstream's feature gates.
@@ -59,7 +59,7 @@ pub(super) fn parse(list: &str) -> Result<Vec<(String, bool)>, ValueError> {
     let gate = |item: &str| {
         let (name, value) = item.split_once('=')?;
         let name = name.trim();
-        Some((name.strip_prefix("kube:").unwrap_or(name).to_owned(), boolean(value.trim()).ok()?))
+        Some((name.strip_prefix("kube:").unwrap_or(name).to_owned(), parse_bool(value.trim()).ok()?))
     };
     let items = list.split(',').filter(|item| !item.trim().is_empty());
     items.map(|item| gate(item).ok_or_else(|| ValueError::FeatureGate(item.to_owned()))).collect()

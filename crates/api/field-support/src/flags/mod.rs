@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Args, Command};
-pub use syntax::{ValueError, boolean};
+pub use syntax::{ValueError, parse_bool};
 use table::{FlagClass, FlagEntry};
 
 /// The flags that every program honours without a field in its struct.
@@ -74,7 +74,7 @@ impl Program {
         let mut words = Vec::new();
         for arg in args {
             let word = OsString::from(format!("--{}", arg.as_ref().trim_start_matches('-')));
-            let (name, value) = syntax::split(&word).unwrap_or_default();
+            let (name, value) = syntax::split_flag(&word).unwrap_or_default();
             match takes_no_value(&command, &entries, &name) {
                 None if name.contains(char::is_whitespace) => return Err("expected name=value".to_owned()),
                 None => return Err(format!("{} has no flag {name:?}", self.name)),
@@ -98,7 +98,7 @@ impl Program {
     /// The [`CommandLine::log_directives`] of `name=value` arguments. [`Program::parse_args`] reports an invalid level.
     pub fn log_directives(&self, args: &[impl AsRef<str>]) -> String {
         let level = args.iter().rev().find_map(|arg| arg.as_ref().trim_start_matches('-').strip_prefix("v="));
-        level.and_then(|level| self.verbosity(level).ok()).unwrap_or_default()
+        level.and_then(|level| self.verbosity_directives(level).ok()).unwrap_or_default()
     }
 
     /// The end of the program's `--help`.
@@ -121,7 +121,7 @@ impl Program {
         )
     }
 
-    fn verbosity(&self, level: &str) -> Result<String, ValueError> {
+    fn verbosity_directives(&self, level: &str) -> Result<String, ValueError> {
         let level = match level.parse::<u32>().map_err(|_| ValueError::Verbosity)? {
             0..4 => return Ok(String::new()),
             4..6 => "debug",
@@ -136,12 +136,12 @@ impl Program {
         entries: &[FlagEntry],
         words: &[OsString],
     ) -> Result<CommandLine, String> {
-        let (settings, others) = read(command, entries, words)?;
+        let (settings, others) = split_known_flags(command, entries, words)?;
         let mut line = CommandLine::default();
         let mut errors = Vec::new();
         let mut gates = BTreeMap::new();
         for (index, Setting { name, value }) in settings.iter().enumerate() {
-            let flag = find(command, name);
+            let flag = find_flag(command, name);
             let text = value.to_string_lossy();
             let entry = entries.iter().find(|entry| entry.name == name);
             let is_overridden = settings[index + 1..].iter().any(|later| later.name == *name);
@@ -149,7 +149,9 @@ impl Program {
                 ("feature-gates", ..) => gates::parse(&text).map(|given| gates.extend(given)),
                 // As in pflag, the last occurrence wins unless the flag is a list.
                 (_, _, flag) if is_overridden && !flag.is_some_and(syntax::is_list) => Ok(()),
-                ("v", ..) => self.verbosity(&text).map(|directives| line.log_directives = directives),
+                ("v", ..) => {
+                    self.verbosity_directives(&text).map(|directives| line.log_directives = directives)
+                }
                 ("logging-format", ..) if text.is_empty() => Ok(()),
                 ("logging-format", ..) if text == "text" || text == "json" => {
                     line.json_log = Some(text == "json");
@@ -157,7 +159,7 @@ impl Program {
                 }
                 ("logging-format", ..) => Err(ValueError::LoggingFormat),
                 ("version", ..) => {
-                    syntax::boolean(&text.replace("raw", "true")).map(|requested| line.version = requested)
+                    syntax::parse_bool(&text.replace("raw", "true")).map(|requested| line.version = requested)
                 }
                 (_, Some(entry), _) => {
                     let FlagEntry { class, reason, .. } = entry;
@@ -170,7 +172,7 @@ impl Program {
                     Ok(())
                 }
                 (_, None, flag) => {
-                    line.words.extend(flag.and_then(|flag| syntax::word(flag, name, value)));
+                    line.words.extend(flag.and_then(|flag| syntax::clap_argument(flag, name, value)));
                     Ok(())
                 }
             };
@@ -189,7 +191,7 @@ impl Program {
     }
 }
 
-fn find<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
+fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
     command.get_arguments().find(|flag| {
         flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
     })
@@ -199,11 +201,11 @@ fn find<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
 fn takes_no_value(command: &Command, entries: &[FlagEntry], name: &str) -> Option<bool> {
     let listed = || entries.iter().find(|entry| entry.name == name).map(|entry| entry.is_bool);
     let common = || COMMON_FLAGS.contains(&name).then_some(name == "version");
-    find(command, name).map(syntax::is_bool).or_else(listed).or_else(common)
+    find_flag(command, name).map(syntax::is_bool).or_else(listed).or_else(common)
 }
 
 /// The known flags with their values, and the remaining words, which are left to clap.
-fn read(
+fn split_known_flags(
     command: &Command,
     entries: &[FlagEntry],
     words: &[OsString],
@@ -212,7 +214,7 @@ fn read(
     let mut others = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        let (name, value) = syntax::split(word).unwrap_or_default();
+        let (name, value) = syntax::split_flag(word).unwrap_or_default();
         let value = match (takes_no_value(command, entries, &name), value) {
             (None, _) => {
                 others.push(word.clone());
@@ -220,7 +222,7 @@ fn read(
             }
             (Some(true), None) => "true".into(),
             (Some(true), Some(value)) if name != "version" => {
-                let value = syntax::boolean(&value.to_string_lossy());
+                let value = syntax::parse_bool(&value.to_string_lossy());
                 value.map_err(|problem| format!("--{name}: {problem}"))?.to_string().into()
             }
             (Some(_), Some(value)) => value,
@@ -239,7 +241,7 @@ pub fn translate(
 ) -> Result<CommandLine, String> {
     // Only the logging flags can precede the subcommand, and each has a value.
     let mut at = 1;
-    while let Some((_, value)) = words.get(at).and_then(|word| syntax::split(word)) {
+    while let Some((_, value)) = words.get(at).and_then(|word| syntax::split_flag(word)) {
         at += if value.is_some() { 1 } else { 2 };
     }
     let program = programs.iter().find(|program| words.get(at).is_some_and(|word| word == program.name));

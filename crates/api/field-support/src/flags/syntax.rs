@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction};
 
 /// The name of the flag in a word and its attached value, from `--name`, `--name=value`, `-v`, `-v2` or `-v=2`.
-pub(super) fn split(word: &OsStr) -> Option<(String, Option<OsString>)> {
+pub(super) fn split_flag(word: &OsStr) -> Option<(String, Option<OsString>)> {
     let owned = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     if let Some(level) = word.as_bytes().strip_prefix(b"-v") {
         let value = (!level.is_empty()).then(|| owned(level.strip_prefix(b"=").unwrap_or(level)));
@@ -37,7 +37,7 @@ pub enum ValueError {
 }
 
 /// Parses a boolean in any of Go's spellings.
-pub fn boolean(text: &str) -> Result<bool, ValueError> {
+pub fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -58,7 +58,7 @@ pub(super) fn is_list(flag: &Arg) -> bool {
 }
 
 /// The word for clap, or `None` if the value leaves the flag unset. A boolean value is `true` or `false` by now.
-pub(super) fn word(flag: &Arg, name: &str, value: &OsStr) -> Option<OsString> {
+pub(super) fn clap_argument(flag: &Arg, name: &str, value: &OsStr) -> Option<OsString> {
     if !flag.get_action().takes_values() {
         return (value == "true").then(|| format!("--{name}").into());
     }

@@ -9,7 +9,7 @@
 //! Values after `=` describe what Skiff does anyway, and pass without a message, as does an empty value. A flag is a boolean
 //! if it has `:bool`, or if `true` or `false` passes. A line that starts with a space continues the one before.
 
-use api_machinery::duration::nanoseconds;
+use api_machinery::duration::parse_nanoseconds;
 
 /// The entries that all programs share.
 const COMMON: &str = "\
@@ -50,7 +50,7 @@ impl FlagEntry {
     pub(super) fn accepts(&self, value: &str) -> bool {
         let equal = |accepted: &&str| {
             accepted.eq_ignore_ascii_case(value)
-                || nanoseconds(accepted).is_some_and(|time| nanoseconds(value) == Some(time))
+                || parse_nanoseconds(accepted).is_some_and(|time| parse_nanoseconds(value) == Some(time))
                 || accepted.parse::<f64>().is_ok_and(|number| value.parse() == Ok(number))
         };
         value.is_empty() || self.accepted.iter().any(equal)

@@ -11,9 +11,9 @@ use crate::decode::is_closed;
 use crate::schema::{Kind, ListType, View};
 
 /// All errors as one message, or `None` if the value is valid.
-pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
+pub(super) fn schema_violations(value: &Value, schema: View<'_>) -> Option<String> {
     let mut errors = Vec::new();
-    walk(value, schema, &mut String::new(), &mut errors);
+    collect_violations(value, schema, &mut String::new(), &mut errors);
     match errors.as_slice() {
         [] => None,
         [only] => Some(only.clone()),
@@ -23,7 +23,7 @@ pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
 
 const MAX_ERRORS: usize = 100;
 
-fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
+fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
     let parent_len = path.len();
     let add = |path: &str, text: String, errors: &mut Vec<String>| {
         if errors.len() < MAX_ERRORS {
@@ -37,7 +37,7 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                 path.push('.');
                 path.push_str(name);
                 match schema.field(name) {
-                    Some(inner) => walk(value, inner, path, errors),
+                    Some(inner) => collect_violations(value, inner, path, errors),
                     None if is_closed(schema) => {
                         add(path, "field not declared in schema".to_owned(), errors);
                     }
@@ -66,19 +66,19 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                         }
                     }
                 }
-                walk(item, inner, path, errors);
+                collect_violations(item, inner, path, errors);
                 path.truncate(parent_len);
             }
         }
         (kind, value) => {
-            if let Some(text) = scalar(kind, value) {
+            if let Some(text) = type_mismatch_message(kind, value) {
                 add(path, text, errors);
             }
         }
     }
 }
 
-fn scalar(kind: &Kind, value: &Value) -> Option<String> {
+fn type_mismatch_message(kind: &Kind, value: &Value) -> Option<String> {
     let shown = match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value};
 
-use super::set::{Element, FieldSet, in_order};
+use super::set::{FieldSet, PathElement, sort_and_merge};
 
 /// An invalid `FieldsV1` value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,16 +31,16 @@ pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
     let Value::Object(steps) = value else { return Err(FieldsError::NoObject) };
     let mut children = Vec::with_capacity(steps.len());
     for (step, below) in steps.iter().filter(|(step, _)| *step != ".") {
-        let Some(element) = element(step)? else { continue };
+        let Some(element) = parse_path_element(step)? else { continue };
         let mut inner = decode(below)?;
         // An empty object marks a member.
         inner.is_member |= inner.children.is_empty();
         children.push((element, inner));
     }
-    Ok(FieldSet { is_member: steps.contains_key("."), children: in_order(children) })
+    Ok(FieldSet { is_member: steps.contains_key("."), children: sort_and_merge(children) })
 }
 
-pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
+pub(super) fn parse_path_element(step: &str) -> Result<Option<PathElement<'_>>, FieldsError> {
     if step.len() < 2 {
         return Err(FieldsError::TooShort);
     }
@@ -51,13 +51,13 @@ pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
     let letter = step.as_bytes()[0];
     let rest = step.get(2..).unwrap_or_default();
     Ok(Some(match letter {
-        b'f' => Element::Field(Cow::Borrowed(rest)),
-        b'i' => Element::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad(&error))?),
-        b'v' => Element::Value(Cow::Owned(serde_json::from_str(rest).map_err(|error| bad(&error))?)),
+        b'f' => PathElement::Field(Cow::Borrowed(rest)),
+        b'i' => PathElement::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad(&error))?),
+        b'v' => PathElement::Value(Cow::Owned(serde_json::from_str(rest).map_err(|error| bad(&error))?)),
         b'k' => {
             let fields: Map<String, Value> = serde_json::from_str(rest).map_err(|error| bad(&error))?;
             let pairs = fields.into_iter().map(|(name, value)| (Cow::Owned(name), Cow::Owned(value)));
-            Element::Key(pairs.collect())
+            PathElement::Key(pairs.collect())
         }
         _ => return Ok(None),
     }))
@@ -66,10 +66,10 @@ pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
 /// Writes a field set.
 pub fn encode(set: &FieldSet<'_>, out: &mut String) {
     // The root is never a member.
-    write(set, false, &mut String::new(), out);
+    write_field_set(set, false, &mut String::new(), out);
 }
 
-fn write(set: &FieldSet<'_>, with_dot: bool, scratch: &mut String, out: &mut String) {
+fn write_field_set(set: &FieldSet<'_>, with_dot: bool, scratch: &mut String, out: &mut String) {
     out.push('{');
     if with_dot {
         out.push_str("\".\":{}");
@@ -78,20 +78,20 @@ fn write(set: &FieldSet<'_>, with_dot: bool, scratch: &mut String, out: &mut Str
         if at > 0 || with_dot {
             out.push(',');
         }
-        write_step(element, scratch, out);
+        write_path_element(element, scratch, out);
         out.push(':');
-        write(inner, inner.is_member && !inner.children.is_empty(), scratch, out);
+        write_field_set(inner, inner.is_member && !inner.children.is_empty(), scratch, out);
     }
     out.push('}');
 }
 
-fn write_step(element: &Element<'_>, scratch: &mut String, out: &mut String) {
+fn write_path_element(element: &PathElement<'_>, scratch: &mut String, out: &mut String) {
     scratch.clear();
     match element {
-        Element::Field(name) => scratch.extend(["f:", &**name]),
-        Element::Index(index) => scratch.push_str(&format!("i:{index}")),
-        Element::Value(value) => scratch.push_str(&format!("v:{value}")),
-        Element::Key(fields) => {
+        PathElement::Field(name) => scratch.extend(["f:", &**name]),
+        PathElement::Index(index) => scratch.push_str(&format!("i:{index}")),
+        PathElement::Value(value) => scratch.push_str(&format!("v:{value}")),
+        PathElement::Key(fields) => {
             scratch.push_str("k:{");
             for (at, (name, value)) in fields.iter().enumerate() {
                 if at > 0 {

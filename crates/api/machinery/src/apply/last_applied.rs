@@ -5,27 +5,31 @@
 use serde_json::Value;
 
 use super::set::FieldSet;
-use super::typed::{difference, stated};
-use super::{Write, check};
+use super::typed::{applied_field_set, difference};
+use super::{WriteAttributes, check};
 use crate::meta;
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const KUBECTL: &str = "kubectl";
 
 /// The last applied configuration, if the applying manager is `kubectl`.
-pub(super) fn of_live(live: Option<&Value>, write: &Write<'_>) -> Option<Value> {
+pub(super) fn read_annotation(live: Option<&Value>, write: &WriteAttributes<'_>) -> Option<Value> {
     if write.manager != KUBECTL {
         return None;
     }
     let applied: Value = serde_json::from_str(meta::annotation(live?, ANNOTATION)?).ok()?;
-    let fits =
-        meta::api_version(&applied) == write.api_version && check::check(&applied, write.schema).is_none();
+    let fits = meta::api_version(&applied) == write.api_version
+        && check::schema_violations(&applied, write.schema).is_none();
     fits.then_some(applied)
 }
 
 /// The last applied fields that are unchanged in the live object. kubectl may take them over without conflict.
-pub(super) fn still_true<'a>(applied: &'a Value, live: Option<&Value>, write: &Write<'a>) -> FieldSet<'a> {
-    let mut fields = stated(applied, Some(write.schema));
+pub(super) fn unchanged_fields<'a>(
+    applied: &'a Value,
+    live: Option<&Value>,
+    write: &WriteAttributes<'a>,
+) -> FieldSet<'a> {
+    let mut fields = applied_field_set(applied, Some(write.schema));
     let found = difference(Some(applied), live, write.schema);
     for gone in [&found.modified, &found.added, &found.removed] {
         fields.subtract(gone);
@@ -34,7 +38,7 @@ pub(super) fn still_true<'a>(applied: &'a Value, live: Option<&Value>, write: &W
 }
 
 /// Brings the annotation up to date where there is one, so that going back to the client's side works.
-pub(super) fn keep_up(object: &mut Value, applied: &Value, write: &Write<'_>) {
+pub(super) fn update_annotation(object: &mut Value, applied: &Value, write: &WriteAttributes<'_>) {
     if write.manager != KUBECTL || meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }

@@ -40,7 +40,7 @@ impl Operation {
 
 /// A manager and its fields.
 #[derive(Clone, Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct ManagedFieldsEntry<'a> {
     pub manager: Cow<'a, str>,
     pub operation: Operation,
     /// The version in which the fields are named.
@@ -53,14 +53,14 @@ pub(super) struct Entry<'a> {
     pub unchanged_fields: Option<&'a str>,
 }
 
-impl Entry<'_> {
+impl ManagedFieldsEntry<'_> {
     /// Whether two entries are the same manager's; an applier is one whatever version it speaks.
-    pub fn is_same(&self, other: &Entry<'_>) -> bool {
-        self.order(other).is_eq()
+    pub fn is_same_manager(&self, other: &ManagedFieldsEntry<'_>) -> bool {
+        self.compare_managers(other).is_eq()
     }
 
-    pub fn order(&self, other: &Entry<'_>) -> Ordering {
-        let version = |entry: &Entry<'_>| match entry.operation {
+    pub fn compare_managers(&self, other: &ManagedFieldsEntry<'_>) -> Ordering {
+        let version = |entry: &ManagedFieldsEntry<'_>| match entry.operation {
             Operation::Apply => String::new(),
             Operation::Update => entry.api_version.to_string(),
         };
@@ -77,7 +77,7 @@ impl Entry<'_> {
     }
 
     /// As conflicts name it: `"kubectl" with subresource "scale" using apps/v1`.
-    pub fn shown(&self) -> String {
+    pub fn describe_manager(&self) -> String {
         let mut text = crate::field::go_quote(&self.manager);
         if !self.subresource.is_empty() {
             text.push_str(&format!(" with subresource {}", crate::field::go_quote(&self.subresource)));
@@ -91,7 +91,7 @@ impl Entry<'_> {
 
 /// Invalid `managedFields`, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ManagedError {
+pub enum ManagedFieldsError {
     /// An unknown `operation`.
     #[error("operation must be `Apply` or `Update`")]
     Operation,
@@ -119,43 +119,45 @@ pub enum ManagedError {
 
 /// All managers of an object.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Managed<'a>(pub Vec<Entry<'a>>);
+pub(super) struct ManagedFields<'a>(pub Vec<ManagedFieldsEntry<'a>>);
 
-pub(super) fn list_of(object: Option<&Value>) -> &[Value] {
+pub(super) fn managed_fields_of(object: Option<&Value>) -> &[Value] {
     let list = object.and_then(|object| object.get("metadata")?.get("managedFields")?.as_array());
     list.map_or(&[], Vec::as_slice)
 }
 
-impl<'a> Managed<'a> {
-    pub fn decode(list: &'a [Value]) -> Result<Managed<'a>, ManagedError> {
-        let mut managed = Managed::default();
+impl<'a> ManagedFields<'a> {
+    pub fn decode(list: &'a [Value]) -> Result<ManagedFields<'a>, ManagedFieldsError> {
+        let mut managed = ManagedFields::default();
         if list.len() > MAX_ENTRIES {
-            return Err(ManagedError::TooLarge);
+            return Err(ManagedFieldsError::TooLarge);
         }
         for (at, entry) in list.iter().enumerate() {
             let text = |field: &str| entry.str_field(field);
             let operation = match text("operation") {
                 "Apply" => Operation::Apply,
                 "Update" => Operation::Update,
-                _ => return Err(ManagedError::Operation),
+                _ => return Err(ManagedFieldsError::Operation),
             };
             if ["manager", "subresource"].iter().any(|field| text(field).len() > MAX_NAME_BYTES) {
-                return Err(ManagedError::TooLarge);
+                return Err(ManagedFieldsError::TooLarge);
             }
             if text("apiVersion").is_empty() {
-                return Err(ManagedError::NoVersion);
+                return Err(ManagedFieldsError::NoVersion);
             }
             match text("fieldsType") {
                 "FieldsV1" => {}
-                "" => return Err(ManagedError::NoType(at)),
-                other => return Err(ManagedError::BadType { index: at, fields_type: other.to_owned() }),
+                "" => return Err(ManagedFieldsError::NoType(at)),
+                other => {
+                    return Err(ManagedFieldsError::BadType { index: at, fields_type: other.to_owned() });
+                }
             }
             let mut fields = match entry.get("fieldsV1") {
                 None | Some(Value::Null) => FieldSet::default(),
                 Some(fields) => fields_v1::decode(fields)?,
             };
             fields.is_member = false;
-            let entry = Entry {
+            let entry = ManagedFieldsEntry {
                 manager: Cow::Borrowed(text("manager")),
                 operation,
                 api_version: Cow::Borrowed(text("apiVersion")),
@@ -165,7 +167,7 @@ impl<'a> Managed<'a> {
                 unchanged_fields: None,
             };
             // Of several entries of one manager, the last counts.
-            managed.0.retain(|known| !known.is_same(&entry));
+            managed.0.retain(|known| !known.is_same_manager(&entry));
             managed.0.push(entry);
         }
         Ok(managed)
@@ -176,10 +178,10 @@ impl<'a> Managed<'a> {
         if self.0.is_empty() {
             return String::new();
         }
-        let seconds = |entry: &Entry<'_>| entry.time.map_or(0, Timestamp::as_second);
+        let seconds = |entry: &ManagedFieldsEntry<'_>| entry.time.map_or(0, Timestamp::as_second);
         self.0.stable_sort_by(|a, b| {
             let order = a.operation.cmp(&b.operation).then_with(|| seconds(a).cmp(&seconds(b)));
-            order.then_with(|| a.order(b)).then_with(|| a.api_version.cmp(&b.api_version))
+            order.then_with(|| a.compare_managers(b)).then_with(|| a.api_version.cmp(&b.api_version))
         });
         let unchanged: usize = self.0.iter().filter_map(|entry| entry.unchanged_fields).map(str::len).sum();
         let mut out = String::with_capacity(1024 + unchanged);
@@ -213,15 +215,16 @@ impl<'a> Managed<'a> {
     }
 
     /// Bounds the number of updaters: the oldest of one version become one entry.
-    pub fn cap(&mut self) {
+    pub fn cap_update_managers(&mut self) {
         let mut updaters: Vec<usize> =
             (0..self.0.len()).filter(|at| self.0[*at].operation == Operation::Update).collect();
         if updaters.len() <= MAX_UPDATERS {
             return;
         }
         let seconds = |at: &usize| self.0[*at].time.map_or(0, Timestamp::as_second);
-        updaters
-            .stable_sort_by(|a, b| seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].order(&self.0[*b])));
+        updaters.stable_sort_by(|a, b| {
+            seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].compare_managers(&self.0[*b]))
+        });
         let mut remaining = updaters.len();
         let mut oldest_per_version: Vec<usize> = Vec::new();
         let mut merged_away: Vec<usize> = Vec::new();

@@ -5,26 +5,27 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
-use super::set::{Element, FieldSet};
-use super::typed::{Shape, child, element_of, elements, is_empty, shape};
+use super::set::{FieldSet, PathElement};
+use super::typed::{Granularity, element_of, field_schema, granularity_of, is_empty, keyed_items};
 use crate::schema::View;
 
 /// The live object with everything that the applied one states.
 pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> Value {
     if applied.is_null() {
         // A null clears only an atomic or empty value. The children of any other are left to pruning.
-        return if is_empty(live) || matches!(shape(schema, live), Shape::Leaf) {
+        return if is_empty(live) || matches!(granularity_of(schema, live), Granularity::Leaf) {
             Value::Null
         } else {
             live.clone()
         };
     }
-    match (shape(schema, applied), live, applied) {
-        (Shape::Fields, Value::Object(live), Value::Object(applied)) => {
+    match (granularity_of(schema, applied), live, applied) {
+        (Granularity::Fields, Value::Object(live), Value::Object(applied)) => {
             Value::Object(merge_fields(live, applied, schema))
         }
-        (Shape::Items, Value::Array(_), Value::Array(_)) => {
-            let lists = schema.and_then(|view| Some((elements(live, view)?, elements(applied, view)?, view)));
+        (Granularity::Items, Value::Array(_), Value::Array(_)) => {
+            let lists =
+                schema.and_then(|view| Some((keyed_items(live, view)?, keyed_items(applied, view)?, view)));
             match lists {
                 Some((live, applied, view)) => Value::Array(merge_items(&live, &applied, view.items())),
                 None => applied.clone(),
@@ -48,7 +49,7 @@ fn merge_fields(
             merged.push(copy(kept));
         }
         merged.push(match live.next_if(|(other, _)| *other == name) {
-            Some((_, live)) => (name.clone(), merge(live, value, child(schema, name).0)),
+            Some((_, live)) => (name.clone(), merge(live, value, field_schema(schema, name).0)),
             None => copy((name, value)),
         });
     }
@@ -56,16 +57,16 @@ fn merge_fields(
     merged.into_iter().collect_btree()
 }
 
-type Items<'a> = [(Element<'a>, &'a Value)];
+type Items<'a> = [(PathElement<'a>, &'a Value)];
 
 /// Items of the applied list in its order; what only the live list has stays where it was between them.
 fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) -> Vec<Value> {
     // An item that the live list has twice is replaced and not merged.
-    let mut live_items: BTreeMap<&Element<'_>, Option<&Value>> = BTreeMap::new();
+    let mut live_items: BTreeMap<&PathElement<'_>, Option<&Value>> = BTreeMap::new();
     for (element, item) in live {
         live_items.entry(element).and_modify(|item| *item = None).or_insert(Some(item));
     }
-    let applied_positions: BTreeMap<&Element<'_>, usize> =
+    let applied_positions: BTreeMap<&PathElement<'_>, usize> =
         applied.iter().enumerate().map(|(at, (element, _))| (element, at)).collect_btree();
     let mut merged = Vec::with_capacity(live.len() + applied.len());
     let mut next = 0;
@@ -94,7 +95,7 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
 
 /// Removes the fields of the manager's last apply that no manager owns any more. `owned` includes the new apply.
 pub(super) fn prune(value: &mut Value, last: &FieldSet<'_>, owned: &FieldSet<'_>, schema: Option<View<'_>>) {
-    Pruner::default().walk(value, last, Some(owned), schema);
+    Pruner::default().prune_children(value, last, Some(owned), schema);
 }
 
 /// The state that pruning passes from a field to its children.
@@ -107,21 +108,21 @@ struct Pruner {
 }
 
 impl Pruner {
-    fn walk(
+    fn prune_children(
         self,
         value: &mut Value,
         last: &FieldSet<'_>,
         owned: Option<&FieldSet<'_>>,
         schema: Option<View<'_>>,
     ) {
-        match (shape(schema, value), value, schema) {
-            (Shape::Fields, Value::Object(fields), _) => {
+        match (granularity_of(schema, value), value, schema) {
+            (Granularity::Fields, Value::Object(fields), _) => {
                 let mut last = last.fields_in_order();
                 let mut owned = owned.map(FieldSet::fields_in_order);
                 fields.retain(|name, value| {
                     let Some(last) = last(name) else { return true };
-                    let (inner, is_struct_field) = child(schema, name);
-                    self.keeps(
+                    let (inner, is_struct_field) = field_schema(schema, name);
+                    self.prune_field(
                         value,
                         last,
                         owned.as_mut().and_then(|owned| owned(name)),
@@ -130,12 +131,12 @@ impl Pruner {
                     )
                 });
             }
-            (Shape::Items, Value::Array(items), Some(view)) => {
+            (Granularity::Items, Value::Array(items), Some(view)) => {
                 items.retain_mut(|item| {
                     let Ok(element) = element_of(item, view) else { return true };
                     let Some(last) = last.get(&element) else { return true };
                     let owned = owned.and_then(|owned| owned.get(&element));
-                    self.keeps(item, last, owned, false, view.items())
+                    self.prune_field(item, last, owned, false, view.items())
                 });
             }
             _ => {}
@@ -143,7 +144,7 @@ impl Pruner {
     }
 
     /// Prunes a field's children and returns whether it stays. A struct field is owned through its children.
-    fn keeps(
+    fn prune_field(
         self,
         value: &mut Value,
         last: &FieldSet<'_>,
@@ -159,7 +160,7 @@ impl Pruner {
             return false;
         }
         let had_children = !is_empty(value);
-        Pruner { in_last_apply, is_unowned }.walk(value, last, owned, schema);
+        Pruner { in_last_apply, is_unowned }.prune_children(value, last, owned, schema);
         // A field that pruning emptied is removed too.
         !(had_children && is_empty(value))
     }

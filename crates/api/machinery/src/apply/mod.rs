@@ -24,9 +24,9 @@ use serde_json::Value;
 use small_code::StableSort;
 
 pub use self::fields_v1::FieldsError;
-pub use self::managed::ManagedError;
-use self::managed::{Entry, Managed, Operation, list_of};
-use self::set::{Element, FieldSet};
+pub use self::managed::ManagedFieldsError;
+use self::managed::{ManagedFields, ManagedFieldsEntry, Operation, managed_fields_of};
+use self::set::{FieldSet, PathElement};
 pub use self::stored::track_stored;
 use self::typed::difference;
 use self::versions::Converted;
@@ -53,7 +53,7 @@ const UNOWNED_METADATA: [&str; 8] = [
 
 /// The fields that a request path can own: the complement of upstream's reset fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum OwnableFields {
     /// All of it.
     Whole,
     /// All but `status`, which is another path's.
@@ -66,13 +66,13 @@ pub enum Part {
     Metadata,
 }
 
-impl Part {
-    fn has(self, field: &str) -> bool {
+impl OwnableFields {
+    fn includes(self, field: &str) -> bool {
         match self {
-            Part::Whole => true,
-            Part::ButStatus => field != "status",
-            Part::Status | Part::StatusExcept(_) => field == "status",
-            Part::Metadata => false,
+            OwnableFields::Whole => true,
+            OwnableFields::ButStatus => field != "status",
+            OwnableFields::Status | OwnableFields::StatusExcept(_) => field == "status",
+            OwnableFields::Metadata => false,
         }
     }
 
@@ -81,13 +81,13 @@ impl Part {
     }
 
     fn resets(self, field: &str) -> bool {
-        matches!(self, Part::StatusExcept(reset) if reset.contains(&field))
+        matches!(self, OwnableFields::StatusExcept(reset) if reset.contains(&field))
     }
 }
 
 /// The attributes of a write that field management needs.
 #[derive(Clone, Copy, Debug)]
-pub struct Write<'a> {
+pub struct WriteAttributes<'a> {
     /// The schema of the object.
     pub schema: View<'a>,
     /// The field manager.
@@ -101,7 +101,7 @@ pub struct Write<'a> {
     /// The version that names fields differently, if the kind has one. It counts as served.
     pub other: Option<OtherVersion<'a>>,
     /// The fields that the request can own.
-    pub part: Part,
+    pub part: OwnableFields,
     /// When.
     pub now: Timestamp,
 }
@@ -131,7 +131,7 @@ pub enum ApplyError {
     HasManagedFields,
     /// The stored list does not read.
     #[error("failed to decode managed fields: {0}")]
-    Managed(#[from] ManagedError),
+    Managed(#[from] ManagedFieldsError),
     /// Others own what would change, each with the paths of it.
     #[error("{}", conflict_message(.0))]
     Conflicts(Vec<(String, Vec<String>)>),
@@ -181,36 +181,40 @@ impl From<ApplyError> for ApiError {
 /// `managedFields` after an update: the manager becomes the only owner of what it added or changed. `live` is `None` on
 /// create. The request may replace the list, except through a subresource; a single empty entry resets it, and updates
 /// are then not tracked until the next apply.
-pub fn track(live: Option<&Value>, new: &Value, write: &Write<'_>) -> Tracked {
-    let (mut managed, mut changed) = owners(live, new, write);
+pub fn track(live: Option<&Value>, new: &Value, write: &WriteAttributes<'_>) -> Tracked {
+    let (mut managed, mut changed) = initial_managers(live, new, write);
     if managed.0.is_empty() && live.is_some() {
         return Tracked { json: String::new(), changed };
     }
-    changed |= updated(&mut managed, live, new, write);
-    managed.cap();
+    changed |= record_update(&mut managed, live, new, write);
+    managed.cap_update_managers();
     Tracked { json: managed.encode(), changed }
 }
 
 /// The managers to start from, and whether they differ from the stored ones.
-fn owners<'a>(live: Option<&'a Value>, new: &'a Value, write: &Write<'_>) -> (Managed<'a>, bool) {
-    let stored = list_of(live);
-    let sent = list_of(Some(new));
+fn initial_managers<'a>(
+    live: Option<&'a Value>,
+    new: &'a Value,
+    write: &WriteAttributes<'_>,
+) -> (ManagedFields<'a>, bool) {
+    let stored = managed_fields_of(live);
+    let sent = managed_fields_of(Some(new));
     if write.subresource.is_empty() {
         if let [only] = sent
             && only.as_object().is_some_and(serde_json::Map::is_empty)
         {
-            return (Managed::default(), !stored.is_empty());
+            return (ManagedFields::default(), !stored.is_empty());
         }
         // Clients that do not understand the list must not lose it by accident.
-        if let Ok(managed) = Managed::decode(sent)
+        if let Ok(managed) = ManagedFields::decode(sent)
             && !managed.0.is_empty()
         {
             return (managed, sent != stored);
         }
     }
-    match Managed::decode(stored) {
+    match ManagedFields::decode(stored) {
         Ok(managed) => (managed, false),
-        Err(_) => (Managed::default(), true),
+        Err(_) => (ManagedFields::default(), true),
     }
 }
 
@@ -223,11 +227,11 @@ struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    fn between(before: Option<&'a Value>, after: &'a Value, write: &Write<'a>) -> Changes<'a> {
+    fn between(before: Option<&'a Value>, after: &'a Value, write: &WriteAttributes<'a>) -> Changes<'a> {
         let mut found = difference(before, Some(after), write.schema);
         found.added.add(found.modified);
-        strip(&mut found.added, write.part);
-        strip(&mut found.removed, write.part);
+        strip_unownable_fields(&mut found.added, write.part);
+        strip_unownable_fields(&mut found.removed, write.part);
         Changes { api_version: write.api_version, taken: found.added, removed: found.removed }
     }
 
@@ -236,7 +240,7 @@ impl<'a> Changes<'a> {
     fn of_update(
         live: Option<&'a Value>,
         new: &'a Value,
-        write: &Write<'a>,
+        write: &WriteAttributes<'a>,
         is_managed: impl FnOnce(&FieldSet<'a>) -> bool,
     ) -> Changes<'a> {
         let mut changes = Changes::between(live, new, write);
@@ -247,7 +251,11 @@ impl<'a> Changes<'a> {
     }
 
     /// These changes, or those in the other version if the entry uses that.
-    fn seen_by<'b>(&'b self, entry: &Entry<'_>, other: Option<&'b Changes<'b>>) -> &'b Changes<'b> {
+    fn seen_by<'b>(
+        &'b self,
+        entry: &ManagedFieldsEntry<'_>,
+        other: Option<&'b Changes<'b>>,
+    ) -> &'b Changes<'b> {
         other.filter(|other| entry.api_version == other.api_version).unwrap_or(self)
     }
 }
@@ -256,39 +264,39 @@ impl<'a> Changes<'a> {
 fn is_zero(set: &FieldSet<'_>, value: &Value) -> bool {
     match set.children.as_slice() {
         [] => value.as_i64() == Some(0),
-        [(Element::Field(name), inner)] => is_zero(inner, &value[&**name]),
+        [(PathElement::Field(name), inner)] => is_zero(inner, &value[&**name]),
         _ => false,
     }
 }
 
 /// Assigns added and changed fields to the writing manager. Returns whether any ownership changed.
-fn updated<'a>(
-    managed: &mut Managed<'a>,
+fn record_update<'a>(
+    managed: &mut ManagedFields<'a>,
     live: Option<&'a Value>,
     new: &'a Value,
-    write: &Write<'a>,
+    write: &WriteAttributes<'a>,
 ) -> bool {
-    let dropped_entries = forget_versions(managed, write);
+    let dropped_entries = drop_unserved_versions(managed, write);
     let changes = Changes::of_update(live, new, write, |fields| {
         managed.0.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
     });
     let converted = Converted::of(managed, live, new, write);
     let in_other = converted.as_ref().map(Converted::changes);
-    assign(managed, changes, in_other.as_ref(), write) || dropped_entries
+    transfer_ownership(managed, changes, in_other.as_ref(), write) || dropped_entries
 }
 
 /// Moves the changed fields from their managers to the updating one. Returns whether any ownership changed.
-fn assign<'a>(
-    managed: &mut Managed<'a>,
+fn transfer_ownership<'a>(
+    managed: &mut ManagedFields<'a>,
     changes: Changes<'a>,
     in_other: Option<&Changes<'_>>,
-    write: &Write<'a>,
+    write: &WriteAttributes<'a>,
 ) -> bool {
-    let writer = entry(write, Operation::Update);
+    let writer = new_entry(write, Operation::Update);
     let mut changed = false;
     for other in &mut managed.0 {
         let changes = changes.seen_by(other, in_other);
-        if !other.is_same(&writer) {
+        if !other.is_same_manager(&writer) {
             changed |= other.fields.subtract(&changes.taken);
         }
         changed |= other.fields.subtract(&changes.removed);
@@ -298,21 +306,21 @@ fn assign<'a>(
     if taken.is_empty() {
         return changed;
     }
-    match managed.0.iter_mut().find(|entry| entry.is_same(&writer)) {
+    match managed.0.iter_mut().find(|entry| entry.is_same_manager(&writer)) {
         Some(own_entry) => {
             changed |= own_entry.unchanged_fields.is_none() && own_entry.fields.add(taken);
             own_entry.time = writer.time.or(own_entry.time);
         }
         None => {
             changed = true;
-            managed.0.push(Entry { fields: taken, ..writer });
+            managed.0.push(ManagedFieldsEntry { fields: taken, ..writer });
         }
     }
     changed
 }
 
-fn entry<'a>(write: &Write<'a>, operation: Operation) -> Entry<'a> {
-    Entry {
+fn new_entry<'a>(write: &WriteAttributes<'a>, operation: Operation) -> ManagedFieldsEntry<'a> {
+    ManagedFieldsEntry {
         manager: Cow::Borrowed(write.manager),
         operation,
         api_version: Cow::Borrowed(write.api_version),
@@ -324,7 +332,7 @@ fn entry<'a>(write: &Write<'a>, operation: Operation) -> Entry<'a> {
     }
 }
 
-fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
+fn drop_unserved_versions(managed: &mut ManagedFields<'_>, write: &WriteAttributes<'_>) -> bool {
     let before = managed.0.len();
     managed.0.retain(|entry| {
         write.versions.iter().any(|version| *version == entry.api_version)
@@ -333,27 +341,27 @@ fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
     managed.0.len() != before
 }
 
-fn strip(set: &mut FieldSet<'_>, part: Part) {
+fn strip_unownable_fields(set: &mut FieldSet<'_>, part: OwnableFields) {
     set.is_member = false;
     set.children.retain_mut(|(element, inner)| {
-        let Element::Field(name) = element else { return true };
+        let PathElement::Field(name) = element else { return true };
         match &**name {
             "apiVersion" | "kind" => false,
             "metadata" => {
                 inner.is_member = false;
                 inner.children.retain(|(element, _)| match element {
-                    Element::Field(name) => part.has_metadata(name),
+                    PathElement::Field(name) => part.has_metadata(name),
                     _ => true,
                 });
                 !inner.is_empty()
             }
-            "status" if matches!(part, Part::StatusExcept(_)) => {
+            "status" if matches!(part, OwnableFields::StatusExcept(_)) => {
                 inner
                     .children
-                    .retain(|(element, _)| !matches!(element, Element::Field(name) if part.resets(name)));
+                    .retain(|(element, _)| !matches!(element, PathElement::Field(name) if part.resets(name)));
                 !inner.is_empty()
             }
-            name => part.has(name),
+            name => part.includes(name),
         }
     });
 }
@@ -373,28 +381,29 @@ pub struct Applied {
 pub fn apply(
     live: Option<&Value>,
     applied: &Value,
-    write: &Write<'_>,
+    write: &WriteAttributes<'_>,
     force: bool,
 ) -> Result<Applied, ApplyError> {
     if applied.pointer("/metadata/managedFields").is_some_and(|list| !list.is_null()) {
         return Err(ApplyError::HasManagedFields);
     }
-    fits(applied, write.schema, write.api_version)?;
-    let mut managed = Managed::decode(list_of(live))?;
-    let mut changed = forget_versions(&mut managed, write);
+    validate_against_schema(applied, write.schema, write.api_version)?;
+    let mut managed = ManagedFields::decode(managed_fields_of(live))?;
+    let mut changed = drop_unserved_versions(&mut managed, write);
     if managed.0.is_empty()
         && let Some(live) = live
     {
         // The fields of an untracked object get an owner first, so that changing them is a conflict.
-        let first = Write { manager: BEFORE_FIRST_APPLY, ..*write };
-        changed |= updated(&mut managed, None, live, &first);
+        let first = WriteAttributes { manager: BEFORE_FIRST_APPLY, ..*write };
+        changed |= record_update(&mut managed, None, live, &first);
     }
-    let mut applied_fields = typed::stated(applied, Some(write.schema));
+    let mut applied_fields = typed::applied_field_set(applied, Some(write.schema));
     // Includes unowned fields: the name keeps `metadata` when its last owned field is pruned.
     let unstripped = applied_fields.clone();
-    strip(&mut applied_fields, write.part);
-    let writer = entry(write, Operation::Apply);
-    let last_apply = managed.0.iter().position(|entry| entry.is_same(&writer)).map(|at| managed.0.remove(at));
+    strip_unownable_fields(&mut applied_fields, write.part);
+    let writer = new_entry(write, Operation::Apply);
+    let last_apply =
+        managed.0.iter().position(|entry| entry.is_same_manager(&writer)).map(|at| managed.0.remove(at));
     let empty_object = Value::Object(serde_json::Map::new());
     let before = live.unwrap_or(&empty_object);
     let mut object = merge::merge(before, applied, Some(write.schema));
@@ -407,9 +416,9 @@ pub fn apply(
     let in_other = converted.as_ref().map(Converted::changes);
     let object_changed = !changes.taken.is_empty() || !changes.removed.is_empty();
     // Only changed values conflict: applying a field's current value shares its ownership.
-    let conflicts = conflicts(&managed, &changes, in_other.as_ref());
+    let conflicts = find_conflicts(&managed, &changes, in_other.as_ref());
     if !force && !conflicts.is_empty() {
-        refuse(conflicts, live, write)?;
+        reject_conflicts(conflicts, live, write)?;
     }
     for other in &mut managed.0 {
         let changes = changes.seen_by(other, in_other.as_ref());
@@ -417,7 +426,7 @@ pub fn apply(
         changed |= other.fields.subtract(&changes.removed);
     }
     managed.0.retain(|entry| !entry.fields.is_empty());
-    let is_same = |last_apply: &Entry<'_>| {
+    let is_same = |last_apply: &ManagedFieldsEntry<'_>| {
         last_apply.fields == applied_fields && last_apply.api_version == writer.api_version
     };
     let same_fields = last_apply.as_ref().map_or(applied_fields.is_empty(), is_same);
@@ -426,10 +435,14 @@ pub fn apply(
         // An apply that changes nothing keeps its timestamp, or the timestamp alone would make it a write.
         let previous_time =
             last_apply.and_then(|last_apply| last_apply.time).filter(|_| same_fields && !object_changed);
-        managed.0.push(Entry { fields: applied_fields, time: previous_time.or(writer.time), ..writer });
+        managed.0.push(ManagedFieldsEntry {
+            fields: applied_fields,
+            time: previous_time.or(writer.time),
+            ..writer
+        });
     }
     let json = managed.encode();
-    last_applied::keep_up(&mut object, applied, write);
+    last_applied::update_annotation(&mut object, applied, write);
     Ok(Applied { object, tracked: Tracked { json, changed } })
 }
 
@@ -438,7 +451,7 @@ fn keep_emptied(removed: &mut FieldSet<'_>) {
     for (element, below) in &mut removed.children {
         if !below.is_member {
             keep_emptied(below);
-        } else if matches!(element, Element::Field(_)) && !below.children.is_empty() {
+        } else if matches!(element, PathElement::Field(_)) && !below.children.is_empty() {
             below.is_member = false;
         }
     }
@@ -456,15 +469,15 @@ pub enum MergeError {
 }
 
 /// Merges an apply configuration into an object, without field management.
-pub fn merged(
+pub fn merge_unmanaged(
     live: &Value,
     applied: &Value,
     schema: View<'_>,
     api_version: &str,
 ) -> Result<Value, MergeError> {
-    fits(applied, schema, api_version).map_err(MergeError::NotTyped)?;
+    validate_against_schema(applied, schema, api_version).map_err(MergeError::NotTyped)?;
     let mut atomic = Vec::new();
-    typed::atomics(applied, schema, &mut String::new(), &mut atomic);
+    typed::collect_atomic_paths(applied, schema, &mut String::new(), &mut atomic);
     if !atomic.is_empty() {
         return Err(MergeError::Atomic(atomic));
     }
@@ -472,17 +485,21 @@ pub fn merged(
 }
 
 /// Whether an applied object fits the schema of the version in which it was sent.
-pub fn fits(applied: &Value, schema: View<'_>, api_version: &str) -> Result<(), ApplyError> {
-    match check::check(applied, schema) {
+pub fn validate_against_schema(
+    applied: &Value,
+    schema: View<'_>,
+    api_version: &str,
+) -> Result<(), ApplyError> {
+    match check::schema_violations(applied, schema) {
         None => Ok(()),
-        Some(why) => Err(ApplyError::NotTyped { object: named(applied, api_version), why }),
+        Some(why) => Err(ApplyError::NotTyped { object: describe_object(applied, api_version), why }),
     }
 }
 
-type Conflict<'a, 'b> = (&'b Entry<'a>, FieldSet<'a>);
+type Conflict<'a, 'b> = (&'b ManagedFieldsEntry<'a>, FieldSet<'a>);
 
-fn conflicts<'a, 'b>(
-    managed: &'b Managed<'a>,
+fn find_conflicts<'a, 'b>(
+    managed: &'b ManagedFields<'a>,
     changes: &Changes<'_>,
     in_other: Option<&Changes<'_>>,
 ) -> Vec<Conflict<'a, 'b>> {
@@ -493,18 +510,18 @@ fn conflicts<'a, 'b>(
             found.push((entry, fields));
         }
     }
-    found.stable_sort_by(|(a, _), (b, _)| a.order(b));
+    found.stable_sort_by(|(a, _), (b, _)| a.compare_managers(b));
     found
 }
 
 /// Fails, unless every conflicting field was set by kubectl's client-side apply.
-fn refuse(
+fn reject_conflicts(
     mut conflicts: Vec<Conflict<'_, '_>>,
     live: Option<&Value>,
-    write: &Write<'_>,
+    write: &WriteAttributes<'_>,
 ) -> Result<(), ApplyError> {
-    if let Some(last_configuration) = last_applied::of_live(live, write) {
-        let allowed = last_applied::still_true(&last_configuration, live, write);
+    if let Some(last_configuration) = last_applied::read_annotation(live, write) {
+        let allowed = last_applied::unchanged_fields(&last_configuration, live, write);
         for (_, fields) in &mut conflicts {
             fields.subtract(&allowed);
         }
@@ -513,11 +530,11 @@ fn refuse(
             return Ok(());
         }
     }
-    let reported = conflicts.into_iter().map(|(entry, fields)| (entry.shown(), fields.paths()));
+    let reported = conflicts.into_iter().map(|(entry, fields)| (entry.describe_manager(), fields.paths()));
     Err(ApplyError::Conflicts(reported.collect()))
 }
 
-fn named(object: &Value, api_version: &str) -> String {
+fn describe_object(object: &Value, api_version: &str) -> String {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let namespace = crate::meta::namespace(object);
     let name = crate::meta::name(object);

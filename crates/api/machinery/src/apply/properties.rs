@@ -125,7 +125,7 @@ fn bare(object: &Value) -> Value {
 }
 
 fn owned_by<'a>(object: &'a Value, manager: &str) -> FieldSet<'a> {
-    let managed = Managed::decode(list_of(Some(object))).expect("what was written reads");
+    let managed = ManagedFields::decode(managed_fields_of(Some(object))).expect("what was written reads");
     managed.0.into_iter().find(|entry| entry.manager == manager).map(|entry| entry.fields).unwrap_or_default()
 }
 
@@ -181,8 +181,8 @@ proptest! {
         let live = put(None, thing_of(live), &write("maker", 1));
         let applied = thing_of(applied);
         let done = put_applied(Some(&live), &applied, &write("me", 2), true).expect("forced");
-        let mut stated = typed::stated(&applied, Some(SCHEMA.view()));
-        strip(&mut stated, Part::ButStatus);
+        let mut stated = typed::applied_field_set(&applied, Some(SCHEMA.view()));
+        strip_unownable_fields(&mut stated, OwnableFields::ButStatus);
         prop_assert_eq!(&owned_by(&done, "me"), &stated);
         // Applying again what is there changes nothing: the object holds all of it.
         let bare_live = bare(&done);
@@ -213,7 +213,7 @@ proptest! {
         let mut new = thing_of(after);
         new["metadata"]["managedFields"] = live["metadata"].get("managedFields").cloned().unwrap_or_default();
         let done = put(Some(&live), new, &write("two", 2));
-        if list_of(Some(&live)).is_empty() {
+        if managed_fields_of(Some(&live)).is_empty() {
             return Ok(());
         }
         let (one, two) = (owned_by(&done, "one"), owned_by(&done, "two"));
@@ -225,7 +225,7 @@ proptest! {
     #[test]
     fn sets_survive_being_written(value in spec()) {
         let object = thing_of(value);
-        let set = typed::stated(&object, Some(SCHEMA.view()));
+        let set = typed::applied_field_set(&object, Some(SCHEMA.view()));
         let mut text = String::new();
         fields_v1::encode(&set, &mut text);
         let read: Value = serde_json::from_str(&text).expect("JSON");

@@ -14,7 +14,7 @@ use crate::field::go_quote;
 
 /// One element of a field path.
 #[derive(Clone, Debug)]
-pub enum Element<'a> {
+pub enum PathElement<'a> {
     Field(Cow<'a, str>),
     /// The item of a list that has these values in its key fields; in order of the fields' names.
     Key(Vec<(Cow<'a, str>, Cow<'a, Value>)>),
@@ -22,64 +22,64 @@ pub enum Element<'a> {
     Index(i64),
 }
 
-impl Element<'_> {
+impl PathElement<'_> {
     fn rank(&self) -> u8 {
         match self {
-            Element::Field(_) => 0,
-            Element::Key(_) => 1,
-            Element::Value(_) => 2,
-            Element::Index(_) => 3,
+            PathElement::Field(_) => 0,
+            PathElement::Key(_) => 1,
+            PathElement::Value(_) => 2,
+            PathElement::Index(_) => 3,
         }
     }
 }
 
-impl Ord for Element<'_> {
+impl Ord for PathElement<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
-            (Element::Field(a), Element::Field(b)) => a.cmp(b),
-            (Element::Key(a), Element::Key(b)) => {
+            (PathElement::Field(a), PathElement::Field(b)) => a.cmp(b),
+            (PathElement::Key(a), PathElement::Key(b)) => {
                 let pairs = a.iter().zip(b).map(|((name, value), (other, theirs))| {
                     name.cmp(other).then_with(|| compare_values(value, theirs))
                 });
                 pairs.fold(Ordering::Equal, Ordering::then).then(a.len().cmp(&b.len()))
             }
-            (Element::Value(a), Element::Value(b)) => compare_values(a, b),
-            (Element::Index(a), Element::Index(b)) => a.cmp(b),
+            (PathElement::Value(a), PathElement::Value(b)) => compare_values(a, b),
+            (PathElement::Index(a), PathElement::Index(b)) => a.cmp(b),
             _ => self.rank().cmp(&other.rank()),
         }
     }
 }
 
-impl PartialOrd for Element<'_> {
+impl PartialOrd for PathElement<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Element<'_> {
+impl PartialEq for PathElement<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Element<'_> {}
+impl Eq for PathElement<'_> {}
 
 /// As conflicts name it: `.spec`, `[name="a"]`, `[=1]`, `[0]`.
-impl fmt::Display for Element<'_> {
+impl fmt::Display for PathElement<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |value: &Value| match value {
             Value::String(text) => go_quote(text),
             other => other.to_string(),
         };
         match self {
-            Element::Field(name) => write!(out, ".{name}"),
-            Element::Key(fields) => {
+            PathElement::Field(name) => write!(out, ".{name}"),
+            PathElement::Key(fields) => {
                 let pairs: Vec<String> =
                     fields.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
                 write!(out, "[{}]", pairs.join(","))
             }
-            Element::Value(value) => write!(out, "[={}]", shown(value)),
-            Element::Index(index) => write!(out, "[{index}]"),
+            PathElement::Value(value) => write!(out, "[={}]", shown(value)),
+            PathElement::Index(index) => write!(out, "[{index}]"),
         }
     }
 }
@@ -113,10 +113,10 @@ pub(super) fn compare_values(a: &Value, b: &Value) -> Ordering {
 }
 
 fn compare_numbers(a: &Number, b: &Number) -> Ordering {
-    match (whole(a), whole(b)) {
+    match (exact_number(a), exact_number(b)) {
         (ExactNumber::Integer(a), ExactNumber::Integer(b)) => a.cmp(&b),
-        (ExactNumber::Integer(a), ExactNumber::Float(b)) => between(a, b),
-        (ExactNumber::Float(a), ExactNumber::Integer(b)) => between(b, a).reverse(),
+        (ExactNumber::Integer(a), ExactNumber::Float(b)) => compare_integer_with_float(a, b),
+        (ExactNumber::Float(a), ExactNumber::Integer(b)) => compare_integer_with_float(b, a).reverse(),
         (ExactNumber::Float(a), ExactNumber::Float(b)) => a.total_cmp(&b),
     }
 }
@@ -127,7 +127,7 @@ enum ExactNumber {
     Float(f64),
 }
 
-fn whole(number: &Number) -> ExactNumber {
+fn exact_number(number: &Number) -> ExactNumber {
     if let Some(value) = number.as_i64() {
         return ExactNumber::Integer(value.into());
     }
@@ -143,7 +143,7 @@ fn whole(number: &Number) -> ExactNumber {
     }
 }
 
-fn between(integer: i128, float: f64) -> Ordering {
+fn compare_integer_with_float(integer: i128, float: f64) -> Ordering {
     if float.abs() >= 1e30 {
         return if float > 0.0 { Ordering::Less } else { Ordering::Greater };
     }
@@ -153,15 +153,15 @@ fn between(integer: i128, float: f64) -> Ordering {
 }
 
 /// Sorts children and merges duplicates.
-pub(super) fn in_order<'a>(
-    mut children: Vec<(Element<'a>, FieldSet<'a>)>,
-) -> Vec<(Element<'a>, FieldSet<'a>)> {
+pub(super) fn sort_and_merge<'a>(
+    mut children: Vec<(PathElement<'a>, FieldSet<'a>)>,
+) -> Vec<(PathElement<'a>, FieldSet<'a>)> {
     children.retain(|(_, inner)| !inner.is_empty());
     if children.is_sorted_by(|(a, _), (b, _)| a < b) {
         return children;
     }
     children.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
-    let mut kept: Vec<(Element<'a>, FieldSet<'a>)> = Vec::with_capacity(children.len());
+    let mut kept: Vec<(PathElement<'a>, FieldSet<'a>)> = Vec::with_capacity(children.len());
     for (element, inner) in children {
         match kept.last_mut().filter(|(last, _)| *last == element) {
             Some((_, mine)) => {
@@ -179,7 +179,7 @@ pub struct FieldSet<'a> {
     /// Whether this path itself is in the set.
     pub(super) is_member: bool,
     /// The non-empty children, in order.
-    pub(super) children: Vec<(Element<'a>, FieldSet<'a>)>,
+    pub(super) children: Vec<(PathElement<'a>, FieldSet<'a>)>,
 }
 
 impl<'a> FieldSet<'a> {
@@ -187,7 +187,7 @@ impl<'a> FieldSet<'a> {
         !self.is_member && self.children.is_empty()
     }
 
-    pub(super) fn get(&self, element: &Element<'_>) -> Option<&FieldSet<'a>> {
+    pub(super) fn get(&self, element: &PathElement<'_>) -> Option<&FieldSet<'a>> {
         let at = self.children.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
         Some(&self.children[at].1)
     }
@@ -196,7 +196,7 @@ impl<'a> FieldSet<'a> {
     pub(super) fn fields_in_order<'s>(&'s self) -> impl FnMut(&str) -> Option<&'s FieldSet<'a>> {
         let mut rest = self.children.as_slice();
         move |name| {
-            while let [(Element::Field(field), inner), later @ ..] = rest {
+            while let [(PathElement::Field(field), inner), later @ ..] = rest {
                 let order = (**field).cmp(name);
                 if order == Ordering::Greater {
                     break;
@@ -211,7 +211,7 @@ impl<'a> FieldSet<'a> {
     }
 
     /// Appends a child; children must come in order.
-    pub(super) fn push(&mut self, element: Element<'a>, inner: FieldSet<'a>) {
+    pub(super) fn push(&mut self, element: PathElement<'a>, inner: FieldSet<'a>) {
         if !inner.is_empty() {
             debug_assert!(self.children.last().is_none_or(|(last, _)| *last < element));
             self.children.push((element, inner));
@@ -286,11 +286,11 @@ impl<'a> FieldSet<'a> {
     /// All members as paths, such as `.spec.containers[name="a"].image`: at each depth, members before their children.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
-        self.collect(&mut String::new(), &mut paths);
+        self.collect_paths(&mut String::new(), &mut paths);
         paths
     }
 
-    fn collect(&self, path: &mut String, out: &mut Vec<String>) {
+    fn collect_paths(&self, path: &mut String, out: &mut Vec<String>) {
         let parent_len = path.len();
         for (element, _) in self.children.iter().filter(|(_, inner)| inner.is_member) {
             out.push(format!("{path}{element}"));

@@ -2,28 +2,28 @@
 
 use serde_json::Value;
 
-use super::managed::{Entry, MAX_UPDATERS, Managed, Operation};
+use super::managed::{MAX_UPDATERS, ManagedFields, ManagedFieldsEntry, Operation};
 use super::set::FieldSet;
-use super::{Changes, Tracked, Write, assign, entry, fields_v1};
+use super::{Changes, Tracked, WriteAttributes, fields_v1, new_entry, transfer_ownership};
 use crate::clock;
 use crate::scan::{self, Cursor};
 
 /// The result of [`super::track`] for a live object that has `list` as its `managedFields`, and a request that sends no
 /// other list. `None` in the rare cases that need the decoded list.
-pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -> Option<Tracked> {
+pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &WriteAttributes<'_>) -> Option<Tracked> {
     let mut entries = Vec::new();
     Cursor::new(list).items(|cursor| {
         entries.push(read_entry(cursor)?);
         Some(())
     })?;
-    let is_comparable = |entry: &Entry<'_>| entry.api_version == write.api_version;
+    let is_comparable = |entry: &ManagedFieldsEntry<'_>| entry.api_version == write.api_version;
     let is_served = write.versions.iter().any(|version| version == write.api_version);
     let is_simple = (1..MAX_UPDATERS).contains(&entries.len()) && entries.iter().all(is_comparable);
     if !is_simple || !is_served || write.subresource == "scale" {
         return None;
     }
     let changes = Changes::between(Some(live), new, write);
-    let writer = entry(write, Operation::Update);
+    let writer = new_entry(write, Operation::Update);
     let mut decoded = Vec::with_capacity(entries.len());
     for entry in &entries {
         let text = entry.unchanged_fields?.as_bytes();
@@ -31,26 +31,26 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -
             if set.is_empty() { Some(0) } else { count_common(&mut Cursor::new(text), set) }
         };
         // An entry is unchanged if the writer's has all of the taken fields, or another manager's has none.
-        let taken_already = if entry.is_same(&writer) { count(&changes.taken) } else { 0 };
+        let taken_already = if entry.is_same_manager(&writer) { count_paths(&changes.taken) } else { 0 };
         let is_unchanged = common(&changes.taken)? == taken_already && common(&changes.removed)? == 0;
         decoded.push(if is_unchanged { None } else { Some(serde_json::from_slice::<Value>(text).ok()?) });
     }
-    let mut managed = Managed(Vec::with_capacity(entries.len() + 1));
+    let mut managed = ManagedFields(Vec::with_capacity(entries.len() + 1));
     for (entry, fields) in entries.into_iter().zip(&decoded) {
         managed.0.push(match fields {
             Some(fields) => {
                 let fields = FieldSet { is_member: false, ..fields_v1::decode(fields).ok()? };
-                Entry { fields, unchanged_fields: None, ..entry }
+                ManagedFieldsEntry { fields, unchanged_fields: None, ..entry }
             }
             None => entry,
         });
     }
-    let changed = assign(&mut managed, changes, None, write);
+    let changed = transfer_ownership(&mut managed, changes, None, write);
     Some(Tracked { json: managed.encode(), changed })
 }
 
 /// An entry whose fields stay text; `None` if it is invalid or has no fields.
-fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
+fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<ManagedFieldsEntry<'a>> {
     const KEYS: [&str; 7] =
         ["apiVersion", "fieldsType", "fieldsV1", "manager", "operation", "subresource", "time"];
     let mut values: [&'a [u8]; 7] = [b"\"\""; 7];
@@ -67,20 +67,20 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
     if scan::unquoted(fields_type) != b"FieldsV1" || !fields.starts_with(b"{\"f:") {
         return None;
     }
-    Some(Entry {
-        manager: scan::text(manager)?,
+    Some(ManagedFieldsEntry {
+        manager: scan::decode_string(manager)?,
         operation,
-        api_version: scan::text(api_version)?,
-        time: clock::parse(&scan::text(time)?).filter(crate::timestamp::is_in_range),
-        subresource: scan::text(subresource)?,
+        api_version: scan::decode_string(api_version)?,
+        time: clock::parse(&scan::decode_string(time)?).filter(crate::timestamp::is_in_range),
+        subresource: scan::decode_string(subresource)?,
         fields: FieldSet::default(),
         unchanged_fields: Some(std::str::from_utf8(fields).ok()?),
     })
 }
 
 /// The number of paths in a set.
-fn count(set: &FieldSet<'_>) -> usize {
-    usize::from(set.is_member) + set.children.iter().map(|(_, inner)| count(inner)).sum::<usize>()
+fn count_paths(set: &FieldSet<'_>) -> usize {
+    usize::from(set.is_member) + set.children.iter().map(|(_, inner)| count_paths(inner)).sum::<usize>()
 }
 
 /// How many paths of `set` are also in the `FieldsV1` value at the cursor.
@@ -97,8 +97,8 @@ fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
         if set.children.is_empty() {
             return cursor.skip().map(drop);
         }
-        let step = scan::text(key)?;
-        let element = fields_v1::element(&step).ok()??;
+        let step = scan::decode_string(key)?;
+        let element = fields_v1::parse_path_element(&step).ok()??;
         match set.get(&element) {
             Some(inner) => count_common(cursor, inner).map(|below| common += below),
             None => cursor.skip().map(drop),

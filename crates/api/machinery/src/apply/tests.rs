@@ -98,16 +98,16 @@ fn thing(arena: &mut Arena) -> NodeId {
 }
 
 /// A write by `manager`, in the `second`th second.
-pub(super) fn write(manager: &str, second: i64) -> Write<'_> {
+pub(super) fn write(manager: &str, second: i64) -> WriteAttributes<'_> {
     static VERSIONS: LazyLock<Vec<String>> = LazyLock::new(|| vec!["apps/v1".to_owned()]);
-    Write {
+    WriteAttributes {
         schema: SCHEMA.view(),
         manager,
         subresource: "",
         api_version: "apps/v1",
         versions: &VERSIONS,
         other: None,
-        part: Part::ButStatus,
+        part: OwnableFields::ButStatus,
         now: jiff::Timestamp::from_second(second).expect("a time"),
     }
 }
@@ -123,7 +123,7 @@ fn with_list(mut object: Value, tracked: &Tracked) -> Value {
 }
 
 /// The object after a write that is no apply.
-pub(super) fn put(live: Option<&Value>, new: Value, write: &Write<'_>) -> Value {
+pub(super) fn put(live: Option<&Value>, new: Value, write: &WriteAttributes<'_>) -> Value {
     let tracked = track(live, &new, write);
     with_list(new, &tracked)
 }
@@ -132,7 +132,7 @@ pub(super) fn put(live: Option<&Value>, new: Value, write: &Write<'_>) -> Value 
 pub(super) fn put_applied(
     live: Option<&Value>,
     applied: &Value,
-    write: &Write<'_>,
+    write: &WriteAttributes<'_>,
     force: bool,
 ) -> Result<Value, ApplyError> {
     let done = apply(live, applied, write, force)?;
@@ -144,7 +144,7 @@ pub(super) fn thing_of(spec: Value) -> Value {
 }
 
 fn fields_of(object: &Value, manager: &str) -> Value {
-    let list = list_of(Some(object));
+    let list = managed_fields_of(Some(object));
     list.iter()
         .find(|entry| entry["manager"] == manager)
         .map_or(Value::Null, |entry| entry["fieldsV1"].clone())
@@ -354,10 +354,14 @@ fn updates_own_changed_fields_and_keep_other_times() {
         .expect("free");
     let mut new = live.clone();
     new["spec"]["replicas"] = json!(3);
-    let scaled = put(Some(&live), new, &Write { subresource: "scale", part: Part::Whole, ..write("hpa", 2) });
+    let scaled = put(
+        Some(&live),
+        new,
+        &WriteAttributes { subresource: "scale", part: OwnableFields::Whole, ..write("hpa", 2) },
+    );
     assert_eq!(fields_of(&scaled, "me"), json!({"f:spec": {"f:words": {}}}));
     assert_eq!(fields_of(&scaled, "hpa"), json!({"f:spec": {"f:replicas": {}}}));
-    assert_eq!(list_of(Some(&scaled))[1]["subresource"], "scale");
+    assert_eq!(managed_fields_of(Some(&scaled))[1]["subresource"], "scale");
     let error =
         put_applied(Some(&scaled), &thing_of(json!({"replicas": 1, "words": ["a"]})), &write("me", 3), false)
             .expect_err("taken");
@@ -373,7 +377,7 @@ fn updates_own_changed_fields_and_keep_other_times() {
     let mut less = scaled.clone();
     less["spec"].as_object_mut().expect("an object").remove("words");
     let less = put(Some(&scaled), less, &write("x", 4));
-    assert_eq!(list_of(Some(&less)).len(), 1);
+    assert_eq!(managed_fields_of(Some(&less)).len(), 1);
 }
 
 #[test]
@@ -403,7 +407,7 @@ fn lists_that_clients_send() {
     let mut new = reset.clone();
     new["spec"]["replicas"] = json!(4);
     let untracked = put(Some(&reset), new, &write("two", 3));
-    assert_eq!(list_of(Some(&untracked)).len(), 0);
+    assert_eq!(managed_fields_of(Some(&untracked)).len(), 0);
     let error = put_applied(Some(&untracked), &thing_of(json!({"replicas": 5})), &write("me", 4), false)
         .expect_err("owned");
     assert_eq!(
@@ -434,12 +438,12 @@ fn old_updaters_become_one_and_old_versions_none() {
         live = put(Some(&live), new, &write(&name, 1 + at));
     }
     let names: Vec<&str> =
-        list_of(Some(&live)).iter().filter_map(|entry| entry["manager"].as_str()).collect();
+        managed_fields_of(Some(&live)).iter().filter_map(|entry| entry["manager"].as_str()).collect();
     assert_eq!(names, ["ancient-changes", "w6", "w7", "w8", "w9", "w10", "w11", "w12", "w13", "w14"]);
     assert_eq!(fields_of(&live, "ancient-changes")["f:spec"], json!({"f:replicas": {}}));
     let later = vec!["apps/v2".to_owned()];
-    let forgotten = put(Some(&live), live.clone(), &Write { versions: &later, ..write("x", 99) });
-    assert_eq!(list_of(Some(&forgotten)).len(), 0);
+    let forgotten = put(Some(&live), live.clone(), &WriteAttributes { versions: &later, ..write("x", 99) });
+    assert_eq!(managed_fields_of(Some(&forgotten)).len(), 0);
 }
 
 #[test]
@@ -522,7 +526,11 @@ fn a_scale_records_no_time() {
     let live = put(None, thing_of(json!({"replicas": 1})), &write("first", 1));
     let mut new = live.clone();
     new["spec"]["replicas"] = json!(3);
-    let scaled = put(Some(&live), new, &Write { subresource: "scale", part: Part::Whole, ..write("hpa", 2) });
-    let entry = &list_of(Some(&scaled))[0];
+    let scaled = put(
+        Some(&live),
+        new,
+        &WriteAttributes { subresource: "scale", part: OwnableFields::Whole, ..write("hpa", 2) },
+    );
+    let entry = &managed_fields_of(Some(&scaled))[0];
     assert_eq!((&entry["manager"], entry.get("time")), (&json!("hpa"), None));
 }

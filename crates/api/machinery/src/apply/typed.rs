@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 use small_code::StableSort;
 
-use super::set::{Element, FieldSet, compare_values, in_order};
+use super::set::{FieldSet, PathElement, compare_values, sort_and_merge};
 use crate::field::go_quote;
 use crate::schema::{Kind, ListType, Presence, View};
 use crate::value_ext::ValueExt;
@@ -17,33 +17,38 @@ use crate::zero_value;
 
 /// The granularity at which a value is owned.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Shape {
+pub(super) enum Granularity {
     Leaf,
     Fields,
     Items,
 }
 
-pub(super) fn shape(schema: Option<View<'_>>, value: &Value) -> Shape {
+pub(super) fn granularity_of(schema: Option<View<'_>>, value: &Value) -> Granularity {
     let Some(view) = schema else {
-        return if value.is_object() { Shape::Fields } else { Shape::Leaf };
+        return if value.is_object() { Granularity::Fields } else { Granularity::Leaf };
     };
     match (view.kind(), value) {
-        (Kind::Object(_) | Kind::Map(_), Value::Object(_)) if !view.map_atomic() => Shape::Fields,
-        (Kind::Any, Value::Object(_)) if view.preserve_unknown() => Shape::Fields,
-        (Kind::Array(_), Value::Array(_)) if view.list_type() != ListType::Atomic => Shape::Items,
-        _ => Shape::Leaf,
+        (Kind::Object(_) | Kind::Map(_), Value::Object(_)) if !view.map_atomic() => Granularity::Fields,
+        (Kind::Any, Value::Object(_)) if view.preserve_unknown() => Granularity::Fields,
+        (Kind::Array(_), Value::Array(_)) if view.list_type() != ListType::Atomic => Granularity::Items,
+        _ => Granularity::Leaf,
     }
 }
 
 /// The schema of a field; and whether the schema knows it by name.
-pub(super) fn child<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s>>, bool) {
+pub(super) fn field_schema<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s>>, bool) {
     let field = schema.and_then(|view| view.field(name));
     let is_struct_field =
         field.is_some() && schema.is_some_and(|view| matches!(view.kind(), Kind::Object(_)));
     (field, is_struct_field)
 }
 
-pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found: &mut Vec<String>) {
+pub(super) fn collect_atomic_paths(
+    value: &Value,
+    schema: View<'_>,
+    path: &mut String,
+    found: &mut Vec<String>,
+) {
     let parent_len = path.len();
     let is_atomic = match (schema.kind(), value) {
         (Kind::Object(_) | Kind::Map(_), Value::Object(_)) => schema.map_atomic(),
@@ -59,7 +64,7 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
                 if let Some(inner) = schema.field(name) {
                     path.push('.');
                     path.push_str(name);
-                    atomics(value, inner, path, found);
+                    collect_atomic_paths(value, inner, path, found);
                     path.truncate(parent_len);
                 }
             }
@@ -68,7 +73,7 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
             for (index, item) in items.iter().enumerate() {
                 if let Some(inner) = schema.items() {
                     path.push_str(&format!("[{index}]"));
-                    atomics(item, inner, path, found);
+                    collect_atomic_paths(item, inner, path, found);
                     path.truncate(parent_len);
                 }
             }
@@ -97,13 +102,13 @@ pub(super) enum ListItemError {
 }
 
 /// The path element of a list item.
-pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<'a>, ListItemError> {
+pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<PathElement<'a>, ListItemError> {
     if list.list_type() == ListType::Set {
         return match item {
             Value::Object(_) => Err(ListItemError::ObjectInSet),
             Value::Array(_) => Err(ListItemError::ListInSet),
             Value::Null => Err(ListItemError::NullInSet),
-            scalar => Ok(Element::Value(Cow::Borrowed(scalar))),
+            scalar => Ok(PathElement::Value(Cow::Borrowed(scalar))),
         };
     }
     let fields = match item {
@@ -116,7 +121,8 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
     for name in list.map_keys() {
         let field = items.and_then(|items| items.field(name));
         // A key that Go always writes defaults to its zero value, and validation then reports it as missing.
-        let zero = || always_there(items, field, name).filter(|zero| zero.is_string() || zero.is_number());
+        let zero =
+            || implicit_zero_value(items, field, name).filter(|zero| zero.is_string() || zero.is_number());
         // The only field of a LocalObjectReference has `omitempty`, and the empty string as its default.
         let is_reference = items.is_some_and(|items| items.fields().len() == 1)
             && field.is_some_and(|field| field.presence() == Presence::OmitEmpty);
@@ -131,36 +137,39 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
         return Err(ListItemError::MissingKeys { quoted_keys: names.join(" ") });
     }
     key.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
-    Ok(Element::Key(key))
+    Ok(PathElement::Key(key))
 }
 
 /// The items of a list with their path elements, in list order; `None` if an item has none.
-pub(super) fn elements<'a>(list: &'a Value, schema: View<'a>) -> Option<Vec<(Element<'a>, &'a Value)>> {
+pub(super) fn keyed_items<'a>(
+    list: &'a Value,
+    schema: View<'a>,
+) -> Option<Vec<(PathElement<'a>, &'a Value)>> {
     let items = list.array_or_empty();
     items.iter().map(|item| element_of(item, schema).ok().map(|element| (element, item))).collect()
 }
 
 /// The fields that an apply configuration sets.
-pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet<'a> {
+pub(super) fn applied_field_set<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet<'a> {
     let mut set = FieldSet::default();
-    match (shape(schema, value), value, schema) {
-        (Shape::Fields, Value::Object(fields), _) => {
+    match (granularity_of(schema, value), value, schema) {
+        (Granularity::Fields, Value::Object(fields), _) => {
             for (name, value) in fields {
-                let (inner, is_struct_field) = child(schema, name);
-                let mut below = stated(value, inner);
+                let (inner, is_struct_field) = field_schema(schema, name);
+                let mut below = applied_field_set(value, inner);
                 // A struct field is a member only through its children.
                 below.is_member |=
                     !is_struct_field || value.is_null() || value.as_object().is_some_and(Map::is_empty);
-                set.push(Element::Field(Cow::Borrowed(name)), below);
+                set.push(PathElement::Field(Cow::Borrowed(name)), below);
             }
         }
-        (Shape::Items, _, Some(view)) => match elements(value, view) {
+        (Granularity::Items, _, Some(view)) => match keyed_items(value, view) {
             Some(items) => {
                 let children = items.into_iter().map(|(element, item)| {
-                    let below = stated(item, view.items());
+                    let below = applied_field_set(item, view.items());
                     (element, FieldSet { is_member: true, ..below })
                 });
-                set.children = in_order(children.collect());
+                set.children = sort_and_merge(children.collect());
             }
             None => set.is_member = true,
         },
@@ -187,31 +196,35 @@ pub(super) fn difference<'a>(
     after: Option<&'a Value>,
     schema: View<'a>,
 ) -> Difference<'a> {
-    Difference::of(before.or(Some(&NO_FIELDS)), after.or(Some(&NO_FIELDS)), Some(schema))
+    Difference::between(before.or(Some(&NO_FIELDS)), after.or(Some(&NO_FIELDS)), Some(schema))
 }
 
 impl<'a> Difference<'a> {
-    fn of(before: Option<&'a Value>, after: Option<&'a Value>, schema: Option<View<'a>>) -> Difference<'a> {
+    fn between(
+        before: Option<&'a Value>,
+        after: Option<&'a Value>,
+        schema: Option<View<'a>>,
+    ) -> Difference<'a> {
         let mut difference = Difference::default();
         let (before, after) = (null_as_empty(before, after, schema), null_as_empty(after, before, schema));
         let Some(value) = after.or(before) else { return difference };
-        match (shape(schema, value), before, after) {
+        match (granularity_of(schema, value), before, after) {
             (_, Some(before), Some(after)) if before == after => return difference,
-            (Shape::Fields, Some(Value::Object(_)) | None, Some(Value::Object(_)) | None) => {
-                difference.fields(
+            (Granularity::Fields, Some(Value::Object(_)) | None, Some(Value::Object(_)) | None) => {
+                difference.compare_fields(
                     before.and_then(Value::as_object),
                     after.and_then(Value::as_object),
                     schema,
                 );
             }
-            (Shape::Items, Some(Value::Array(_)) | None, Some(Value::Array(_)) | None) => {
+            (Granularity::Items, Some(Value::Array(_)) | None, Some(Value::Array(_)) | None) => {
                 let items = |list: Option<&'a Value>| match (list, schema) {
-                    (Some(list), Some(view)) => elements(list, view),
+                    (Some(list), Some(view)) => keyed_items(list, view),
                     _ => Some(Vec::new()),
                 };
                 match (items(before), items(after)) {
                     (Some(before), Some(after)) => {
-                        difference.items(before, after, schema.and_then(View::items))
+                        difference.compare_items(before, after, schema.and_then(View::items))
                     }
                     _ => return Difference::leaf(before.is_some(), after.is_some()),
                 }
@@ -232,7 +245,7 @@ impl<'a> Difference<'a> {
         difference
     }
 
-    fn push(&mut self, element: Element<'a>, below: Difference<'a>) {
+    fn push(&mut self, element: PathElement<'a>, below: Difference<'a>) {
         if !below.added.is_empty() {
             self.added.push(element.clone(), below.added);
         }
@@ -242,7 +255,7 @@ impl<'a> Difference<'a> {
         self.removed.push(element, below.removed);
     }
 
-    fn fields(
+    fn compare_fields(
         &mut self,
         before: Option<&'a Map<String, Value>>,
         after: Option<&'a Map<String, Value>>,
@@ -259,20 +272,20 @@ impl<'a> Difference<'a> {
             };
             let mut before = left.next_if(|(known, _)| *known == name).map(|(_, value)| value);
             let mut after = right.next_if(|(known, _)| *known == name).map(|(_, value)| value);
-            let (inner, _) = child(schema, name);
+            let (inner, _) = field_schema(schema, name);
             // A field that Go always writes is not added when it gains children.
             let absent = both && (before.is_none() || after.is_none());
-            let empty = if absent { always_there(schema, inner, name) } else { None };
+            let empty = if absent { implicit_zero_value(schema, inner, name) } else { None };
             before = before.or(empty);
             after = after.or(empty);
-            self.push(Element::Field(Cow::Borrowed(name)), Difference::of(before, after, inner));
+            self.push(PathElement::Field(Cow::Borrowed(name)), Difference::between(before, after, inner));
         }
     }
 
-    fn items(
+    fn compare_items(
         &mut self,
-        mut before: Vec<(Element<'a>, &'a Value)>,
-        mut after: Vec<(Element<'a>, &'a Value)>,
+        mut before: Vec<(PathElement<'a>, &'a Value)>,
+        mut after: Vec<(PathElement<'a>, &'a Value)>,
         schema: Option<View<'a>>,
     ) {
         before.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -285,15 +298,15 @@ impl<'a> Difference<'a> {
                 (Some((element, _)), None) | (None, Some((element, _))) => element,
                 (None, None) => return,
             };
-            let same = |list: &[(Element<'a>, &'a Value)]| {
+            let same = |list: &[(PathElement<'a>, &'a Value)]| {
                 list.iter().take_while(|(known, _)| known == element).count()
             };
             let (lefts, rest_left) = left.split_at(same(left));
             let (rights, rest_right) = right.split_at(same(right));
             let below = match (lefts, rights) {
                 ([] | [_], [] | [_]) => {
-                    let one = |items: &[(Element<'a>, &'a Value)]| items.first().map(|(_, item)| *item);
-                    Difference::of(one(lefts), one(rights), schema)
+                    let one = |items: &[(PathElement<'a>, &'a Value)]| items.first().map(|(_, item)| *item);
+                    Difference::between(one(lefts), one(rights), schema)
                 }
                 // Items with equal keys count as one atomic value.
                 _ if lefts.iter().map(|(_, item)| item).eq(rights.iter().map(|(_, item)| item)) => {
@@ -301,12 +314,12 @@ impl<'a> Difference<'a> {
                 }
                 // A single item and its duplicates have no fields in common.
                 ([(_, single)], _) => {
-                    let mut below = Difference::of(Some(*single), None, schema);
+                    let mut below = Difference::between(Some(*single), None, schema);
                     below.added.is_member = true;
                     below
                 }
                 (_, [(_, single)]) => {
-                    let mut below = Difference::of(None, Some(*single), schema);
+                    let mut below = Difference::between(None, Some(*single), schema);
                     below.removed.is_member = true;
                     below
                 }
@@ -325,10 +338,10 @@ fn null_as_empty<'a>(
     schema: Option<View<'_>>,
 ) -> Option<&'a Value> {
     match (value, other) {
-        (Some(Value::Null), Some(other)) if !is_empty(other) => match shape(schema, other) {
-            Shape::Fields => Some(&NO_FIELDS),
-            Shape::Items => Some(&NO_ITEMS),
-            Shape::Leaf => value,
+        (Some(Value::Null), Some(other)) if !is_empty(other) => match granularity_of(schema, other) {
+            Granularity::Fields => Some(&NO_FIELDS),
+            Granularity::Items => Some(&NO_ITEMS),
+            Granularity::Leaf => value,
         },
         _ => value,
     }
@@ -339,7 +352,11 @@ pub(super) fn is_empty(value: &Value) -> bool {
 }
 
 /// The zero value of a field that always exists: one that Go always writes, or a required list.
-fn always_there<'a>(schema: Option<View<'_>>, field: Option<View<'_>>, name: &str) -> Option<&'a Value> {
+fn implicit_zero_value<'a>(
+    schema: Option<View<'_>>,
+    field: Option<View<'_>>,
+    name: &str,
+) -> Option<&'a Value> {
     static ZEROS: LazyLock<[Value; 6]> =
         LazyLock::new(|| [Value::Null, NO_FIELDS.clone(), "".into(), "0".into(), 0.into(), false.into()]);
     let schema = schema?;

@@ -4,9 +4,9 @@
 
 use serde_json::Value;
 
-use super::managed::{Entry, Managed};
+use super::managed::{ManagedFields, ManagedFieldsEntry};
 use super::set::FieldSet;
-use super::{Changes, Write, merge, typed};
+use super::{Changes, WriteAttributes, merge, typed};
 use crate::schema::View;
 
 /// A version of the kind in which fields have other names than in the request's.
@@ -23,7 +23,7 @@ pub struct OtherVersion<'a> {
 }
 
 impl OtherVersion<'_> {
-    pub(super) fn is_used_by(&self, entry: &Entry<'_>) -> bool {
+    pub(super) fn is_used_by(&self, entry: &ManagedFieldsEntry<'_>) -> bool {
         entry.api_version == self.api_version
     }
 
@@ -36,7 +36,7 @@ impl OtherVersion<'_> {
 
 /// An object before and after a write, in the other version.
 pub(super) struct Converted<'a> {
-    write: Write<'a>,
+    write: WriteAttributes<'a>,
     before: Option<Value>,
     after: Value,
 }
@@ -44,14 +44,14 @@ pub(super) struct Converted<'a> {
 impl<'a> Converted<'a> {
     /// `None` unless a manager uses the other version.
     pub fn of(
-        managed: &Managed<'_>,
+        managed: &ManagedFields<'_>,
         before: Option<&Value>,
         after: &Value,
-        write: &Write<'a>,
+        write: &WriteAttributes<'a>,
     ) -> Option<Converted<'a>> {
         let other = write.other.filter(|other| managed.0.iter().any(|entry| other.is_used_by(entry)))?;
         Some(Converted {
-            write: Write { schema: other.schema, api_version: other.api_version, ..*write },
+            write: WriteAttributes { schema: other.schema, api_version: other.api_version, ..*write },
             before: before.map(|before| other.converted(before)),
             after: other.converted(after),
         })
@@ -65,10 +65,10 @@ impl<'a> Converted<'a> {
 /// Removes the fields of the manager's `last` apply that are neither `stated` now nor owned by `others`.
 pub(super) fn prune<'a>(
     object: &mut Value,
-    last: &Entry<'_>,
+    last: &ManagedFieldsEntry<'_>,
     stated: FieldSet<'a>,
-    others: &Managed<'a>,
-    write: &Write<'_>,
+    others: &ManagedFields<'a>,
+    write: &WriteAttributes<'_>,
 ) {
     let mut owned = stated;
     let mut owned_in_other = FieldSet::default();
@@ -95,8 +95,14 @@ pub(super) fn prune<'a>(
 }
 
 /// Prunes the fields of `last` that are neither `owned` nor present in the partial object `kept`.
-fn prune_except(object: &mut Value, last: &Entry<'_>, owned: FieldSet<'_>, kept: &Value, schema: View<'_>) {
-    let mut all = typed::stated(kept, Some(schema));
+fn prune_except(
+    object: &mut Value,
+    last: &ManagedFieldsEntry<'_>,
+    owned: FieldSet<'_>,
+    kept: &Value,
+    schema: View<'_>,
+) {
+    let mut all = typed::applied_field_set(kept, Some(schema));
     all.add(owned);
     merge::prune(object, &last.fields, &all, Some(schema));
 }
@@ -104,6 +110,6 @@ fn prune_except(object: &mut Value, last: &Entry<'_>, owned: FieldSet<'_>, kept:
 /// A copy of the object with only the `owned` fields.
 fn owned_part(object: &Value, owned: &FieldSet<'_>, schema: View<'_>) -> Value {
     let mut part = object.clone();
-    merge::prune(&mut part, &typed::stated(object, Some(schema)), owned, Some(schema));
+    merge::prune(&mut part, &typed::applied_field_set(object, Some(schema)), owned, Some(schema));
     part
 }

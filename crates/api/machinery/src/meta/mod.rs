@@ -11,15 +11,15 @@ use crate::member;
 use crate::value_ext::ValueExt;
 
 pub use validation::{
-    ANNOTATIONS_MAX_BYTES, validate_annotations, validate_embedded_meta, validate_immutable, validate_labels,
-    validate_meta, validate_meta_update, validate_owners_of_finalizers,
+    ANNOTATIONS_MAX_BYTES, validate_annotations, validate_embedded_meta, validate_finalizer_domains,
+    validate_immutable, validate_labels, validate_meta, validate_meta_update,
 };
 
-fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+fn metadata_string<'a>(object: &'a Value, field: &str) -> &'a str {
     metadata(object).and_then(|metadata| member::find(metadata, field)).and_then(Value::as_str).unwrap_or("")
 }
 
-fn map<'a>(object: &'a Value, field: &str) -> Option<&'a Map<String, Value>> {
+fn metadata_map<'a>(object: &'a Value, field: &str) -> Option<&'a Map<String, Value>> {
     member::find(metadata(object)?, field)?.as_object()
 }
 
@@ -32,12 +32,12 @@ pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     // `entry` would allocate the key on every call.
     if member::get(object, "metadata").is_none() {
-        as_map(object).insert("metadata".to_owned(), Value::Null);
+        ensure_object(object).insert("metadata".to_owned(), Value::Null);
     }
-    as_map(member::get_mut(object, "metadata").expect("it exists"))
+    ensure_object(member::get_mut(object, "metadata").expect("it exists"))
 }
 
-fn as_map(value: &mut Value) -> &mut Map<String, Value> {
+fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
@@ -66,7 +66,7 @@ pub fn kind(object: &Value) -> &str {
 
 /// The name, or empty.
 pub fn name(object: &Value) -> &str {
-    text(object, "name")
+    metadata_string(object, "name")
 }
 
 /// Sets the name.
@@ -76,12 +76,12 @@ pub fn set_name(object: &mut Value, name: &str) {
 
 /// `generateName`, or empty.
 pub fn generate_name(object: &Value) -> &str {
-    text(object, "generateName")
+    metadata_string(object, "generateName")
 }
 
 /// The namespace, or empty.
 pub fn namespace(object: &Value) -> &str {
-    text(object, "namespace")
+    metadata_string(object, "namespace")
 }
 
 /// Sets the namespace.
@@ -91,7 +91,7 @@ pub fn set_namespace(object: &mut Value, namespace: &str) {
 
 /// The uid, or empty.
 pub fn uid(object: &Value) -> &str {
-    text(object, "uid")
+    metadata_string(object, "uid")
 }
 
 /// Sets the uid.
@@ -101,7 +101,7 @@ pub fn set_uid(object: &mut Value, uid: &str) {
 
 /// The resource version as text, or empty.
 pub fn resource_version(object: &Value) -> &str {
-    text(object, "resourceVersion")
+    metadata_string(object, "resourceVersion")
 }
 
 /// Sets the resource version.
@@ -136,7 +136,7 @@ pub fn set_generation(object: &mut Value, generation: i64) {
 
 /// All labels.
 pub fn labels(object: &Value) -> Option<&Map<String, Value>> {
-    map(object, "labels")
+    metadata_map(object, "labels")
 }
 
 /// One label.
@@ -151,7 +151,7 @@ pub fn set_label(object: &mut Value, key: &str, value: &str) {
 
 /// All annotations.
 pub fn annotations(object: &Value) -> Option<&Map<String, Value>> {
-    map(object, "annotations")
+    metadata_map(object, "annotations")
 }
 
 /// One annotation.
@@ -166,7 +166,7 @@ pub fn set_annotation(object: &mut Value, key: &str, value: &str) {
 
 fn set_entry(object: &mut Value, field: &str, key: &str, value: &str) {
     let entries = metadata_mut(object).entry(field).or_insert_with(|| Value::Object(Map::new()));
-    as_map(entries).insert(key.to_owned(), value.into());
+    ensure_object(entries).insert(key.to_owned(), value.into());
 }
 
 /// The finalizers, in order.
@@ -195,23 +195,23 @@ pub fn controller(object: &Value) -> Option<&Value> {
     owner_references(object).iter().find(|owner| owner.get("controller") == Some(&Value::Bool(true)))
 }
 
-fn time(object: &Value, field: &str) -> Option<Timestamp> {
-    crate::clock::parse(text(object, field))
+fn metadata_time(object: &Value, field: &str) -> Option<Timestamp> {
+    crate::clock::parse(metadata_string(object, field))
 }
 
 /// When the object was created.
 pub fn creation_timestamp(object: &Value) -> Option<Timestamp> {
-    time(object, "creationTimestamp")
+    metadata_time(object, "creationTimestamp")
 }
 
 /// `deletionTimestamp`, if set.
 pub fn deletion_timestamp(object: &Value) -> Option<Timestamp> {
-    time(object, "deletionTimestamp")
+    metadata_time(object, "deletionTimestamp")
 }
 
 /// Whether the object is being deleted.
 pub fn is_deleting(object: &Value) -> bool {
-    !text(object, "deletionTimestamp").is_empty()
+    !metadata_string(object, "deletionTimestamp").is_empty()
 }
 
 /// `deletionGracePeriodSeconds`, if set.

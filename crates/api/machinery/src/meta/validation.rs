@@ -50,7 +50,7 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
 }
 
 /// Requires finalizers to be standard or qualified with a domain, as most built-in kinds do.
-pub fn validate_owners_of_finalizers(object: &Value, errors: &mut Errors) {
+pub fn validate_finalizer_domains(object: &Value, errors: &mut Errors) {
     const STANDARD_FINALIZERS: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let metadata = Path::new("metadata");
     let detail = "name is neither a standard finalizer name nor is it fully qualified";
@@ -204,12 +204,17 @@ pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
     let immutable_fields =
         ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
     for field in immutable_fields {
-        validate_immutable(member(new, field), member(old, field), &path.child(field), errors);
+        validate_immutable(
+            metadata_field(new, field),
+            metadata_field(old, field),
+            &path.child(field),
+            errors,
+        );
     }
     validate_common(new, owner_references(old), &path, errors);
 }
 
-fn member<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
+fn metadata_field<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
     metadata(object).and_then(|metadata| metadata.get(field)).filter(|value| !value.is_null())
 }
 

@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 
 use crate::resource::{Resource, group_version};
 use crate::schema::Descriptions;
-use schemas::{Catalogue, Style};
+use schemas::{DefinitionIndex, OpenApiVersion};
 
 /// The inputs of the OpenAPI documents.
 pub struct Documents<'a> {
     resources: Vec<&'a Resource>,
-    schemas: Catalogue<'a>,
+    schemas: DefinitionIndex<'a>,
     version: &'a str,
     aggregated: &'a Value,
 }
@@ -33,22 +33,22 @@ impl<'a> Documents<'a> {
         version: &'a str,
     ) -> Documents<'a> {
         let resources: Vec<&Resource> = resources.into_iter().collect();
-        let schemas = Catalogue::new(&resources, descriptions);
+        let schemas = DefinitionIndex::new(&resources, descriptions);
         Documents { resources, schemas, version, aggregated: &Value::Null }
     }
 
     /// Also merges the `paths` and `definitions` of aggregated API servers' v2 documents, unless their names are taken.
-    pub fn with(self, aggregated: &'a Value) -> Documents<'a> {
+    pub fn with_aggregated(self, aggregated: &'a Value) -> Documents<'a> {
         Documents { aggregated, ..self }
     }
 
-    fn others(&self, part: &str) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
+    fn aggregated_entries(&self, part: &str) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         self.aggregated[part].as_object().into_iter().flatten()
     }
 
     /// The v3 document of one group and version as JSON. A group without resources has an empty one.
     pub fn v3(&self, group: &str, version: &str) -> Vec<u8> {
-        let mut out = Json::new();
+        let mut out = JsonWriter::new();
         let mut referenced = BTreeSet::new();
         out.member("openapi", &json!("3.0.0"));
         out.member("info", &self.info());
@@ -60,9 +60,10 @@ impl<'a> Documents<'a> {
         out.close();
         out.open("components");
         out.open("schemas");
-        self.schemas.each(referenced, Style::V3, |name, schema| out.member(name, &schema));
+        self.schemas
+            .write_definitions(referenced, OpenApiVersion::V3, |name, schema| out.member(name, &schema));
         out.close();
-        out.member("securitySchemes", &security());
+        out.member("securitySchemes", &security_definitions());
         out.close();
         out.finish()
     }
@@ -75,7 +76,7 @@ impl<'a> Documents<'a> {
 
     /// The v2 document of everything as JSON.
     pub fn v2(&self) -> Vec<u8> {
-        let mut out = Json::new();
+        let mut out = JsonWriter::new();
         let mut referenced = BTreeSet::new();
         out.member("swagger", &json!("2.0"));
         out.member("info", &self.info());
@@ -83,17 +84,18 @@ impl<'a> Documents<'a> {
         for path in self.paths() {
             out.member(&path.path, &path.to_v2(&mut referenced));
         }
-        for (path, item) in self.others("paths") {
+        for (path, item) in self.aggregated_entries("paths") {
             out.member(path, item);
         }
         out.close();
         out.open("definitions");
-        self.schemas.each(referenced, Style::V2, |name, schema| out.member(name, &schema));
-        for (name, schema) in self.others("definitions") {
+        self.schemas
+            .write_definitions(referenced, OpenApiVersion::V2, |name, schema| out.member(name, &schema));
+        for (name, schema) in self.aggregated_entries("definitions") {
             out.member(name, schema);
         }
         out.close();
-        out.member("securityDefinitions", &security());
+        out.member("securityDefinitions", &security_definitions());
         out.member("security", &json!([{"BearerToken": []}]));
         out.finish()
     }
@@ -105,11 +107,12 @@ impl<'a> Documents<'a> {
         for path in self.paths() {
             out.path(&path.path, &path.to_v2(&mut referenced));
         }
-        for (path, item) in self.others("paths") {
+        for (path, item) in self.aggregated_entries("paths") {
             out.path(path, item);
         }
-        self.schemas.each(referenced, Style::V2, |name, schema| out.definition(name, &schema));
-        for (name, schema) in self.others("definitions") {
+        self.schemas
+            .write_definitions(referenced, OpenApiVersion::V2, |name, schema| out.definition(name, &schema));
+        for (name, schema) in self.aggregated_entries("definitions") {
             out.definition(name, schema);
         }
         out.finish()
@@ -127,23 +130,23 @@ impl<'a> Documents<'a> {
 /// The document title, which clients check.
 const TITLE: &str = "Kubernetes";
 
-fn security() -> Value {
+fn security_definitions() -> Value {
     json!({"BearerToken": {
         "type": "apiKey", "in": "header", "name": "authorization", "description": "Bearer Token authentication",
     }})
 }
 
 /// A JSON object that is written member by member.
-struct Json {
+struct JsonWriter {
     out: Vec<u8>,
     /// Whether the innermost object has no member yet.
     empty: bool,
     depth: usize,
 }
 
-impl Json {
-    fn new() -> Json {
-        Json { out: vec![b'{'], empty: true, depth: 1 }
+impl JsonWriter {
+    fn new() -> JsonWriter {
+        JsonWriter { out: vec![b'{'], empty: true, depth: 1 }
     }
 
     fn key(&mut self, key: &str) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
-use super::schemas::{Catalogue, Style, list_name, reference};
+use super::schemas::{DefinitionIndex, OpenApiVersion, list_name, reference};
 use crate::resource::{Resource, Subresource, Verb, Verbs, group_version};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
@@ -62,47 +62,65 @@ struct Parameter {
     description: &'static str,
 }
 
-const fn query(name: &'static str, kind: &'static str, description: &'static str) -> Parameter {
+const fn query_parameter(name: &'static str, kind: &'static str, description: &'static str) -> Parameter {
     Parameter { name, location: "query", kind, description }
 }
 
-const fn segment(name: &'static str, description: &'static str) -> Parameter {
+const fn path_parameter(name: &'static str, description: &'static str) -> Parameter {
     Parameter { name, location: "path", kind: "string", description }
 }
 
-static NAME: Parameter = segment("name", "name of the object");
+static NAME: Parameter = path_parameter("name", "name of the object");
 static NAMESPACE: Parameter =
-    segment("namespace", "object name and auth scope, such as for teams and projects");
-static PRETTY: Parameter = query("pretty", "string", "If 'true', then the output is pretty printed.");
+    path_parameter("namespace", "object name and auth scope, such as for teams and projects");
+static PRETTY: Parameter =
+    query_parameter("pretty", "string", "If 'true', then the output is pretty printed.");
 static SELECTION: [Parameter; 8] = [
-    query("continue", "string", "Continues a list where an earlier answer with this token stopped."),
-    query("fieldSelector", "string", "Selects objects by their fields."),
-    query("labelSelector", "string", "Selects objects by their labels."),
-    query("limit", "integer", "The most objects that one answer holds."),
-    query("resourceVersion", "string", "The resource version that the answer is at, or not older than."),
-    query("resourceVersionMatch", "string", "How resourceVersion is applied to lists."),
-    query("sendInitialEvents", "boolean", "Whether a watch begins with the objects that there are."),
-    query("timeoutSeconds", "integer", "How long a list or watch may take."),
+    query_parameter(
+        "continue",
+        "string",
+        "Continues a list where an earlier answer with this token stopped.",
+    ),
+    query_parameter("fieldSelector", "string", "Selects objects by their fields."),
+    query_parameter("labelSelector", "string", "Selects objects by their labels."),
+    query_parameter("limit", "integer", "The most objects that one answer holds."),
+    query_parameter(
+        "resourceVersion",
+        "string",
+        "The resource version that the answer is at, or not older than.",
+    ),
+    query_parameter("resourceVersionMatch", "string", "How resourceVersion is applied to lists."),
+    query_parameter(
+        "sendInitialEvents",
+        "boolean",
+        "Whether a watch begins with the objects that there are.",
+    ),
+    query_parameter("timeoutSeconds", "integer", "How long a list or watch may take."),
 ];
 static WATCH: [Parameter; 2] = [
-    query("allowWatchBookmarks", "boolean", "Whether a watch may send bookmarks."),
-    query("watch", "boolean", "Watch for changes instead of listing."),
+    query_parameter("allowWatchBookmarks", "boolean", "Whether a watch may send bookmarks."),
+    query_parameter("watch", "boolean", "Watch for changes instead of listing."),
 ];
 static WRITE: [Parameter; 3] = [
-    query("dryRun", "string", "When 'All', nothing is stored."),
-    query("fieldManager", "string", "The name of the field manager that makes the change."),
-    query(
+    query_parameter("dryRun", "string", "When 'All', nothing is stored."),
+    query_parameter("fieldManager", "string", "The name of the field manager that makes the change."),
+    query_parameter(
         "fieldValidation",
         "string",
         "What is done about unknown and duplicate fields: Ignore, Warn or Strict.",
     ),
 ];
-static FORCE: Parameter = query("force", "boolean", "Whether apply takes fields over from other managers.");
+static FORCE: Parameter =
+    query_parameter("force", "boolean", "Whether apply takes fields over from other managers.");
 static DELETE: [Parameter; 4] = [
-    query("dryRun", "string", "When 'All', nothing is deleted."),
-    query("gracePeriodSeconds", "integer", "How long the object may take to go."),
-    query("orphanDependents", "boolean", "Deprecated: use propagationPolicy."),
-    query("propagationPolicy", "string", "What happens to dependents: Orphan, Background or Foreground."),
+    query_parameter("dryRun", "string", "When 'All', nothing is deleted."),
+    query_parameter("gracePeriodSeconds", "integer", "How long the object may take to go."),
+    query_parameter("orphanDependents", "boolean", "Deprecated: use propagationPolicy."),
+    query_parameter(
+        "propagationPolicy",
+        "string",
+        "What happens to dependents: Orphan, Background or Foreground.",
+    ),
 ];
 
 const OK: &[(&str, &str)] = &[("200", "OK")];
@@ -110,7 +128,7 @@ const OK_CREATED: &[(&str, &str)] = &[("200", "OK"), ("201", "Created")];
 const OK_CREATED_ACCEPTED: &[(&str, &str)] = &[("200", "OK"), ("201", "Created"), ("202", "Accepted")];
 const OK_ACCEPTED: &[(&str, &str)] = &[("200", "OK"), ("202", "Accepted")];
 
-pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathItem> {
+pub(super) fn paths(resource: &Resource, schemas: &DefinitionIndex<'_>) -> Vec<PathItem> {
     let group_version = group_version(&resource.group, &resource.version);
     let prefix = if resource.group.is_empty() { "/api" } else { "/apis" };
     let base = format!("{prefix}/{group_version}");
@@ -129,21 +147,23 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
             operations: vec![operation],
         });
     }
-    items.push(builder.item(collection.clone(), false, builder.collection()));
-    items.push(builder.item(format!("{collection}/{{name}}"), true, builder.object()));
+    items.push(builder.path_item(collection.clone(), false, builder.collection_operations()));
+    items.push(builder.path_item(format!("{collection}/{{name}}"), true, builder.object_operations()));
     if resource.subresources.status {
-        let operations = builder.part("Status", Verbs::GET_PATCH_UPDATE, &resource.definition, None);
-        items.push(builder.item(format!("{collection}/{{name}}/status"), true, operations));
+        let operations =
+            builder.read_write_operations("Status", Verbs::GET_PATCH_UPDATE, &resource.definition, None);
+        items.push(builder.path_item(format!("{collection}/{{name}}/status"), true, operations));
     }
     if resource.subresources.scale.is_some() {
         let kind = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
         let definition = "io.k8s.api.autoscaling.v1.Scale";
-        let operations = builder.part("Scale", Verbs::GET_PATCH_UPDATE, definition, Some(kind));
-        items.push(builder.item(format!("{collection}/{{name}}/scale"), true, operations));
+        let operations =
+            builder.read_write_operations("Scale", Verbs::GET_PATCH_UPDATE, definition, Some(kind));
+        items.push(builder.path_item(format!("{collection}/{{name}}/scale"), true, operations));
     }
     for other in &resource.subresources.others {
         let path = format!("{collection}/{{name}}/{}", other.name);
-        items.push(builder.item(path, true, builder.other(other)));
+        items.push(builder.path_item(path, true, builder.subresource_operations(other)));
     }
     items.retain(|item| !item.operations.is_empty());
     items
@@ -152,12 +172,12 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
 #[derive(Clone, Copy)]
 struct OperationBuilder<'a> {
     resource: &'a Resource,
-    schemas: &'a Catalogue<'a>,
+    schemas: &'a DefinitionIndex<'a>,
     namespaced: bool,
 }
 
 impl OperationBuilder<'_> {
-    fn item(&self, path: String, named: bool, operations: Vec<Operation>) -> PathItem {
+    fn path_item(&self, path: String, named: bool, operations: Vec<Operation>) -> PathItem {
         let name = named.then_some(&NAME);
         let namespace = self.namespaced.then_some(&NAMESPACE);
         PathItem {
@@ -196,7 +216,7 @@ impl OperationBuilder<'_> {
         }
     }
 
-    fn collection(&self) -> Vec<Operation> {
+    fn collection_operations(&self) -> Vec<Operation> {
         let verbs = self.resource.verbs;
         let kind = &self.resource.kind;
         let mut operations = Vec::new();
@@ -229,10 +249,10 @@ impl OperationBuilder<'_> {
         self.schemas.has(&name).then_some(RequestBody { definition: name, required: false })
     }
 
-    fn object(&self) -> Vec<Operation> {
+    fn object_operations(&self) -> Vec<Operation> {
         let verbs = self.resource.verbs;
         let kind = &self.resource.kind;
-        let mut operations = self.part("", verbs, &self.resource.definition, None);
+        let mut operations = self.read_write_operations("", verbs, &self.resource.definition, None);
         if verbs.contains(Verb::Delete) {
             operations.push(Operation {
                 description: format!("delete {} {kind}", article(kind)),
@@ -247,7 +267,13 @@ impl OperationBuilder<'_> {
     }
 
     /// Reading, replacing and patching an object or a part of it.
-    fn part(&self, suffix: &str, verbs: Verbs, definition: &str, kind: Option<Value>) -> Vec<Operation> {
+    fn read_write_operations(
+        &self,
+        suffix: &str,
+        verbs: Verbs,
+        definition: &str,
+        kind: Option<Value>,
+    ) -> Vec<Operation> {
         let of = if suffix.is_empty() { String::new() } else { format!("{} of ", suffix.to_lowercase()) };
         let make = |method, action, verb: &str| {
             let operation = self.operation(method, action, verb, suffix);
@@ -285,15 +311,22 @@ impl OperationBuilder<'_> {
         operations
     }
 
-    fn other(&self, other: &Subresource) -> Vec<Operation> {
+    fn subresource_operations(&self, other: &Subresource) -> Vec<Operation> {
         let suffix = capitalised(&other.name);
         let kind = json!({"group": other.group, "version": other.version, "kind": other.kind});
         // A subresource with its parent's kind, such as `log`, does not return an object.
         let returns_text = other.kind == self.resource.kind;
         let definition = self.schemas.of_kind(&other.group, &other.version, &other.kind);
         let mut operations = match (&definition, returns_text) {
-            (Some(definition), false) => self.part(&suffix, other.verbs, definition, Some(kind.clone())),
-            _ => self.part(&suffix, other.verbs, &self.resource.definition, Some(kind.clone())),
+            (Some(definition), false) => {
+                self.read_write_operations(&suffix, other.verbs, definition, Some(kind.clone()))
+            }
+            _ => self.read_write_operations(
+                &suffix,
+                other.verbs,
+                &self.resource.definition,
+                Some(kind.clone()),
+            ),
         };
         if other.verbs.contains(Verb::Create) {
             operations.push(Operation {
@@ -407,13 +440,13 @@ impl Operation {
         let mut out = self.common();
         let mut parameters: Vec<Value> = Vec::new();
         if let Some(RequestBody { definition, required }) = &self.body {
-            let schema = reference(definition, Style::V2, referenced);
+            let schema = reference(definition, OpenApiVersion::V2, referenced);
             parameters.push(json!({"name": "body", "in": "body", "required": required, "schema": schema}));
         }
         parameters.extend(self.parameters.iter().map(|parameter| parameter.to_v2()));
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.response_schema(Style::V2, referenced);
+            let schema = self.response_schema(OpenApiVersion::V2, referenced);
             responses.insert((*code).to_owned(), json!({"description": description, "schema": schema}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));
@@ -429,7 +462,7 @@ impl Operation {
         let mut out = self.common();
         set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
         if let Some(RequestBody { definition, required }) = &self.body {
-            let schema = reference(definition, Style::V3, referenced);
+            let schema = reference(definition, OpenApiVersion::V3, referenced);
             let content: Map<String, Value> = self
                 .consumes()
                 .iter()
@@ -443,7 +476,7 @@ impl Operation {
         }
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.response_schema(Style::V3, referenced);
+            let schema = self.response_schema(OpenApiVersion::V3, referenced);
             let content: Map<String, Value> = self
                 .produces()
                 .iter()
@@ -456,7 +489,7 @@ impl Operation {
         Value::Object(out)
     }
 
-    fn response_schema(&self, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+    fn response_schema(&self, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
         match &self.response {
             Some(name) => reference(name, style, referenced),
             None => json!({"type": "string"}),

@@ -90,7 +90,7 @@ impl Document {
     }
 
     pub(super) fn path(&mut self, path: &str, item: &Value) {
-        self.paths.named(2, path, |out| path_item(out, item));
+        self.paths.named(2, path, |out| write_path_item(out, item));
     }
 
     pub(super) fn definition(&mut self, name: &str, schema: &Value) {
@@ -121,7 +121,7 @@ impl Document {
     }
 }
 
-fn path_item(out: &mut Message, item: &Value) {
+fn write_path_item(out: &mut Message, item: &Value) {
     let methods =
         [("get", 2), ("put", 3), ("post", 4), ("delete", 5), ("options", 6), ("head", 7), ("patch", 8)];
     for (method, field) in methods {
@@ -129,10 +129,10 @@ fn path_item(out: &mut Message, item: &Value) {
             out.message(field, |out| write_operation(out, operation));
         }
     }
-    parameters(out, 9, item);
+    write_parameters(out, 9, item);
 }
 
-fn parameters(out: &mut Message, field: u32, owner: &Value) {
+fn write_parameters(out: &mut Message, field: u32, owner: &Value) {
     for parameter in owner.get("parameters").and_then(Value::as_array).into_iter().flatten() {
         out.message(field, |item| item.message(1, |out| write_parameter(out, parameter)));
     }
@@ -144,7 +144,7 @@ fn write_operation(out: &mut Message, operation: &Value) {
     out.text(5, operation.str_field("operationId"));
     out.texts(6, operation.get("produces"));
     out.texts(7, operation.get("consumes"));
-    parameters(out, 8, operation);
+    write_parameters(out, 8, operation);
     out.message(9, |responses| {
         for (code, response) in operation.get("responses").and_then(Value::as_object).into_iter().flatten() {
             responses.named(1, code, |value| {

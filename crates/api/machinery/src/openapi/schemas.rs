@@ -26,26 +26,26 @@ const LIST_META: MetadataType = MetadataType {
 
 /// The OpenAPI version.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Style {
+pub(super) enum OpenApiVersion {
     V2,
     V3,
 }
 
-impl Style {
+impl OpenApiVersion {
     fn reference(self, name: &str) -> Value {
-        let prefix = if self == Style::V2 { "#/definitions/" } else { "#/components/schemas/" };
+        let prefix = if self == OpenApiVersion::V2 { "#/definitions/" } else { "#/components/schemas/" };
         json!({"$ref": format!("{prefix}{name}")})
     }
 }
 
 /// A reference to a definition, remembered so that the definition is written too.
-pub(super) fn reference(name: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+pub(super) fn reference(name: &str, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
     referenced.insert(name.to_owned());
     style.reference(name)
 }
 
 /// All definitions that documents may need, by name.
-pub(super) struct Catalogue<'a> {
+pub(super) struct DefinitionIndex<'a> {
     definitions: BTreeMap<&'a str, Definition<'a>>,
     names: Vec<BTreeMap<NodeId, &'a str>>,
     kinds: BTreeMap<&'a str, Vec<Value>>,
@@ -64,10 +64,10 @@ struct Definition<'a> {
     node: NodeId,
 }
 
-impl<'a> Catalogue<'a> {
-    pub(super) fn new(resources: &[&'a Resource], descriptions: &'a Descriptions) -> Catalogue<'a> {
+impl<'a> DefinitionIndex<'a> {
+    pub(super) fn new(resources: &[&'a Resource], descriptions: &'a Descriptions) -> DefinitionIndex<'a> {
         let mut arenas: Vec<&Arena> = Vec::new();
-        let mut index = Catalogue {
+        let mut index = DefinitionIndex {
             definitions: BTreeMap::new(),
             names: Vec::new(),
             kinds: BTreeMap::new(),
@@ -118,10 +118,10 @@ impl<'a> Catalogue<'a> {
     }
 
     /// Writes the wanted definitions and all that they mention, in order of discovery; names come once.
-    pub(super) fn each(
+    pub(super) fn write_definitions(
         &self,
         referenced: BTreeSet<String>,
-        style: Style,
+        style: OpenApiVersion,
         mut write: impl FnMut(&str, Value),
     ) {
         let mut queue: Vec<String> = referenced.iter().rev().cloned().collect();
@@ -134,12 +134,12 @@ impl<'a> Catalogue<'a> {
         }
     }
 
-    fn definition(&self, name: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+    fn definition(&self, name: &str, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
         let lookup = (self.definitions.get(name), self.lists.get(name));
         let mut schema = match lookup {
             _ if let Some((resource, defined)) = self.custom_resources.get(name) => {
-                let mut schema =
-                    defined.openapi(style == Style::V2, &mut |name| reference(name, style, referenced));
+                let mut schema = defined
+                    .openapi(style == OpenApiVersion::V2, &mut |name| reference(name, style, referenced));
                 self.describe_resources(&mut schema, true, style);
                 if !resource.selectable.is_empty() {
                     let fields = resource.selectable.iter().map(|field| json!({"fieldPath": field.field}));
@@ -151,7 +151,7 @@ impl<'a> Catalogue<'a> {
                 let mut writer = Writer { index: self, found, style, referenced };
                 writer.schema(found.node, true)
             }
-            (None, Some((item, _))) => self.list(item, style, referenced),
+            (None, Some((item, _))) => self.list_schema(item, style, referenced),
             (None, None) => json!({"type": "object"}),
         };
         let mut kinds = self.kinds.get(name).cloned().unwrap_or_default();
@@ -165,7 +165,7 @@ impl<'a> Catalogue<'a> {
     }
 
     /// Gives the standard descriptions to the root of a CRD's schema and to the resources that are embedded in it.
-    fn describe_resources(&self, schema: &mut Value, is_root: bool, style: Style) {
+    fn describe_resources(&self, schema: &mut Value, is_root: bool, style: OpenApiVersion) {
         if is_root || schema["x-kubernetes-embedded-resource"] == true {
             self.describe_identity(schema, OBJECT_META, style);
         }
@@ -183,7 +183,7 @@ impl<'a> Catalogue<'a> {
     }
 
     /// Describes `apiVersion`, `kind` and `metadata` as the first built-in kind does whose metadata is of `meta_type`.
-    fn describe_identity(&self, schema: &mut Value, meta_type: MetadataType, style: Style) {
+    fn describe_identity(&self, schema: &mut Value, meta_type: MetadataType, style: OpenApiVersion) {
         let Some(meta) = self.definitions.get(meta_type.definition).filter(|meta| meta.arena_index == 0)
         else {
             return;
@@ -209,7 +209,7 @@ impl<'a> Catalogue<'a> {
     }
 
     /// The list of a kind that has no definition of its own.
-    fn list(&self, item: &str, style: Style, referenced: &mut BTreeSet<String>) -> Value {
+    fn list_schema(&self, item: &str, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
         let mut properties = Map::new();
         properties.insert("apiVersion".to_owned(), json!({"type": "string"}));
         properties.insert("kind".to_owned(), json!({"type": "string"}));
@@ -225,8 +225,8 @@ impl<'a> Catalogue<'a> {
 }
 
 /// In v3 nothing may stand beside a reference.
-fn wrap_reference(schema: &mut Map<String, Value>, style: Style) {
-    if style == Style::V3
+fn wrap_reference(schema: &mut Map<String, Value>, style: OpenApiVersion) {
+    if style == OpenApiVersion::V3
         && schema.len() > 1
         && let Some(target) = schema.remove("$ref")
     {
@@ -242,9 +242,9 @@ pub(super) fn list_name(resource: &Resource) -> String {
 }
 
 struct Writer<'w, 'a> {
-    index: &'w Catalogue<'a>,
+    index: &'w DefinitionIndex<'a>,
     found: &'w Definition<'a>,
-    style: Style,
+    style: OpenApiVersion,
     referenced: &'w mut BTreeSet<String>,
 }
 
@@ -257,9 +257,9 @@ impl Writer<'_, '_> {
             out.insert("description".to_owned(), description.into());
         }
         if let Some(extra) = &node.extra {
-            attributes(&mut out, extra);
+            write_attributes(&mut out, extra);
         }
-        if node.nullable && self.style == Style::V3 {
+        if node.nullable && self.style == OpenApiVersion::V3 {
             out.insert("nullable".to_owned(), true.into());
         }
         if node.preserve_unknown {
@@ -321,18 +321,20 @@ impl Writer<'_, '_> {
             (Kind::Integer, _) => simple("integer", format.as_str()),
             (Kind::Number, _) => simple("number", format.as_str()),
             (Kind::Boolean, _) => simple("boolean", ""),
-            (Kind::IntOrString, Style::V2) => simple("string", "int-or-string"),
-            (Kind::IntOrString, Style::V3) => {
+            (Kind::IntOrString, OpenApiVersion::V2) => simple("string", "int-or-string"),
+            (Kind::IntOrString, OpenApiVersion::V3) => {
                 json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]})
             }
-            (Kind::Quantity, Style::V3) => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
+            (Kind::Quantity, OpenApiVersion::V3) => {
+                json!({"oneOf": [{"type": "string"}, {"type": "number"}]})
+            }
             (_, _) => simple("string", format.as_str()),
         };
         schema.as_object().cloned().unwrap_or_default()
     }
 }
 
-fn attributes(out: &mut Map<String, Value>, extra: &Extra) {
+fn write_attributes(out: &mut Map<String, Value>, extra: &Extra) {
     let mut set = |key: &str, value: Value| out.insert(key.to_owned(), value);
     if let Some(default) = &extra.default {
         set("default", default.clone());

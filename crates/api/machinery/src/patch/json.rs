@@ -112,11 +112,11 @@ impl Pointer {
 impl Patch {
     /// Reads a patch: 400 for what is none, 413 for one with too many operations.
     pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Patch, ApiError> {
-        Patch::read(bytes).map(|(patch, _)| patch)
+        Patch::parse_with_findings(bytes).map(|(patch, _)| patch)
     }
 
     /// Also returns the operations' unknown and duplicate fields.
-    pub fn read(bytes: impl AsRef<[u8]>) -> Result<(Patch, Vec<String>), ApiError> {
+    pub fn parse_with_findings(bytes: impl AsRef<[u8]>) -> Result<(Patch, Vec<String>), ApiError> {
         let decoded = decode::json(bytes.as_ref(), Some(OPERATIONS.view()))?;
         let operations = match decoded.value {
             Value::Array(operations) => operations,
@@ -166,7 +166,7 @@ impl Patch {
     /// As [`Patch::apply`], with the error as it is.
     pub fn try_apply(&self, value: &Value) -> Result<Value, PatchError> {
         let mut document = Document { root: value.clone(), copied: 0 };
-        self.0.iter().try_for_each(|operation| document.run(operation))?;
+        self.0.iter().try_for_each(|operation| document.apply_operation(operation))?;
         Ok(document.root)
     }
 }
@@ -207,29 +207,35 @@ struct Document {
 }
 
 impl Document {
-    fn run(&mut self, operation: &Operation) -> Result<(), PatchError> {
+    fn apply_operation(&mut self, operation: &Operation) -> Result<(), PatchError> {
         match operation {
             Operation::Add(path, value) => self.add("add", path, value.clone()),
             Operation::Remove(path) => self.remove("remove", path, "path").map(drop),
             Operation::Replace(path, value) => self.replace(path, value),
             Operation::Test(path, value) => {
-                let found = read(&self.root, path)?.ok_or_else(|| missing("test", "path", path))?;
-                if equal(found, value) { Ok(()) } else { Err(PatchError::TestFailed(path.text.clone())) }
+                let found = value_or_null_at(&self.root, path)?
+                    .ok_or_else(|| missing_path_error("test", "path", path))?;
+                if is_json_equal(found, value) {
+                    Ok(())
+                } else {
+                    Err(PatchError::TestFailed(path.text.clone()))
+                }
             }
             Operation::Copy { from, to } => {
-                let found = read(&self.root, from)?.ok_or_else(|| missing("copy", "from path", from))?;
-                let value = charge(&mut self.copied, found).map(|()| found.clone())?;
+                let found = value_or_null_at(&self.root, from)?
+                    .ok_or_else(|| missing_path_error("copy", "from path", from))?;
+                let value = charge_copy(&mut self.copied, found).map(|()| found.clone())?;
                 self.add("copy", to, value)
             }
-            Operation::Move { from, to } if from == to => {
-                get(&self.root, &from.steps)?.map(drop).ok_or_else(|| missing("move", "from path", from))
-            }
-            Operation::Move { from, to } if to.is_inside(from) => Err(missing("move", "path", to)),
+            Operation::Move { from, to } if from == to => get(&self.root, &from.steps)?
+                .map(drop)
+                .ok_or_else(|| missing_path_error("move", "from path", from)),
+            Operation::Move { from, to } if to.is_inside(from) => Err(missing_path_error("move", "path", to)),
             Operation::Move { from, to } => {
                 let value = self.remove("move", from, "from path")?;
                 // Moving a value deeper needs a depth check of all of it, which is charged like a copy.
                 if to.steps.len() > from.steps.len() {
-                    charge(&mut self.copied, &value)?;
+                    charge_copy(&mut self.copied, &value)?;
                 }
                 self.add("move", to, value)
             }
@@ -237,7 +243,7 @@ impl Document {
     }
 
     fn add(&mut self, operation: &'static str, path: &Pointer, value: Value) -> Result<(), PatchError> {
-        if path.steps.len() + height(&value) > MAX_DEPTH {
+        if path.steps.len() + nesting_depth(&value) > MAX_DEPTH {
             return Err(PatchError::TooDeep);
         }
         let Some((last, parents)) = path.steps.split_last() else {
@@ -250,26 +256,28 @@ impl Document {
                 Ok(())
             }
             Some(Value::Array(items)) => {
-                let at = if last == "-" { items.len() } else { index(last, items.len() + 1)? };
+                let at = if last == "-" { items.len() } else { parse_index(last, items.len() + 1)? };
                 items.insert(at, value);
                 Ok(())
             }
-            _ => Err(missing(operation, "path", path)),
+            _ => Err(missing_path_error(operation, "path", path)),
         }
     }
 
     fn replace(&mut self, path: &Pointer, value: &Value) -> Result<(), PatchError> {
-        if path.steps.len() + height(value) > MAX_DEPTH {
+        if path.steps.len() + nesting_depth(value) > MAX_DEPTH {
             return Err(PatchError::TooDeep);
         }
         if let Some((last, parents)) = path.steps.split_last() {
-            let parent = get_mut(&mut self.root, parents)?.ok_or_else(|| missing("replace", "path", path))?;
+            let parent = get_mut(&mut self.root, parents)?
+                .ok_or_else(|| missing_path_error("replace", "path", path))?;
             if let Value::Object(fields) = parent {
                 fields.insert(last.clone(), value.clone());
                 return Ok(());
             }
         }
-        let found = get_mut(&mut self.root, &path.steps)?.ok_or_else(|| missing("replace", "key", path))?;
+        let found = get_mut(&mut self.root, &path.steps)?
+            .ok_or_else(|| missing_path_error("replace", "key", path))?;
         *found = value.clone();
         Ok(())
     }
@@ -280,12 +288,12 @@ impl Document {
         path: &Pointer,
         what: &'static str,
     ) -> Result<Value, PatchError> {
-        let absent = || missing(operation, what, path);
+        let absent = || missing_path_error(operation, what, path);
         let (last, parents) = path.steps.split_last().ok_or_else(absent)?;
         match get_mut(&mut self.root, parents)? {
             Some(Value::Object(fields)) => fields.remove(last).ok_or_else(absent),
             Some(Value::Array(items)) => {
-                let at = index(last, items.len())?;
+                let at = parse_index(last, items.len())?;
                 Ok(items.remove(at))
             }
             _ => Err(absent()),
@@ -293,17 +301,17 @@ impl Document {
     }
 }
 
-fn missing(operation: &'static str, what: &'static str, path: &Pointer) -> PatchError {
+fn missing_path_error(operation: &'static str, what: &'static str, path: &Pointer) -> PatchError {
     PatchError::Missing { operation, what, path: path.text.clone() }
 }
 
-fn charge(copied: &mut usize, value: &Value) -> Result<(), PatchError> {
-    *copied = copied.saturating_add(size(value));
+fn charge_copy(copied: &mut usize, value: &Value) -> Result<(), PatchError> {
+    *copied = copied.saturating_add(estimated_size(value));
     if *copied > MAX_BYTES { Err(PatchError::CopyTooLarge(*copied)) } else { Ok(()) }
 }
 
 /// An index below `len`; negative ones count from the end.
-fn index(step: &str, len: usize) -> Result<usize, PatchError> {
+fn parse_index(step: &str, len: usize) -> Result<usize, PatchError> {
     let bad = || PatchError::BadIndex(step.to_owned());
     let index: i64 = step.parse().map_err(|_| bad())?;
     let len = i64::try_from(len).map_err(|_| bad())?;
@@ -312,7 +320,7 @@ fn index(step: &str, len: usize) -> Result<usize, PatchError> {
 }
 
 /// The value at a pointer: null for an absent field, and `None` if what should hold it is missing too.
-fn read<'a>(root: &'a Value, pointer: &Pointer) -> Result<Option<&'a Value>, PatchError> {
+fn value_or_null_at<'a>(root: &'a Value, pointer: &Pointer) -> Result<Option<&'a Value>, PatchError> {
     if let Some((last, parents)) = pointer.steps.split_last()
         && let Some(Value::Object(fields)) = get(root, parents)?
     {
@@ -326,7 +334,7 @@ fn get<'a>(root: &'a Value, steps: &[String]) -> Result<Option<&'a Value>, Patch
     for step in steps {
         let next = match at {
             Value::Object(fields) => fields.get(step),
-            Value::Array(items) => items.get(index(step, items.len())?),
+            Value::Array(items) => items.get(parse_index(step, items.len())?),
             _ => None,
         };
         match next {
@@ -343,7 +351,7 @@ fn get_mut<'a>(root: &'a mut Value, steps: &[String]) -> Result<Option<&'a mut V
         let next = match at {
             Value::Object(fields) => fields.get_mut(step),
             Value::Array(items) => {
-                let at = index(step, items.len())?;
+                let at = parse_index(step, items.len())?;
                 items.get_mut(at)
             }
             _ => None,
@@ -356,7 +364,7 @@ fn get_mut<'a>(root: &'a mut Value, steps: &[String]) -> Result<Option<&'a mut V
     Ok(Some(at))
 }
 
-fn height(value: &Value) -> usize {
+fn nesting_depth(value: &Value) -> usize {
     match value {
         Value::Object(fields) => 1 + fields.values().map(height).max().unwrap_or(0),
         Value::Array(items) => 1 + items.iter().map(height).max().unwrap_or(0),
@@ -365,24 +373,27 @@ fn height(value: &Value) -> usize {
 }
 
 /// About as many bytes as the value has when it is written, and more for what takes much more in memory.
-fn size(value: &Value) -> usize {
+fn estimated_size(value: &Value) -> usize {
     match value {
         Value::Object(fields) => {
-            32 + fields.iter().map(|(key, value)| key.len() + 4 + size(value)).sum::<usize>()
+            32 + fields.iter().map(|(key, value)| key.len() + 4 + estimated_size(value)).sum::<usize>()
         }
-        Value::Array(items) => 2 + items.iter().map(|item| 1 + size(item)).sum::<usize>(),
+        Value::Array(items) => 2 + items.iter().map(|item| 1 + estimated_size(item)).sum::<usize>(),
         Value::String(text) => 2 + text.len(),
         _ => 5,
     }
 }
 
 /// Equality as the RFC has it: 1 and 1.0 are the same number.
-fn equal(a: &Value, b: &Value) -> bool {
+fn is_json_equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => a == b || a.as_f64().is_some_and(|a| Some(a) == b.as_f64()),
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| equal(a, b)),
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_json_equal(a, b))
+        }
         (Value::Object(a), Value::Object(b)) => {
-            let same = |(key, value): (&String, &Value)| b.get(key).is_some_and(|other| equal(value, other));
+            let same =
+                |(key, value): (&String, &Value)| b.get(key).is_some_and(|other| is_json_equal(value, other));
             a.len() == b.len() && a.iter().all(same)
         }
         _ => a == b,

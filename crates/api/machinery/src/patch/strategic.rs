@@ -108,13 +108,13 @@ fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) ->
     let mut ordered = BTreeSet::new();
     for (key, order) in patch {
         if let Some(name) = key.strip_prefix(ORDER_OF) {
-            set_order(&mut fields, patch, name, order, schema)?;
+            set_element_order(&mut fields, patch, name, order, schema)?;
             ordered.insert(name);
         }
     }
     for (key, change) in patch {
         if let Some(name) = key.strip_prefix(DELETE_FROM) {
-            delete_from(&mut fields, name, change)?;
+            delete_from_primitive_list(&mut fields, name, change)?;
         } else if !is_directive(key) && !ordered.contains(key.as_str()) {
             merge_field(&mut fields, key, change, schema)?;
         }
@@ -138,26 +138,26 @@ fn merge_field(
     }
     let inner = schema.and_then(|schema| schema.field(key));
     let merged = match (fields.remove(key), change) {
-        (Some(Value::Object(old)), Value::Object(new)) if !replaces(inner) => {
+        (Some(Value::Object(old)), Value::Object(new)) if !has_replace_strategy(inner) => {
             Value::Object(merge_object(old, new, inner)?)
         }
         // As upstream, a null in the replacement deletes nothing: it is decoded as a zero value.
         (Some(Value::Object(_)), Value::Object(_)) => change.clone(),
-        (Some(Value::Array(old)), Value::Array(new)) if merges(inner) => {
+        (Some(Value::Array(old)), Value::Array(new)) if has_merge_strategy(inner) => {
             Value::Array(merge_list(old, new, key, inner)?)
         }
-        (Some(Value::Array(_)), Value::Array(_)) => clean(change, Nulls::Keep),
-        (_, new) => clean(new, Nulls::Drop),
+        (Some(Value::Array(_)), Value::Array(_)) => strip_directives(change, Nulls::Keep),
+        (_, new) => strip_directives(new, Nulls::Drop),
     };
     fields.insert(key.to_owned(), merged);
     Ok(())
 }
 
-fn merges(schema: Option<View<'_>>) -> bool {
+fn has_merge_strategy(schema: Option<View<'_>>) -> bool {
     schema.and_then(View::patch).is_some_and(|patch| patch.merge)
 }
 
-fn replaces(schema: Option<View<'_>>) -> bool {
+fn has_replace_strategy(schema: Option<View<'_>>) -> bool {
     schema.and_then(View::patch).is_some_and(|patch| !patch.merge && !patch.retain_keys)
 }
 
@@ -182,7 +182,7 @@ fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
 }
 
 /// `$deleteFromPrimitiveList/NAME`: scalars that go.
-fn delete_from(fields: &mut Fields, name: &str, deleted: &Value) -> Result<(), PatchError> {
+fn delete_from_primitive_list(fields: &mut Fields, name: &str, deleted: &Value) -> Result<(), PatchError> {
     let deleted = deleted.as_array().ok_or(PatchError::BadPrimitiveList)?;
     let deleted: BTreeSet<String> = deleted.iter().map(Value::to_string).collect_btree();
     if let Some(Value::Array(items)) = fields.get_mut(name) {
@@ -192,7 +192,7 @@ fn delete_from(fields: &mut Fields, name: &str, deleted: &Value) -> Result<(), P
 }
 
 /// `$setElementOrder/NAME`: merges the list of that name and puts it in order.
-fn set_order(
+fn set_element_order(
     fields: &mut Fields,
     patch: &Fields,
     name: &str,
@@ -221,10 +221,11 @@ fn set_order(
         }
         (None, None) => return Ok(()),
         (Some(old), None) => old.clone(),
-        (Some(old), Some(new)) if merges(inner) => merge_list(old.clone(), new, name, inner)?,
-        (_, Some(new)) => clean_list(new, Nulls::Keep),
+        (Some(old), Some(new)) if has_merge_strategy(inner) => merge_list(old.clone(), new, name, inner)?,
+        (_, Some(new)) => strip_list_directives(new, Nulls::Keep),
     };
-    let merged = in_order(merged, &positions(order, key)?, &positions(old.iter().flatten(), key)?, key)?;
+    let merged =
+        order_merged_list(merged, &positions(order, key)?, &positions(old.iter().flatten(), key)?, key)?;
     fields.insert(name.to_owned(), Value::Array(merged));
     Ok(())
 }
@@ -236,10 +237,10 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), PatchE
     }
     let mut rest = order.iter();
     for item in patch.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
-        let wanted = identity(item, key)?;
+        let wanted = item_identity(item, key)?;
         loop {
             match rest.next() {
-                Some(next) if identity(next, key)? == wanted => break,
+                Some(next) if item_identity(next, key)? == wanted => break,
                 Some(_) => {}
                 None => {
                     let patch = Value::from(patch).to_string();
@@ -253,7 +254,7 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), PatchE
 }
 
 /// The identity of an item: its merge key, or the scalar itself.
-fn identity(item: &Value, key: &str) -> Result<String, PatchError> {
+fn item_identity(item: &Value, key: &str) -> Result<String, PatchError> {
     if key.is_empty() {
         return Ok(item.to_string());
     }
@@ -268,7 +269,7 @@ type Positions = BTreeMap<String, usize>;
 fn positions<'a>(list: impl IntoIterator<Item = &'a Value>, key: &str) -> Result<Positions, PatchError> {
     let mut positions = BTreeMap::new();
     for (position, item) in list.into_iter().enumerate() {
-        positions.entry(identity(item, key)?).or_insert(position);
+        positions.entry(item_identity(item, key)?).or_insert(position);
     }
     Ok(positions)
 }
@@ -292,7 +293,7 @@ fn merge_list(
         let mut seen = BTreeSet::new();
         let merged = old.into_iter().chain(patch.iter().cloned());
         let merged = merged.filter(|item| seen.insert(item.to_string())).collect();
-        return in_order(merged, &positions(patch, "")?, &server, "");
+        return order_merged_list(merged, &positions(patch, "")?, &server, "");
     }
     let key = merge_key(schema);
     if key.is_empty() {
@@ -314,7 +315,7 @@ fn merge_objects(
         match item.get(DIRECTIVE).map(|directive| directive.str_or_empty()) {
             None => changes.push(item),
             Some("delete") => {
-                deleted.insert(identity(item, key)?);
+                deleted.insert(item_identity(item, key)?);
             }
             Some("replace") => replace = true,
             Some("merge") => return Err(PatchError::MergeDirectiveInList),
@@ -322,11 +323,11 @@ fn merge_objects(
         }
     }
     if replace {
-        return Ok(changes.into_iter().map(|item| clean(item, Nulls::Keep)).collect());
+        return Ok(changes.into_iter().map(|item| strip_directives(item, Nulls::Keep)).collect());
     }
     let mut merged = Vec::with_capacity(old.len());
     for item in old {
-        if !deleted.contains(&identity(&item, key)?) {
+        if !deleted.contains(&item_identity(&item, key)?) {
             merged.push(item);
         }
     }
@@ -334,7 +335,7 @@ fn merge_objects(
     let mut known = server.clone();
     let items = schema.and_then(View::items);
     for change in &changes {
-        let id = identity(change, key)?;
+        let id = item_identity(change, key)?;
         match (known.get(&id), change) {
             (Some(position), Value::Object(change)) => {
                 let old = merged[*position].as_object_mut().map(std::mem::take).unwrap_or_default();
@@ -342,16 +343,16 @@ fn merge_objects(
             }
             _ => {
                 known.insert(id, merged.len());
-                merged.push(clean(change, Nulls::Keep));
+                merged.push(strip_directives(change, Nulls::Keep));
             }
         }
     }
-    in_order(merged, &positions(changes, key)?, &server, key)
+    order_merged_list(merged, &positions(changes, key)?, &server, key)
 }
 
 /// Puts a merged list in order: items that `order` names in that order, the others as the server had them; where the
 /// two meet, a server's item comes first only if the server had both and in that order.
-fn in_order(
+fn order_merged_list(
     merged: Vec<Value>,
     order: &Positions,
     server: &Positions,
@@ -366,7 +367,7 @@ fn in_order(
     let mut ordered = Vec::new();
     let mut server_only = Vec::new();
     for item in merged {
-        let id = identity(&item, key)?;
+        let id = item_identity(&item, key)?;
         let server_position = server.get(&id).copied();
         match order.get(&id) {
             Some(&rank) => ordered.push(RankedItem { rank, server_position, item }),
@@ -406,25 +407,25 @@ enum Nulls {
 }
 
 /// A value that is new to the object, without directives.
-fn clean(value: &Value, nulls: Nulls) -> Value {
+fn strip_directives(value: &Value, nulls: Nulls) -> Value {
     match value {
         Value::Object(fields) => Value::Object(without_directives(fields, nulls)),
-        Value::Array(items) => Value::Array(clean_list(items, nulls)),
+        Value::Array(items) => Value::Array(strip_list_directives(items, nulls)),
         scalar => scalar.clone(),
     }
 }
 
-fn clean_list(items: &[Value], nulls: Nulls) -> Vec<Value> {
+fn strip_list_directives(items: &[Value], nulls: Nulls) -> Vec<Value> {
     let kept = items
         .iter()
         .filter(|item| !matches!(item.get(DIRECTIVE).and_then(Value::as_str), Some("delete" | "replace")));
-    kept.map(|item| clean(item, nulls)).collect()
+    kept.map(|item| strip_directives(item, nulls)).collect()
 }
 
 fn without_directives(fields: &Fields, nulls: Nulls) -> Fields {
     let kept =
         fields.iter().filter(|(key, value)| !is_directive(key) && (nulls == Nulls::Keep || !value.is_null()));
-    kept.map(|(key, value)| (key.clone(), clean(value, nulls))).collect_btree()
+    kept.map(|(key, value)| (key.clone(), strip_directives(value, nulls))).collect_btree()
 }
 
 #[cfg(test)]

@@ -176,8 +176,8 @@ impl LabelSelector {
 
     /// Reads the string form.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
-        let mut parser = Parser { tokens: tokens(text), at: 0 };
-        parser.selector().map(LabelSelector::of)
+        let mut parser = Parser { tokens: tokenize(text), at: 0 };
+        parser.parse_selector().map(LabelSelector::of)
     }
 
     /// Reads the object form (`matchLabels`, `matchExpressions`). Absence selects nothing, an empty object
@@ -352,7 +352,7 @@ fn is_space(character: char) -> bool {
     matches!(character, ' ' | '\t' | '\r' | '\n')
 }
 
-fn tokens(text: &str) -> Vec<Token<'_>> {
+fn tokenize(text: &str) -> Vec<Token<'_>> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start_matches(is_space);
     while !rest.is_empty() {
@@ -389,7 +389,7 @@ impl<'a> Parser<'a> {
         token
     }
 
-    fn selector(&mut self) -> Result<Vec<Requirement>, SelectorError> {
+    fn parse_selector(&mut self) -> Result<Vec<Requirement>, SelectorError> {
         let mut requirements = Vec::new();
         loop {
             match self.peek() {
@@ -398,7 +398,7 @@ impl<'a> Parser<'a> {
                 other => return Err(other.unexpected("!, identifier, or 'end of string'")),
             }
             let requirement = self
-                .requirement()
+                .parse_requirement()
                 .map_err(|error| SelectorError(format!("unable to parse requirement: {error}")))?;
             requirements.push(requirement);
             match self.next() {
@@ -414,7 +414,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn requirement(&mut self) -> Result<Requirement, SelectorError> {
+    fn parse_requirement(&mut self) -> Result<Requirement, SelectorError> {
         let negated = self.peek() == Token::Symbol("!");
         if negated {
             self.next();
@@ -433,15 +433,15 @@ impl<'a> Parser<'a> {
             let operator = if negated { Operator::DoesNotExist } else { Operator::Exists };
             return Requirement::new(key, operator, []);
         }
-        let operator = self.operator()?;
+        let operator = self.parse_operator()?;
         let values = match operator {
-            Operator::In | Operator::NotIn => self.values()?,
-            _ => vec![self.value()?],
+            Operator::In | Operator::NotIn => self.parse_values()?,
+            _ => vec![self.parse_value()?],
         };
         Requirement::new(key, operator, values.into_iter().map(str::to_owned))
     }
 
-    fn operator(&mut self) -> Result<Operator, SelectorError> {
+    fn parse_operator(&mut self) -> Result<Operator, SelectorError> {
         let token = self.next();
         Ok(match token.text() {
             "in" => Operator::In,
@@ -456,7 +456,7 @@ impl<'a> Parser<'a> {
     }
 
     /// The value after `=` and its like; the empty one may be left out.
-    fn value(&mut self) -> Result<&'a str, SelectorError> {
+    fn parse_value(&mut self) -> Result<&'a str, SelectorError> {
         match self.peek() {
             Token::End | Token::Symbol(",") => Ok(""),
             Token::Identifier(value) => {
@@ -468,7 +468,7 @@ impl<'a> Parser<'a> {
     }
 
     /// `(a,b)`; empty values may be left out.
-    fn values(&mut self) -> Result<Vec<&'a str>, SelectorError> {
+    fn parse_values(&mut self) -> Result<Vec<&'a str>, SelectorError> {
         match self.next() {
             Token::Symbol("(") => {}
             // Upstream has no comma in this message.

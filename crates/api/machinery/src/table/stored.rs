@@ -12,12 +12,12 @@ use crate::{encode, meta, reprint};
 
 /// A part of an object. What it says about a list applies to each item.
 #[derive(Debug, Default)]
-struct Part {
+struct FieldSelection {
     is_whole: bool,
-    fields: BTreeMap<Vec<u8>, Part>,
+    fields: BTreeMap<Vec<u8>, FieldSelection>,
 }
 
-impl Part {
+impl FieldSelection {
     fn add<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) {
         let mut part = self;
         for name in path {
@@ -31,10 +31,10 @@ impl Part {
             b'{' if !self.is_whole => {
                 let mut fields = Map::new();
                 cursor.members(|key, cursor| {
-                    let decoded = key.contains(&b'\\').then(|| scan::text(key)).flatten();
+                    let decoded = key.contains(&b'\\').then(|| scan::decode_string(key)).flatten();
                     match self.fields.get(decoded.as_deref().map_or(scan::unquoted(key), str::as_bytes)) {
                         Some(part) => {
-                            fields.insert(scan::text(key)?.into_owned(), part.read(json, cursor)?);
+                            fields.insert(scan::decode_string(key)?.into_owned(), part.read(json, cursor)?);
                         }
                         None => {
                             cursor.skip()?;
@@ -61,7 +61,7 @@ impl Part {
 #[derive(Debug)]
 pub struct RowWriter {
     /// What the cells read; `None` for everything but `managedFields`.
-    part: Option<Part>,
+    part: Option<FieldSelection>,
     version: &'static str,
     include: IncludeObject,
 }
@@ -69,7 +69,7 @@ pub struct RowWriter {
 impl RowWriter {
     /// For these columns. `version` is that of `meta.k8s.io`.
     pub fn new(columns: &[Column], version: &'static str, include: IncludeObject) -> RowWriter {
-        let mut part = Part::default();
+        let mut part = FieldSelection::default();
         for column in columns {
             match &column.cell {
                 Cell::Age => part.add(["metadata", "creationTimestamp"]),
@@ -89,7 +89,7 @@ impl RowWriter {
     pub fn row(&self, columns: &[Column], stored: &[u8], revision: u64, now: Timestamp) -> Option<Vec<u8>> {
         let mut object = match &self.part {
             Some(part) => part.read(stored, &mut Cursor::new(stored)).filter(Value::is_object)?,
-            None => encode::parse_unowned(stored, revision).ok()?,
+            None => encode::parse_without_managed_fields(stored, revision).ok()?,
         };
         meta::set_resource_version(&mut object, revision);
         let cells: Vec<Value> = columns.iter().map(|column| cell(column, &object, now)).collect();
@@ -182,8 +182,11 @@ mod tests {
             "metadata": {"name": "a", "uid": "u", "labels": {"a.b/c": "x"}, "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"list": [{"name": "a", "n": 1}, {"name": "b", "n": 2}, 3], "none": null, "q\"": "quoted"},
         });
-        let stored = encode::stored_with(&object, r#"[{"fieldsV1":{"k:80":{},"k:443":{}},"manager":"m"}]"#)
-            .expect("stored");
+        let stored = encode::stored_with_managed_fields(
+            &object,
+            r#"[{"fieldsV1":{"k:80":{},"k:443":{}},"manager":"m"}]"#,
+        )
+        .expect("stored");
         let decoded = encode::parse(&stored, 7).expect("JSON");
         let now = Timestamp::UNIX_EPOCH;
         let paths = [

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Kind, Quota, Scope};
+use super::{Evaluator, Quota, Scope};
 use crate::amounts::Amounts;
 
 /// One entry of `limitedResources`.
@@ -24,28 +24,32 @@ impl LimitedResource {
     /// The limited names in an object's usage that no quota for the object has.
     pub fn uncovered_names<'a>(
         &self,
-        kind: &Kind,
+        kind: &Evaluator,
         object: &Value,
         usage: &'a Amounts,
         quotas: &[Quota],
     ) -> Vec<&'a str> {
-        if Kind::of(&self.api_group, &self.resource).as_ref() != Some(kind) {
+        if Evaluator::of(&self.api_group, &self.resource).as_ref() != Some(kind) {
             return Vec::new();
         }
         let is_limited = |name: &str| self.match_contains.iter().any(|part| name.contains(part.as_str()));
-        let is_covered =
-            |name: &str| quotas.iter().any(|quota| quota.hard.contains_key(name) && quota.has(kind, object));
+        let is_covered = |name: &str| {
+            quotas.iter().any(|quota| quota.hard.contains_key(name) && quota.matches_scopes(kind, object))
+        };
         let consumed = usage.iter().filter(|(_, amount)| !amount.is_zero()).map(|(name, _)| name.as_str());
         consumed.filter(|name| is_limited(name) && !is_covered(name)).collect()
     }
 
     /// The limited scopes that an object is in, without being in a quota's scope of the same name. As upstream, `resource`
     /// does not matter here.
-    pub fn uncovered_scopes(&self, kind: &Kind, object: &Value, quotas: &[Quota]) -> Vec<&Scope> {
+    pub fn uncovered_scopes(&self, kind: &Evaluator, object: &Value, quotas: &[Quota]) -> Vec<&Scope> {
         let is_covered = |limited: &Scope| {
             let mut scopes = quotas.iter().flat_map(|quota| &quota.scopes);
-            scopes.any(|scope| scope.name == limited.name && kind.is_in(scope, object))
+            scopes.any(|scope| scope.name == limited.name && kind.matches_scope(scope, object))
         };
-        self.match_scopes.iter().filter(|scope| kind.is_in(scope, object) && !is_covered(scope)).collect()
+        self.match_scopes
+            .iter()
+            .filter(|scope| kind.matches_scope(scope, object) && !is_covered(scope))
+            .collect()
     }
 }

@@ -13,12 +13,12 @@ use small_code::CollectBTree;
 
 pub use self::limited::LimitedResource;
 pub use self::scope::Scope;
-pub use self::usage::{given_up_at, missing_requests};
+pub use self::usage::{missing_requests, stops_counting_at};
 use crate::amounts::{self, Amounts};
 
 /// How objects of a resource are counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum Evaluator {
     /// By requests and limits.
     Pod,
     /// By node ports and load balancers.
@@ -36,55 +36,55 @@ const IGNORED: [(&str, &str); 3] = [("", "events"), ("events.k8s.io", "events"),
 /// Core resources that are also counted without the `count/` prefix.
 const PLAIN_NAMES: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 
-impl Kind {
+impl Evaluator {
     /// How a resource is counted; `None` if it is not.
-    pub fn of(group: &str, plural: &str) -> Option<Kind> {
+    pub fn of(group: &str, plural: &str) -> Option<Evaluator> {
         if IGNORED.contains(&(group, plural)) {
             return None;
         }
         Some(match (group, plural) {
-            ("", "pods") => Kind::Pod,
-            ("", "services") => Kind::Service,
-            ("", "persistentvolumeclaims") => Kind::Claim,
-            ("resource.k8s.io", "resourceclaims") => Kind::ResourceClaim,
-            ("", plural) => Kind::Other(
+            ("", "pods") => Evaluator::Pod,
+            ("", "services") => Evaluator::Service,
+            ("", "persistentvolumeclaims") => Evaluator::Claim,
+            ("resource.k8s.io", "resourceclaims") => Evaluator::ResourceClaim,
+            ("", plural) => Evaluator::Other(
                 format!("count/{plural}"),
                 PLAIN_NAMES.iter().find(|name| **name == plural).copied(),
             ),
-            (group, plural) => Kind::Other(format!("count/{plural}.{group}"), None),
+            (group, plural) => Evaluator::Other(format!("count/{plural}.{group}"), None),
         })
     }
 
     /// Whether objects of this kind contribute to a quota resource name.
-    pub fn counts(&self, name: &str) -> bool {
+    pub fn counts_toward(&self, name: &str) -> bool {
         match self {
-            Kind::Pod => usage::is_of_pods(name),
-            Kind::Service => usage::SERVICES.contains(&name),
-            Kind::Claim => usage::is_of_claims(name),
-            Kind::ResourceClaim => usage::is_of_resource_claims(name),
-            Kind::Other(count, plain) => name == count || *plain == Some(name),
+            Evaluator::Pod => usage::is_pod_resource(name),
+            Evaluator::Service => usage::SERVICES.contains(&name),
+            Evaluator::Claim => usage::is_pvc_resource(name),
+            Evaluator::ResourceClaim => usage::is_of_resource_claims(name),
+            Evaluator::Other(count, plain) => name == count || *plain == Some(name),
         }
     }
 
     /// An object's usage.
     pub fn usage(&self, object: &Value, now: Timestamp) -> Amounts {
         match self {
-            Kind::Pod => usage::of_pod(object, now),
-            Kind::Service => usage::of_service(object),
-            Kind::Claim => usage::of_claim(object),
-            Kind::ResourceClaim => usage::of_resource_claim(object),
-            Kind::Other(count, plain) => {
+            Evaluator::Pod => usage::of_pod(object, now),
+            Evaluator::Service => usage::of_service(object),
+            Evaluator::Claim => usage::of_pvc(object),
+            Evaluator::ResourceClaim => usage::of_resource_claim(object),
+            Evaluator::Other(count, plain) => {
                 let names = [Some(count.as_str()), *plain].into_iter().flatten();
-                names.map(|name| (name.to_owned(), usage::number(1))).collect_btree()
+                names.map(|name| (name.to_owned(), usage::count_quantity(1))).collect_btree()
             }
         }
     }
 
-    fn is_in(&self, scope: &Scope, object: &Value) -> bool {
+    fn matches_scope(&self, scope: &Scope, object: &Value) -> bool {
         match self {
-            Kind::Pod => scope.has_pod(object),
-            Kind::Claim => scope.has_claim(object),
-            Kind::Service | Kind::ResourceClaim | Kind::Other(..) => false,
+            Evaluator::Pod => scope.matches_pod(object),
+            Evaluator::Claim => scope.matches_pvc(object),
+            Evaluator::Service | Evaluator::ResourceClaim | Evaluator::Other(..) => false,
         }
     }
 }
@@ -117,20 +117,20 @@ impl Quota {
     }
 
     /// Whether an object is in all scopes.
-    pub fn has(&self, kind: &Kind, object: &Value) -> bool {
-        self.scopes.iter().all(|scope| kind.is_in(scope, object))
+    pub fn matches_scopes(&self, kind: &Evaluator, object: &Value) -> bool {
+        self.scopes.iter().all(|scope| kind.matches_scope(scope, object))
     }
 
     /// The total usage of these objects, for the names in `spec.hard`.
-    pub fn count<'a>(
+    pub fn total_usage<'a>(
         &self,
-        kind: &Kind,
+        kind: &Evaluator,
         objects: impl Iterator<Item = &'a Value>,
         now: Timestamp,
     ) -> Amounts {
-        let names = self.wanted.keys().filter(|name| kind.counts(name));
+        let names = self.wanted.keys().filter(|name| kind.counts_toward(name));
         let mut sum: Amounts = names.map(|name| (name.clone(), Quantity::ZERO)).collect_btree();
-        for object in objects.filter(|object| self.has(kind, object)) {
+        for object in objects.filter(|object| self.matches_scopes(kind, object)) {
             let mut usage = kind.usage(object, now);
             usage.retain(|name, _| sum.contains_key(name));
             amounts::add(&mut sum, &usage);
@@ -139,8 +139,9 @@ impl Quota {
     }
 
     /// Whether the scopes exclude every object of this kind.
-    pub fn excludes(&self, kind: &Kind) -> bool {
-        !self.scopes.is_empty() && matches!(kind, Kind::Service | Kind::ResourceClaim | Kind::Other(..))
+    pub fn excludes(&self, kind: &Evaluator) -> bool {
+        !self.scopes.is_empty()
+            && matches!(kind, Evaluator::Service | Evaluator::ResourceClaim | Evaluator::Other(..))
     }
 }
 
@@ -181,12 +182,12 @@ mod tests {
             ("example.com/gpu", ""),
         ];
         for (name, want) in table {
-            let found = kinds
-                .iter()
-                .find(|(group, plural)| Kind::of(group, plural).is_some_and(|kind| kind.counts(name)));
+            let found = kinds.iter().find(|(group, plural)| {
+                Evaluator::of(group, plural).is_some_and(|kind| kind.counts_toward(name))
+            });
             assert_eq!(found.map_or("", |(_, plural)| plural), want, "{name}");
         }
-        assert_eq!(Kind::of("", "events"), None);
+        assert_eq!(Evaluator::of("", "events"), None);
     }
 
     #[test]
@@ -202,8 +203,8 @@ mod tests {
         ]);
         let claims = [json!({"spec": {"devices": {"requests": requests}}}), json!({})];
         let quota = Quota::of(&json!({"spec": {"hard": {gpu: "9", nic: "99", count: "9", "pods": "1"}}}));
-        let kind = Kind::of("resource.k8s.io", "resourceclaims").expect("they are counted");
-        let sum = quota.count(&kind, claims.iter(), Timestamp::UNIX_EPOCH);
+        let kind = Evaluator::of("resource.k8s.io", "resourceclaims").expect("they are counted");
+        let sum = quota.total_usage(&kind, claims.iter(), Timestamp::UNIX_EPOCH);
         assert_eq!(amounts::write(&sum), json!({gpu: "6", nic: "33", count: "2"}));
     }
 
@@ -217,7 +218,11 @@ mod tests {
                 json!({"volumeAttributesClassName": "gold", "resources": {"requests": {"storage": "1.1Gi"}}});
             json!({"spec": spec, "status": {"currentVolumeAttributesClassName": current}})
         });
-        let sum = Quota::of(&json!({"spec": spec})).count(&Kind::Claim, claims.iter(), Timestamp::UNIX_EPOCH);
+        let sum = Quota::of(&json!({"spec": spec})).total_usage(
+            &Evaluator::Claim,
+            claims.iter(),
+            Timestamp::UNIX_EPOCH,
+        );
         assert_eq!(amounts::write(&sum), json!({"requests.storage": "1181116007"}));
     }
 
@@ -229,10 +234,10 @@ mod tests {
             json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "300m"}}}]}});
         let ended = json!({"spec": pod["spec"], "status": {"phase": "Failed"}});
         let pods = [pod.clone(), pod, ended];
-        let sum = quota.count(&Kind::Pod, pods.iter(), now);
+        let sum = quota.total_usage(&Evaluator::Pod, pods.iter(), now);
         assert_eq!(amounts::write(&sum), json!({"pods": "2", "cpu": "600m"}));
         assert_eq!(
-            amounts::write(&quota.count(&Kind::Pod, [].iter(), now)),
+            amounts::write(&quota.total_usage(&Evaluator::Pod, [].iter(), now)),
             json!({"pods": "0", "cpu": "0"})
         );
     }

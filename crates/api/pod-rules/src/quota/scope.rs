@@ -45,7 +45,7 @@ impl Scope {
     }
 
     /// Whether an object with these values matches: pods have at most one, PVCs that are being modified several.
-    fn fits(&self, found: &[&str]) -> bool {
+    fn matches_values(&self, found: &[&str]) -> bool {
         let is_listed = |value: &&str| self.values.iter().any(|wanted| wanted == value);
         match self.operator.as_str() {
             "Exists" => !found.is_empty(),
@@ -57,7 +57,7 @@ impl Scope {
         }
     }
 
-    pub(super) fn has_pod(&self, pod: &Value) -> bool {
+    pub(super) fn matches_pod(&self, pod: &Value) -> bool {
         let terminates = || {
             pod.pointer("/spec/activeDeadlineSeconds")
                 .and_then(Value::as_i64)
@@ -72,13 +72,13 @@ impl Scope {
             "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
             "PriorityClass" => {
                 let class = pod.str_at("/spec/priorityClassName");
-                self.fits(if class.is_empty() { &[] } else { std::slice::from_ref(&class) })
+                self.matches_values(if class.is_empty() { &[] } else { std::slice::from_ref(&class) })
             }
             _ => false,
         }
     }
 
-    pub(super) fn has_claim(&self, claim: &Value) -> bool {
+    pub(super) fn matches_pvc(&self, claim: &Value) -> bool {
         const CLASSES: [&str; 3] = [
             "/spec/volumeAttributesClassName",
             "/status/currentVolumeAttributesClassName",
@@ -86,7 +86,7 @@ impl Scope {
         ];
         let classes =
             CLASSES.map(|pointer| claim.str_at(pointer)).into_iter().filter(|class| !class.is_empty());
-        self.name == "VolumeAttributesClass" && self.fits(&classes.collect::<Vec<_>>())
+        self.name == "VolumeAttributesClass" && self.matches_values(&classes.collect::<Vec<_>>())
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
             ("VolumeAttributesClass", &plain, false),
         ];
         for (scope, pod, want) in table {
-            assert_eq!(scoped(scope).has_pod(pod), want, "{scope} {pod}");
+            assert_eq!(scoped(scope).matches_pod(pod), want, "{scope} {pod}");
         }
     }
 
@@ -168,11 +168,11 @@ mod tests {
             let claims =
                 [json!({"status": {"currentVolumeAttributesClassName": "high"}}), json!({"spec": {}})];
             assert_eq!(
-                pods.map(|pod| requirement("PriorityClass").has_pod(&pod)),
+                pods.map(|pod| requirement("PriorityClass").matches_pod(&pod)),
                 want,
                 "{operator} {values}"
             );
-            assert_eq!(claims.map(|claim| requirement("VolumeAttributesClass").has_claim(&claim)), want);
+            assert_eq!(claims.map(|claim| requirement("VolumeAttributesClass").matches_pvc(&claim)), want);
         }
     }
 }

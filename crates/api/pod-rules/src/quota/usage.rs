@@ -21,11 +21,11 @@ const RESOURCE_CLAIMS: &str = "count/resourceclaims.resource.k8s.io";
 pub(super) const SERVICES: [&str; 4] =
     ["services", "services.nodeports", "services.loadbalancers", "count/services"];
 
-pub(super) fn number(count: i64) -> Quantity {
+pub(super) fn count_quantity(count: i64) -> Quantity {
     Quantity::from_units(count, Notation::DecimalSi)
 }
 
-pub(super) fn is_of_pods(name: &str) -> bool {
+pub(super) fn is_pod_resource(name: &str) -> bool {
     if matches!(name, "pods" | "count/pods") || STANDARD.contains(&name) || name.starts_with(HUGE_PAGES) {
         return true;
     }
@@ -38,7 +38,7 @@ pub(super) fn is_of_pods(name: &str) -> bool {
     }
 }
 
-pub(super) fn is_of_claims(name: &str) -> bool {
+pub(super) fn is_pvc_resource(name: &str) -> bool {
     const NAMES: [&str; 3] = ["persistentvolumeclaims", "requests.storage", "count/persistentvolumeclaims"];
     let of_class = || name.split_once(OF_CLASS).is_some_and(|(_, rest)| NAMES[..2].contains(&rest));
     NAMES.contains(&name) || of_class()
@@ -50,12 +50,12 @@ pub(super) fn is_of_resource_claims(name: &str) -> bool {
 
 /// A ResourceClaim is charged the most devices of each class that it could be allocated.
 pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
-    let mut all = Amounts::from([(RESOURCE_CLAIMS.to_owned(), number(1))]);
+    let mut all = Amounts::from([(RESOURCE_CLAIMS.to_owned(), count_quantity(1))]);
     for request in claim.array_at("/spec/devices/requests") {
         let mut most = Amounts::new();
         let exactly = request.get("exactly").filter(|exactly| exactly.is_object());
         for alternative in exactly.into_iter().chain(request.array_field("firstAvailable")) {
-            let count = number(match alternative.str_field("allocationMode") {
+            let count = count_quantity(match alternative.str_field("allocationMode") {
                 "All" => MAX_DEVICES as i64,
                 _ => alternative["count"].as_i64().unwrap_or(1),
             });
@@ -68,7 +68,7 @@ pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
 }
 
 /// Requests and limits under their quota resource names.
-fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
+fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
     let mut all = Amounts::new();
     for (name, amount) in requests {
         let standard = STANDARD.contains(&name.as_str()) || name.starts_with(HUGE_PAGES);
@@ -87,23 +87,23 @@ fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
 /// A terminal pod, or one past its deletion grace period, counts only for `count/pods`.
 pub(super) fn of_pod(pod: &Value, now: Timestamp) -> Amounts {
     let mut all = Amounts::new();
-    if !has_ended(pod, now) {
-        all = computed(&amounts::of_pod(pod, Side::Requests), &amounts::of_pod(pod, Side::Limits));
-        all.insert("pods".to_owned(), number(1));
+    if !has_stopped_counting(pod, now) {
+        all = compute_usage(&amounts::of_pod(pod, Side::Requests), &amounts::of_pod(pod, Side::Limits));
+        all.insert("pods".to_owned(), count_quantity(1));
     }
-    all.insert("count/pods".to_owned(), number(1));
+    all.insert("count/pods".to_owned(), count_quantity(1));
     all
 }
 
 /// When a terminating pod stops counting, even if it still exists.
-pub fn given_up_at(pod: &Value) -> Option<Timestamp> {
+pub fn stops_counting_at(pod: &Value) -> Option<Timestamp> {
     let grace = SignedDuration::from_secs(meta::deletion_grace_period_seconds(pod)?);
     meta::deletion_timestamp(pod)?.checked_add(grace).ok()
 }
 
-fn has_ended(pod: &Value, now: Timestamp) -> bool {
+fn has_stopped_counting(pod: &Value, now: Timestamp) -> bool {
     matches!(pod.str_at("/status/phase"), "Succeeded" | "Failed")
-        || given_up_at(pod).is_some_and(|at| now > at)
+        || stops_counting_at(pod).is_some_and(|at| now > at)
 }
 
 /// Lists the containers that lack a CPU or memory request or limit that the quota requires of each.
@@ -121,7 +121,7 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers = pod.array_at("/spec/containers").iter().chain(pod.array_at("/spec/initContainers"));
     for container in containers {
-        let computed_amounts = computed(&Side::Requests.of(container), &Side::Limits.of(container));
+        let computed_amounts = compute_usage(&Side::Requests.of(container), &Side::Limits.of(container));
         for name in required.iter().filter(|name| !computed_amounts.contains_key(**name)) {
             missing.entry(*name).or_default().insert(container.str_field("name"));
         }
@@ -149,11 +149,11 @@ pub(super) fn of_service(service: &Value) -> Amounts {
         "LoadBalancer" => (ports(!allocates), 1),
         _ => (0, 0),
     };
-    let amounts = [1, node_ports, balancers, 1].map(number);
+    let amounts = [1, node_ports, balancers, 1].map(count_quantity);
     SERVICES.iter().zip(amounts).map(|(name, amount)| ((*name).to_owned(), amount)).collect_btree()
 }
 
-pub(super) fn of_claim(claim: &Value) -> Amounts {
+pub(super) fn of_pvc(claim: &Value) -> Amounts {
     let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
     let class = old.unwrap_or_else(|| claim.str_at("/spec/storageClassName"));
     // Storage is charged in whole bytes: `1.1Gi` is not one.
@@ -163,8 +163,8 @@ pub(super) fn of_claim(claim: &Value) -> Amounts {
     };
     let requested =
         storage("/spec/resources/requests/storage").max(storage("/status/allocatedResources/storage"));
-    let mut all = Amounts::from([("count/persistentvolumeclaims".to_owned(), number(1))]);
-    let counted = [("persistentvolumeclaims", Some(number(1))), ("requests.storage", requested)];
+    let mut all = Amounts::from([("count/persistentvolumeclaims".to_owned(), count_quantity(1))]);
+    let counted = [("persistentvolumeclaims", Some(count_quantity(1))), ("requests.storage", requested)];
     for (name, amount) in counted {
         let Some(amount) = amount else { continue };
         all.insert(name.to_owned(), amount);
@@ -239,6 +239,6 @@ mod tests {
             "gold.storageclass.storage.k8s.io/persistentvolumeclaims": "1",
             "gold.storageclass.storage.k8s.io/requests.storage": "2Gi",
         });
-        assert_eq!(amounts::write(&of_claim(&claim)), want);
+        assert_eq!(amounts::write(&of_pvc(&claim)), want);
     }
 }

@@ -60,7 +60,7 @@ fn preferences_add_up() {
             {"weight": 100, "preference": {}}]}}}}));
     assert!(affinity::has_preference(&pod));
     let node = node(json!({"metadata": {"labels": {"a": "", "c": ""}}}));
-    assert_eq!(affinity::preference(&pod, &node), 11);
+    assert_eq!(affinity::preferred_weight(&pod, &node), 11);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Requests, class of service and host ports.
 
-use pod_rules::ports::{conflict, host_ports};
+use pod_rules::ports::{any_conflict, host_ports};
 use pod_rules::qos::class;
 use pod_rules::resources::{self, Resources};
 use serde_json::{Value, json};
@@ -153,9 +153,9 @@ fn host_ports_conflict_by_port_protocol_and_address() {
         (json!({"containerPort": 80}), false),
     ];
     for (port, expected) in cases {
-        assert_eq!(conflict(&taking(any.clone()), &taking(port.clone())), expected, "{port}");
+        assert_eq!(any_conflict(&taking(any.clone()), &taking(port.clone())), expected, "{port}");
     }
     let on = |address: &str| taking(json!({"containerPort": 80, "hostPort": 80, "hostIP": address}));
-    assert!(!conflict(&on("10.0.0.1"), &on("10.0.0.2")));
-    assert!(conflict(&on("10.0.0.1"), &on("10.0.0.1")));
+    assert!(!any_conflict(&on("10.0.0.1"), &on("10.0.0.2")));
+    assert!(any_conflict(&on("10.0.0.1"), &on("10.0.0.1")));
 }

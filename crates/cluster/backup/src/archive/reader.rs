@@ -15,7 +15,7 @@ const MAX_RATIO: usize = 256;
 /// Far above any real revision, and far enough below `i64::MAX` to add to it.
 const MAX_REVISION: u64 = 1 << 60;
 
-fn damaged(what: &str) -> anyhow::Error {
+fn damage_error(what: &str) -> anyhow::Error {
     anyhow!("the snapshot is damaged: {what}")
 }
 
@@ -38,66 +38,66 @@ impl<'a> Input<'a> {
     fn open(source: Box<dyn Read + 'a>) -> Result<AfterHeader<'a>> {
         let mut input = Input { source, checksum: digest::Context::new(&digest::SHA256) };
         ensure!(
-            input.bytes(format::MAGIC.len())? == format::MAGIC,
+            input.read_bytes(format::MAGIC.len())? == format::MAGIC,
             "this is not a Skiff snapshot, or it is damaged"
         );
-        let number = input.number()?;
+        let number = input.read_u32()?;
         ensure!(
             number == format::FORMAT,
             "the snapshot has format {number}, and this version reads format {}; it is newer, or damaged",
             format::FORMAT
         );
-        let json = input.sized(format::MAX_HEADER_BYTES)?;
+        let json = input.read_length_prefixed(format::MAX_HEADER_BYTES)?;
         let header = serde_json::from_slice::<Header>(&json).ok().filter(|header| {
             header.iterations <= format::MAX_ITERATIONS
                 && header.revision <= MAX_REVISION
                 && header.files <= key_files::MAX_FILES
         });
-        let header = header.ok_or_else(|| damaged("its header is invalid"))?;
+        let header = header.ok_or_else(|| damage_error("its header is invalid"))?;
         Ok(AfterHeader { input, header, json })
     }
 
-    fn bytes(&mut self, length: usize) -> Result<Vec<u8>> {
+    fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.source
             .by_ref()
             .take(length as u64)
             .read_to_end(&mut bytes)
             .context("cannot read the snapshot")?;
-        ensure!(bytes.len() == length, damaged("it is truncated"));
+        ensure!(bytes.len() == length, damage_error("it is truncated"));
         self.checksum.update(&bytes);
         Ok(bytes)
     }
 
-    fn number(&mut self) -> Result<u32> {
-        Ok(u32::from_le_bytes(self.bytes(4)?.as_slice().try_into()?))
+    fn read_u32(&mut self) -> Result<u32> {
+        Ok(u32::from_le_bytes(self.read_bytes(4)?.as_slice().try_into()?))
     }
 
-    fn sized(&mut self, limit: usize) -> Result<Vec<u8>> {
-        let length = self.number()? as usize;
-        ensure!(length <= limit, damaged("a length is out of range"));
-        self.bytes(length)
+    fn read_length_prefixed(&mut self, limit: usize) -> Result<Vec<u8>> {
+        let length = self.read_u32()? as usize;
+        ensure!(length <= limit, damage_error("a length is out of range"));
+        self.read_bytes(length)
     }
 
     /// The next chunk. After the last, checks the checksum and the end of the file, and returns `None`.
-    fn chunk(&mut self) -> Result<Option<Vec<u8>>> {
-        let chunk = self.sized(format::MAX_CHUNK_BYTES)?;
+    fn read_chunk(&mut self) -> Result<Option<Vec<u8>>> {
+        let chunk = self.read_length_prefixed(format::MAX_CHUNK_BYTES)?;
         if !chunk.is_empty() {
             return Ok(Some(chunk));
         }
         let expected = self.checksum.clone().finish();
         ensure!(
-            self.bytes(digest::SHA256_OUTPUT_LEN)? == expected.as_ref(),
-            damaged("its checksum does not match")
+            self.read_bytes(digest::SHA256_OUTPUT_LEN)? == expected.as_ref(),
+            damage_error("its checksum does not match")
         );
         let more = self.source.read(&mut [0]).context("cannot read the snapshot")?;
-        ensure!(more == 0, damaged("bytes follow its end"));
+        ensure!(more == 0, damage_error("bytes follow its end"));
         Ok(None)
     }
 
     /// Skips to the end, and checks the checksum.
     fn finish(&mut self) -> Result<()> {
-        while self.chunk()?.is_some() {}
+        while self.read_chunk()?.is_some() {}
         Ok(())
     }
 }
@@ -137,15 +137,16 @@ struct Record {
 impl Records<'_> {
     fn next(&mut self) -> Result<Record> {
         if self.rest.is_empty() {
-            self.rest = self.chunk()?.into();
+            self.rest = self.decode_next_chunk()?.into();
         }
         let tag = self.take(1)?[0];
-        let name = String::from_utf8(self.sized()?.into()).map_err(|_| damaged("a name is not UTF-8"))?;
-        Ok(Record { tag, name, value: self.sized()? })
+        let name = String::from_utf8(self.take_length_prefixed()?.into())
+            .map_err(|_| damage_error("a name is not UTF-8"))?;
+        Ok(Record { tag, name, value: self.take_length_prefixed()? })
     }
 
-    fn chunk(&mut self) -> Result<Vec<u8>> {
-        let mut chunk = self.input.chunk()?.ok_or_else(|| damaged("it has no end record"))?;
+    fn decode_next_chunk(&mut self) -> Result<Vec<u8>> {
+        let mut chunk = self.input.read_chunk()?.ok_or_else(|| damage_error("it has no end record"))?;
         if let Some(cipher) = &mut self.cipher {
             let Some(opened) = cipher.open(chunk) else {
                 // If the checksum fails too, the cause is damage and not the passphrase.
@@ -158,18 +159,19 @@ impl Records<'_> {
         let size = chunk.first_chunk().map_or(usize::MAX, |size| u32::from_le_bytes(*size) as usize);
         ensure!(
             size <= format::MAX_CHUNK_BYTES.min(chunk.len() * MAX_RATIO),
-            damaged("a length is out of range")
+            damage_error("a length is out of range")
         );
-        lz4_flex::block::decompress_size_prepended(&chunk).map_err(|_| damaged("a chunk does not decompress"))
+        lz4_flex::block::decompress_size_prepended(&chunk)
+            .map_err(|_| damage_error("a chunk does not decompress"))
     }
 
-    fn sized(&mut self) -> Result<Bytes> {
+    fn take_length_prefixed(&mut self) -> Result<Bytes> {
         let length = u32::from_le_bytes(self.take(4)?[..].try_into()?);
         self.take(length as usize)
     }
 
     fn take(&mut self, length: usize) -> Result<Bytes> {
-        ensure!(length <= self.rest.len(), damaged("a record ends too early"));
+        ensure!(length <= self.rest.len(), damage_error("a record ends too early"));
         Ok(self.rest.split_to(length))
     }
 }
@@ -208,10 +210,10 @@ impl<'a> Reader<'a> {
         let mut bytes = 0;
         for _ in 0..header.files {
             let Record { tag, name, value: contents } = records.next()?;
-            ensure!(tag == format::FILE, damaged("a file is missing"));
-            key_files::check_name(&name, &files).map_err(|error| damaged(&error.to_string()))?;
+            ensure!(tag == format::FILE, damage_error("a file is missing"));
+            key_files::check_name(&name, &files).map_err(|error| damage_error(&error.to_string()))?;
             bytes += contents.len() as u64;
-            ensure!(bytes <= key_files::MAX_BYTES, damaged("its files are too large"));
+            ensure!(bytes <= key_files::MAX_BYTES, damage_error("its files are too large"));
             files.insert(name, contents.to_vec());
         }
         let value_cipher = Cipher::for_values(json, &files)?;
@@ -229,15 +231,18 @@ impl<'a> Reader<'a> {
             format::SEALED_ENTRY => self
                 .value_cipher
                 .open(value.into())
-                .ok_or_else(|| damaged("a Secret does not decrypt"))?
+                .ok_or_else(|| damage_error("a Secret does not decrypt"))?
                 .into(),
-            format::END if self.records.rest.is_empty() && self.records.input.chunk()?.is_none() => {
+            format::END if self.records.rest.is_empty() && self.records.input.read_chunk()?.is_none() => {
                 self.has_ended = true;
                 return Ok(None);
             }
-            _ => return Err(damaged("it has an unexpected record")),
+            _ => return Err(damage_error("it has an unexpected record")),
         };
-        ensure!(store::scan::is_cluster_key(&key), damaged("it has a key outside the cluster's prefixes"));
+        ensure!(
+            store::scan::is_cluster_key(&key),
+            damage_error("it has a key outside the cluster's prefixes")
+        );
         self.contents.count(&value);
         Ok(Some((key.into(), value)))
     }

@@ -22,7 +22,7 @@ fn write(files: &KeyFiles, entries: &[(String, Vec<u8>)], passphrase: Option<&[u
     let mut bytes = Vec::new();
     let header = Header::new(7, "node", &Clock::system());
     let mut writer = Writer::begin(&mut bytes, &header, files, passphrase).expect("begun");
-    entries.iter().for_each(|(key, value)| writer.entry(key, value).expect("written"));
+    entries.iter().for_each(|(key, value)| writer.write_entry(key, value).expect("written"));
     writer.finish().expect("finished");
     bytes
 }

@@ -46,34 +46,34 @@ impl<'a> Writer<'a> {
         };
         writer.write(format::MAGIC)?;
         writer.write(&format::FORMAT.to_le_bytes())?;
-        writer.write_sized(&json)?;
+        writer.write_length_prefixed(&json)?;
         for (name, contents) in files {
-            writer.record(format::FILE, name, contents)?;
+            writer.write_record(format::FILE, name, contents)?;
         }
         Ok(writer)
     }
 
     /// Adds a key of the store.
-    pub(crate) fn entry(&mut self, key: &str, value: &[u8]) -> Result<()> {
+    pub(crate) fn write_entry(&mut self, key: &str, value: &[u8]) -> Result<()> {
         self.contents.count(value);
         if !SECRET_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
-            return self.record(format::ENTRY, key, value);
+            return self.write_record(format::ENTRY, key, value);
         }
         let sealed = self.value_cipher.seal(value.to_vec())?;
-        self.record(format::SEALED_ENTRY, key, &sealed)
+        self.write_record(format::SEALED_ENTRY, key, &sealed)
     }
 
     /// Writes the end record and the checksum.
     pub(crate) fn finish(mut self) -> Result<Contents> {
-        self.record(format::END, "", &[])?;
-        self.write_sized(&[])?;
+        self.write_record(format::END, "", &[])?;
+        self.write_length_prefixed(&[])?;
         let checksum = self.checksum.clone().finish();
         self.write(checksum.as_ref())?;
         self.out.flush().context("cannot write the snapshot")?;
         Ok(self.contents)
     }
 
-    fn record(&mut self, tag: u8, name: &str, value: &[u8]) -> Result<()> {
+    fn write_record(&mut self, tag: u8, name: &str, value: &[u8]) -> Result<()> {
         self.records.push(tag);
         for part in [name.as_bytes(), value] {
             self.records.extend_from_slice(&u32::try_from(part.len())?.to_le_bytes());
@@ -88,10 +88,10 @@ impl<'a> Writer<'a> {
         }
         ensure!(chunk.len().max(self.records.len()) <= format::MAX_CHUNK_BYTES, "{name:?} is too large");
         self.records.clear();
-        self.write_sized(&chunk)
+        self.write_length_prefixed(&chunk)
     }
 
-    fn write_sized(&mut self, bytes: &[u8]) -> Result<()> {
+    fn write_length_prefixed(&mut self, bytes: &[u8]) -> Result<()> {
         self.write(&u32::try_from(bytes.len())?.to_le_bytes())?;
         self.write(bytes)
     }

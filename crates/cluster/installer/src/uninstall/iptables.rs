@@ -4,19 +4,19 @@
 use anyhow::{Context as _, Result};
 use api_machinery::value_ext::ValueExt;
 use host::ip_family::IpFamily;
-use host::iptables::{Iptables, removal};
+use host::iptables::{Iptables, removal_script};
 use host::process::{Command, LinuxRunner, Runner};
 use serde_json::Value;
 
 const TABLES: [&str; 3] = ["nat", "filter", "mangle"];
 const PREFIXES: [&str; 3] = ["CNI-HOSTPORT-", "KUBE-", "SKIFF-"];
 
-fn ours(chain: &str) -> bool {
+fn is_own_chain(chain: &str) -> bool {
     PREFIXES.iter().any(|prefix| chain.starts_with(prefix))
 }
 
 /// Removes the chains. Does nothing on a host without iptables.
-pub async fn clean() -> Result<()> {
+pub async fn remove_chains() -> Result<()> {
     let mut removed = false;
     for (family, table) in IpFamily::ALL.into_iter().flat_map(|family| TABLES.map(|table| (family, table))) {
         if family == IpFamily::V6 && !std::path::Path::new("/proc/sys/net/ipv6").exists() {
@@ -25,7 +25,7 @@ pub async fn clean() -> Result<()> {
         for iptables in Iptables::in_use(family, table) {
             let saved =
                 iptables.save(table).await.with_context(|| format!("cannot list {}", iptables.name()))?;
-            if let Some(script) = removal(&saved, ours) {
+            if let Some(script) = removal_script(&saved, is_own_chain) {
                 iptables
                     .restore(&script)
                     .await

@@ -29,7 +29,9 @@ use small_code::StableSort;
 use crate::environment;
 use crate::processes::{DATA_DIR, is_skiff, terminate_all};
 use crate::secrets::token_file;
-use crate::service::{BINARY, PREVIOUS, ROLES, UNITS, systemctl, systemd_runs, unit_name};
+use crate::service::{
+    BINARY, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name,
+};
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
@@ -64,7 +66,7 @@ pub struct UninstallFlags {
 /// Removes everything, in an order in which nothing is recreated.
 pub async fn run(flags: UninstallFlags) -> Result<()> {
     if let Some(root) = &flags.root {
-        return files(root);
+        return remove_installed_files(root);
     }
     let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
@@ -72,13 +74,13 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         .await
         .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
-    containers(&data_dir).await?;
+    remove_containers(&data_dir).await?;
     release_host(&data_dir, &on_disk, &flags.installation).await?;
     if !flags.keep_data {
         on_disk.remove()?;
     }
-    files(Path::new("/"))?;
-    if systemd_runs() {
+    remove_installed_files(Path::new("/"))?;
+    if is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
     }
     println!("Skiff was uninstalled{}", if flags.keep_data { "; its data directory was kept" } else { "" });
@@ -87,8 +89,10 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
 
 /// Stops the server and the agent. `verb` tells systemd what to do with their units.
 async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
-    if systemd_runs() {
-        for role in ROLES.iter().filter(|role| Path::new("/").join(UNITS).join(unit_name(role)).exists()) {
+    if is_systemd_running() {
+        for role in
+            ROLES.iter().filter(|role| Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists())
+        {
             systemctl(&[verb, &[&unit_name(role)]].concat()).await?;
         }
     }
@@ -106,9 +110,9 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
 /// Removes what a reboot would, once the pods have stopped: shims, mounts, cgroups, links, rules and routes.
 async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &InstallationFlags) -> Result<()> {
     let layout = Layout::under(data_dir);
-    terminate_all(|process| mentions(process, data_dir)).await?;
+    terminate_all(|process| is_runtime_process(process, data_dir)).await?;
     on_disk.unmount_own()?;
-    cgroups(&flags.cgroup_root, layout.cgroup_driver()).await?;
+    remove_cgroups(&flags.cgroup_root, layout.cgroup_driver()).await?;
     // An agent may have its pod CIDRs from the server.
     let adopted = ClusterSettings::read_copy(data_dir);
     let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
@@ -116,7 +120,7 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
     cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
     cidrs.stable_sort();
     cidrs.dedup();
-    network(&cidrs.join(",")).await?;
+    remove_network(&cidrs.join(",")).await?;
     match layout.socket.parent().filter(|directory| directory.starts_with("/run/skiff")) {
         Some(directory) => data_dir::remove_tree(directory),
         None => Ok(()),
@@ -134,13 +138,13 @@ fn own_containerd(data_dir: &Path) -> Result<Option<Containerd>> {
     Ok(Some(containerd.with_cgroup_driver(layout.cgroup_driver()).with_existing_configuration()))
 }
 
-fn files(root: &Path) -> Result<()> {
-    let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
+fn remove_installed_files(root: &Path) -> Result<()> {
+    let units = ROLES.iter().map(|role| root.join(UNIT_DIRECTORY).join(unit_name(role)));
     let binary = root.join(BINARY);
     let secrets =
         ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
     let kubeconfig = root.join(SHARED_KUBECONFIG.trim_start_matches('/'));
-    for path in units.chain(secrets).chain([kubeconfig, binary.with_file_name(PREVIOUS), binary]) {
+    for path in units.chain(secrets).chain([kubeconfig, binary.with_file_name(PREVIOUS_BINARY), binary]) {
         match std::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -151,7 +155,7 @@ fn files(root: &Path) -> Result<()> {
 }
 
 /// Whether it is containerd, a shim or runc with a path below the data directory among its arguments.
-fn mentions(process: &Identity, data_dir: &Path) -> bool {
+fn is_runtime_process(process: &Identity, data_dir: &Path) -> bool {
     let socket = Layout::under(data_dir).socket;
     let program =
         process.program().and_then(|program| Some(program.file_name()?.to_string_lossy().into_owned()));
@@ -160,7 +164,7 @@ fn mentions(process: &Identity, data_dir: &Path) -> bool {
         && process.arguments().iter().map(Path::new).any(|path| path.starts_with(data_dir) || path == socket)
 }
 
-fn logs(uid: &str) -> Result<()> {
+fn remove_pod_logs(uid: &str) -> Result<()> {
     let directory = Path::new(POD_LOGS);
     for entry in std::fs::read_dir(directory).into_iter().flatten() {
         let entry = entry.with_context(|| format!("cannot read {POD_LOGS}"))?;
@@ -173,7 +177,7 @@ fn logs(uid: &str) -> Result<()> {
 }
 
 /// Removes all pod sandboxes, and with them their networks and mounts, then stops containerd.
-async fn containers(data_dir: &Path) -> Result<()> {
+async fn remove_containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
     kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
@@ -194,7 +198,7 @@ async fn containers(data_dir: &Path) -> Result<()> {
             }
             removed => removed?,
         }
-        logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
+        remove_pod_logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
     }
     if !pods.is_empty() {
         println!("removed {} pods", pods.len());
@@ -210,7 +214,7 @@ async fn remove_sandbox(client: &cri::Client, id: &str) -> Result<()> {
     client.remove_pod_sandbox(remove).await.map(drop).context("cannot remove a pod sandbox")
 }
 
-async fn cgroups(root: &str, driver: Driver) -> Result<()> {
+async fn remove_cgroups(root: &str, driver: Driver) -> Result<()> {
     let hierarchy = Hierarchy::detect().context("cannot find cgroups")?;
     let group = PodCgroupNames::new(root, driver).kubepods();
     let removed = Groups::new(hierarchy, driver).remove(&group).await;
@@ -218,7 +222,7 @@ async fn cgroups(root: &str, driver: Driver) -> Result<()> {
 }
 
 /// Removes links, IPVS virtual servers, packet filter rules and the pod CIDR's unreachable route.
-async fn network(cluster_cidr: &str) -> Result<()> {
+async fn remove_network(cluster_cidr: &str) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
     let own = links::all().await?.into_iter().filter(|link| link.name.starts_with(PREFIX));
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
@@ -247,7 +251,7 @@ async fn network(cluster_cidr: &str) -> Result<()> {
                 .with_context(|| format!("cannot remove the table {name}"))?;
         }
     }
-    iptables::clean().await
+    iptables::remove_chains().await
 }
 
 #[cfg(test)]
@@ -257,11 +261,11 @@ mod tests {
     #[test]
     fn removing_files_is_idempotent() {
         let root = tempfile::tempdir().expect("a directory");
-        let unit = root.path().join(UNITS).join("skiff-agent.service");
+        let unit = root.path().join(UNIT_DIRECTORY).join("skiff-agent.service");
         std::fs::create_dir_all(unit.parent().expect("a directory")).expect("a directory");
         std::fs::write(&unit, "x").expect("a file");
-        files(root.path()).expect("removed");
+        remove_installed_files(root.path()).expect("removed");
         assert!(!unit.exists());
-        files(root.path()).expect("again");
+        remove_installed_files(root.path()).expect("again");
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct FileValue {
 }
 
 /// The flag with this name, alias or letter.
-pub(super) fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+pub(super) fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| {
         flag.get_long() == Some(name)
             || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
@@ -49,11 +49,15 @@ pub(super) fn merge(
         }
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
         let location = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
-        let known = find(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
+        let known = find_flag(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
         let Some((flag, name)) = known.filter(|(_, name)| !["config", "help", "version"].contains(name))
         else {
             if !skip(key, setting, location(setting.line)) {
-                problems.push(format!("{}: {}", location(setting.line), unknown(&mut parser, key)));
+                problems.push(format!(
+                    "{}: {}",
+                    location(setting.line),
+                    unknown_setting_message(&mut parser, key)
+                ));
             }
             continue;
         };
@@ -84,7 +88,7 @@ fn too_many(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
     (count > MAX_VALUES).then(|| format!("takes at most {MAX_VALUES} values"))
 }
 
-fn unknown(parser: &mut Command, key: &str) -> String {
+fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
     let spelled = key.trim_start_matches('-').replace('_', "-");
     if spelled != key && super::k3s::find(&spelled).is_some() {
         return format!("unknown setting; did you mean {spelled}?");

@@ -44,7 +44,7 @@ pub struct Origin {
 
 impl Origin {
     /// That of this process.
-    pub fn own() -> Self {
+    pub fn of_this_process() -> Self {
         // Without a working directory, relative paths stay as they are and fail where they are used.
         let directory = std::env::current_dir().unwrap_or_default();
         Self { environment: std::env::vars_os().collect_btree(), directory, root: "/".into() }
@@ -107,7 +107,7 @@ impl CommandLine {
     /// Completes `words`, a command line of `program`. What is wrong with the words themselves is left to the parser.
     pub fn complete(program: Command, words: Vec<OsString>, origin: &Origin) -> Result<Self> {
         let mut line = Self { typed: words, ..Self::default() };
-        let Some((start, mut command)) = subcommand(&program, &line.typed) else { return Ok(line) };
+        let Some((start, mut command)) = find_subcommand(&program, &line.typed) else { return Ok(line) };
         let name = command.get_name().to_owned();
         let is_node = command.get_arguments().any(|flag| flag.get_id() == "config_file");
         if !is_node && !COMPANIONS.iter().chain(&STANDALONE).any(|known| *known == name) {
@@ -226,7 +226,7 @@ impl CommandLine {
         self.warnings.extend(evaluation.warnings);
         self.problems.extend(evaluation.problems);
         for (name, value) in evaluation.flags {
-            let Some(flag) = file_flags::find(command, &name) else {
+            let Some(flag) = file_flags::find_flag(command, &name) else {
                 self.problems.push(format!("`skiff {}` has no flag --{name}", command.get_name()));
                 continue;
             };
@@ -234,7 +234,7 @@ impl CommandLine {
             let is_set = given.contains_key(&name) || self.file_values.contains_key(&name);
             if !is_set || matches!(flag.get_action(), clap::ArgAction::Append) {
                 let value = paths::absolute(flag, value.as_ref(), &origin.directory);
-                self.from_k3s.push(argument(&name, Some(&value)));
+                self.from_k3s.push(format_argument(&name, Some(&value)));
             }
         }
     }
@@ -278,7 +278,7 @@ impl CommandLine {
             let value = paths::absolute(flag, value, &origin.directory);
             // The parser reads switches and global flags from the environment itself.
             if flag.get_action().takes_values() && !flag.is_global_set() {
-                self.from_environment.push(argument(name, Some(&value)));
+                self.from_environment.push(format_argument(name, Some(&value)));
             }
             self.variables.insert(variable.to_owned(), value.clone());
             given.insert(name.to_owned(), value);
@@ -310,7 +310,7 @@ impl CommandLine {
             }
             let mut roles = ROLES.into_iter().filter(|role| *role != command.get_name());
             let has_key = |role: &&str| {
-                program.find_subcommand(role).is_some_and(|other| file_flags::find(other, key).is_some())
+                program.find_subcommand(role).is_some_and(|other| file_flags::find_flag(other, key).is_some())
             };
             let Some(role) = roles.find(has_key).filter(|_| key != "config") else { return false };
             if ROLES.contains(&command.get_name()) {
@@ -318,9 +318,9 @@ impl CommandLine {
             }
             true
         });
-        let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find(command, name)).collect();
+        let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find_flag(command, name)).collect();
         for (name, values) in &merged {
-            let Some(flag) = file_flags::find(command, name) else { continue };
+            let Some(flag) = file_flags::find_flag(command, name) else { continue };
             let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
             if typed.iter().any(|other| *other == flag || excludes(flag, other) || excludes(other, flag)) {
                 continue;
@@ -329,7 +329,7 @@ impl CommandLine {
             let values: Vec<String> = values.iter().map(|value| value.text.clone()).collect();
             for (name, value) in file_flags::arguments(flag, name, &values) {
                 let value = value.map(|value| paths::absolute(flag, value.as_ref(), &origin.directory));
-                self.from_files.push(argument(&name, value.as_deref()));
+                self.from_files.push(format_argument(&name, value.as_deref()));
             }
         }
     }
@@ -357,8 +357,8 @@ impl CommandLine {
             let values: Vec<&str> =
                 last.iter().flat_map(|last| &last.values).map(|one| one.text.as_str()).collect();
             let value = values.join(",");
-            if !value.is_empty() && file_flags::find(command, key).is_some() {
-                self.from_files.push(argument(key, Some(value.as_ref())));
+            if !value.is_empty() && file_flags::find_flag(command, key).is_some() {
+                self.from_files.push(format_argument(key, Some(value.as_ref())));
             }
         }
         Ok(())
@@ -373,7 +373,7 @@ fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>>
 }
 
 /// The subcommand, and the index of the word after it.
-fn subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Command)> {
+fn find_subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Command)> {
     let mut index = 1;
     while let Some((_, value_start)) = flag_of(program, words.get(index)?) {
         index += if value_start.is_some() { 1 } else { 2 };
@@ -385,7 +385,10 @@ fn subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Command)>
 fn flag_of<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, Option<usize>)> {
     let (name, value) = split_at_equals(word);
     if let Some(long) = name.as_bytes().strip_prefix(b"--") {
-        return Some((file_flags::find(command, str::from_utf8(long).ok()?)?, value.map(|_| name.len() + 1)));
+        return Some((
+            file_flags::find_flag(command, str::from_utf8(long).ok()?)?,
+            value.map(|_| name.len() + 1),
+        ));
     }
     let [b'-', letter, rest @ ..] = word.as_bytes() else { return None };
     let flag = command.get_arguments().find(|flag| flag.get_short() == Some(char::from(*letter)))?;
@@ -397,7 +400,7 @@ fn split_at_equals(word: &OsStr) -> (&OsStr, Option<&OsStr>) {
     (parts.next().unwrap_or_default(), parts.next())
 }
 
-fn argument(name: &str, value: Option<&OsStr>) -> OsString {
+fn format_argument(name: &str, value: Option<&OsStr>) -> OsString {
     let mut word = OsString::from(format!("--{name}"));
     if let Some(value) = value {
         word.push("=");

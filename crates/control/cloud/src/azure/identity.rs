@@ -74,7 +74,11 @@ impl AzureIdentity {
             url: format!("{authority}/{}/oauth2/v2.0/token", escape(&tenant?)),
             client_id: client_id?,
             scope: format!("{audience}/.default"),
-            proof: if is_federated { ClientCredential::FederatedToken(token_file?) } else { ClientCredential::Secret(secret?) },
+            proof: if is_federated {
+                ClientCredential::FederatedToken(token_file?)
+            } else {
+                ClientCredential::Secret(secret?)
+            },
         })
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api_client::Context;
-use api_client::options::{LeaderElection, SecureServing, interval, read_yaml};
+use api_client::options::{LeaderElection, SecureServing, parse_interval, read_yaml};
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
 use field_support::flags::Program;
@@ -45,13 +45,13 @@ pub struct CloudControllerManagerFlags {
     #[arg(long)]
     pub cluster_cidr: Option<String>,
     /// Interval for checking whether the instance of a NotReady node still exists
-    #[arg(long, default_value = "5s", value_parser = interval)]
+    #[arg(long, default_value = "5s", value_parser = parse_interval)]
     pub node_monitor_period: Duration,
     /// Interval for updating node addresses from the cloud provider
-    #[arg(long, default_value = "5m", value_parser = interval)]
+    #[arg(long, default_value = "5m", value_parser = parse_interval)]
     pub node_status_update_frequency: Duration,
     /// Interval for comparing the cloud's routes with the nodes, besides whenever a node changes
-    #[arg(long, default_value = "5m", value_parser = interval)]
+    #[arg(long, default_value = "5m", value_parser = parse_interval)]
     pub route_reconciliation_period: Duration,
     /// The flags that `skiff server` takes too.
     #[command(flatten)]

@@ -131,7 +131,7 @@ impl Controller {
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
-        if !self.written.ready(key, self.services.revision()) {
+        if !self.written.has_caught_up(key, self.services.revision()) {
             return Ok(Next::Done);
         }
         let service = self.services.get(key);
@@ -274,7 +274,7 @@ impl Controller {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &key.namespace);
         match merge_patch(&api, &key.name, change, target).await {
             Ok(service) => {
-                self.written.note(key.clone(), service.metadata.resource_version.as_deref());
+                self.written.record_write(key.clone(), service.metadata.resource_version.as_deref());
                 Ok(Some(service))
             }
             Err(error) if is_not_found(&error) => Ok(None),

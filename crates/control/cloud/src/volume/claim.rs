@@ -20,7 +20,7 @@ use crate::reconcile::{PatchTarget, ReconcileError, is_already_exists, is_not_fo
 
 impl Controller {
     pub(super) async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
-        if !self.claim_writes.ready(key, self.claims.revision()) {
+        if !self.claim_writes.has_caught_up(key, self.claims.revision()) {
             return Ok(Next::Done);
         }
         let Some(claim) = self.claims.get(key) else {
@@ -199,7 +199,9 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         match merge_patch(&api, &key.name, change, target).await {
-            Ok(claim) => self.claim_writes.note(key.clone(), claim.metadata.resource_version.as_deref()),
+            Ok(claim) => {
+                self.claim_writes.record_write(key.clone(), claim.metadata.resource_version.as_deref())
+            }
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
         }
@@ -214,7 +216,9 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         match merge_patch(&api, &key.name, change, target).await {
-            Ok(volume) => self.volume_writes.note(key.clone(), volume.metadata.resource_version.as_deref()),
+            Ok(volume) => {
+                self.volume_writes.record_write(key.clone(), volume.metadata.resource_version.as_deref())
+            }
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
         }

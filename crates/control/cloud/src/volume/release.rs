@@ -13,7 +13,7 @@ use crate::reconcile::{PatchTarget, ReconcileError, is_not_found};
 
 impl Controller {
     pub(super) async fn reconcile_release(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
-        if !self.volume_writes.ready(key, self.volumes.revision()) {
+        if !self.volume_writes.has_caught_up(key, self.volumes.revision()) {
             return Ok(Next::Done);
         }
         let Some(volume) = self.volumes.get(key) else {

@@ -83,7 +83,9 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
         volumes_by_handle: informers.persistent_volumes.index(|volume| {
-            Vec::from_iter(csi_source(volume).map(|(driver, handle)| attachments::volume(driver, handle)))
+            Vec::from_iter(
+                csi_source(volume).map(|(driver, handle)| attachments::unique_volume_name(driver, handle)),
+            )
         }),
         pods_by_claim: informers.pods_by_claim.clone(),
         drivers: informers.csi_drivers.clone(),
@@ -120,7 +122,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, contro
         keys.add(ObjectKey::of(&**change.latest()));
         // A deleted PV may have been reconciled for others with its handle.
         if let Some((driver, handle)) = csi_source(change.latest()).filter(|_| change.new.is_none()) {
-            for alias in &by_handle.get(&attachments::volume(driver, handle)) {
+            for alias in &by_handle.get(&attachments::unique_volume_name(driver, handle)) {
                 keys.add(ObjectKey::of(&**alias));
             }
         }
@@ -237,13 +239,13 @@ fn new_attachment(name: String, driver: &str, volume: &PersistentVolume, node: S
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        if !self.writes.ready(key, self.attachments.revision()) {
+        if !self.writes.has_caught_up(key, self.attachments.revision()) {
             return Ok(Next::Done);
         }
         let Some(volume) = self.volumes.get(key) else { return self.detach_orphans(key).await };
         let Some((driver, handle)) = csi_source(&volume) else { return Ok(Next::Done) };
         // PVs with one handle are one disk, and share its attachments. The first of them is reconciled for all.
-        let unique_name = attachments::volume(driver, handle);
+        let unique_name = attachments::unique_volume_name(driver, handle);
         let aliases = self.volumes_by_handle.get(&unique_name);
         if let Some(first) = aliases.first().map(|first| ObjectKey::of(&**first)).filter(|first| first != key)
         {
@@ -267,7 +269,7 @@ impl Controller {
         let (held, mut next) = self.nodes_blocking_detach(&existing, &unique_name, &nodes);
         let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         let allows_multi_attach = modes.into_iter().any(|mode| mode.ends_with("Many"));
-        let wanted = attachments::wanted(&nodes, &existing, &held, allows_multi_attach);
+        let wanted = attachments::plan_changes(&nodes, &existing, &held, allows_multi_attach);
         if !allows_multi_attach && !existing.is_empty() {
             self.report_multi_attach(
                 key,
@@ -315,7 +317,9 @@ impl Controller {
     async fn attach(&self, volume: &ObjectKey, attachment: VolumeAttachment) -> kube::Result<Next> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &attachment).await {
-            Ok(created) => self.writes.note(volume.clone(), created.metadata.resource_version.as_deref()),
+            Ok(created) => {
+                self.writes.record_write(volume.clone(), created.metadata.resource_version.as_deref())
+            }
             // If it names a deleted PV with the same handle, its deletion does not queue this one.
             Err(error) if is_already_exists(&error) => return Ok(Next::After(ORPHAN_RECHECK)),
             Err(error) => return Err(error),

@@ -65,7 +65,7 @@ impl Controller {
             let volume = self.volumes.get(&attached_volume_key(attachment))?;
             let (driver, handle) =
                 csi_source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
-            let unique_name = attachments::volume(driver, handle);
+            let unique_name = attachments::unique_volume_name(driver, handle);
             let is_needed = self.requires_attachment(driver)
                 && self.pods_using(&unique_name).iter().any(|pod| node_name(pod) == name);
             (is_needed || self.is_mounted(node, attachment, &unique_name)).then_some(unique_name)

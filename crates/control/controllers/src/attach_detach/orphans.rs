@@ -22,7 +22,7 @@ fn is_generated(attachment: &VolumeAttachment) -> bool {
 fn is_attachment_of(attachment: &VolumeAttachment, volume: &str) -> bool {
     let driver = &attachment.spec.attacher;
     let node = &attachment.spec.node_name;
-    let handle = volume.strip_prefix(attachments::volume(driver, "").as_str());
+    let handle = volume.strip_prefix(attachments::unique_volume_name(driver, "").as_str());
     handle.is_some_and(|handle| attachment.metadata.name == Some(attachments::name(driver, handle, node)))
 }
 

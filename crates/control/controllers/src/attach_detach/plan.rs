@@ -21,7 +21,7 @@ pub(super) fn needed_claims(pod: &PartialPod) -> BTreeSet<ObjectKey> {
         return BTreeSet::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
+    volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
 
 /// Whether a pod is terminal, or is being deleted with no container running. A finalizer or a dead node may keep such a pod
@@ -40,9 +40,10 @@ fn has_stopped(pod: &PartialPod) -> bool {
 /// Whether a pod needs this PVC. An ephemeral volume never gets a PVC of its name that belongs to someone else.
 pub(super) fn needs_claim(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
     let key = ObjectKey::of(claim);
-    let may_use = |used: &volumes::PvcUse| !used.ephemeral || volumes::made_for(pod, claim).is_ok();
+    let may_use =
+        |used: &volumes::PvcUse| !used.ephemeral || volumes::check_ephemeral_owner(pod, claim).is_ok();
     needed_claims(pod).contains(&key)
-        && volumes::uses(pod).iter().any(|used| used.claim == key.name && may_use(used))
+        && volumes::pvcs_of(pod).iter().any(|used| used.claim == key.name && may_use(used))
 }
 
 /// Whether a PVC and a PV are bound to each other. A new PVC of the same name has no right to a released volume.

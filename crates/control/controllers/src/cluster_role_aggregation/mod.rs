@@ -60,7 +60,7 @@ impl Controller {
             return Ok(Next::Done);
         };
         // Our last write requeues the key when it reaches the cache.
-        if !self.written.ready(key, self.roles.revision()) {
+        if !self.written.has_caught_up(key, self.roles.revision()) {
             return Ok(Next::Done);
         }
         let Some(rules) = plan::aggregated_rules(&role, self.roles.list()) else { return Ok(Next::Done) };
@@ -69,7 +69,9 @@ impl Controller {
             "metadata": {"name": key.name, "uid": role.metadata.uid}, "rules": rules,
         }));
         match self.api.patch(&key.name, &PatchParams::apply(MANAGER).force(), &apply).await {
-            Ok(written) => self.written.note(key.clone(), written.metadata.resource_version.as_deref()),
+            Ok(written) => {
+                self.written.record_write(key.clone(), written.metadata.resource_version.as_deref())
+            }
             // Deleted or replaced meanwhile.
             Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {}
             Err(error) => return Err(error),

@@ -95,7 +95,8 @@ fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> 
             measured.map(|metrics| metrics.usage.as_ref()?.get(resource)).collect();
         let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
         let value = used.into_iter().map(quantity_millis).sum::<Result<i64>>()?;
-        let window = duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
+        let window =
+            duration::parse_nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
         readings.insert(pod.metadata.name, Reading { at: measured_at(pod.timestamp), window, value });
     }
     Ok(readings)

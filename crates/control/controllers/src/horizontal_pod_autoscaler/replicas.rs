@@ -8,7 +8,7 @@ use std::sync::Arc;
 use api_machinery::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
 use pod_rules::partial::PartialPod;
-use pod_rules::resources::{List, is_pod_level};
+use pod_rules::resources::{ResourceList, is_pod_level};
 use pod_rules::status;
 use pod_rules::view::{ContainerRole, ContainerView, PodView};
 use small_code::CollectBTree;
@@ -307,6 +307,6 @@ fn missing_request(resource: &str, container: &str, pod: &str) -> CalculationErr
     }
 }
 
-fn request_millis(requests: Option<&List>, resource: &str) -> Option<i64> {
+fn request_millis(requests: Option<&ResourceList>, resource: &str) -> Option<i64> {
     Quantity::parse(&requests?.get(resource)?.0).ok().map(Quantity::millis)
 }

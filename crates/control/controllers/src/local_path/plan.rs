@@ -163,7 +163,7 @@ fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> C
     if !is_ours(volume) {
         return ClaimStep::Nothing;
     }
-    let storage = |amounts: Option<&pod_rules::resources::List>| amounts?.get("storage").cloned();
+    let storage = |amounts: Option<&pod_rules::resources::ResourceList>| amounts?.get("storage").cloned();
     let size = |text: &Option<k8s_openapi::apimachinery::pkg::api::resource::Quantity>| {
         Quantity::parse(&text.as_ref()?.0).ok()
     };

@@ -18,16 +18,16 @@ struct Pool {
 
 impl Pool {
     fn allocate(&mut self) -> Option<Range> {
-        let parts = self.whole.parts(self.prefix);
+        let parts = self.whole.subnet_count(self.prefix);
         let free = |from: u128, to: u128| (from..to).find(|part| !self.taken.contains_key(part));
         let part = free(self.next, parts).or_else(|| free(0, self.next.min(parts)))?;
         self.taken.insert(part, 1);
         self.next = part + 1;
-        self.whole.part(self.prefix, part)
+        self.whole.nth_subnet(self.prefix, part)
     }
 
     fn set_allocated(&mut self, range: &Range, taken: bool) {
-        let Some((first, last)) = self.whole.parts_within(self.prefix, range) else { return };
+        let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return };
         // A range that a node cannot have is looked at no further than the pool's own end.
         for part in first..=last {
             let holders = self.taken.entry(part).or_insert(0);
@@ -104,7 +104,7 @@ impl Allocations {
                 return Err(RangesError::SameFamily(other.whole, *whole));
             }
             let prefix = if whole.is_v4() { prefixes.ipv4 } else { prefixes.ipv6 };
-            if whole.parts(prefix) == 0 {
+            if whole.subnet_count(prefix) == 0 {
                 return Err(RangesError::TooSmall { whole: *whole, prefix });
             }
             if prefix - whole.prefix() > MAX_MASK_DIFFERENCE {

@@ -63,13 +63,13 @@ fn ranges_overlap_where_they_share_an_address() {
 
 #[test]
 fn parts_are_counted_and_found() {
-    assert_eq!(range("10.42.0.0/16").parts(24), 256);
-    assert_eq!(range("10.42.0.0/24").parts(24), 1);
-    assert_eq!(range("10.42.0.0/25").parts(24), 0);
-    assert_eq!(range("10.42.0.0/16").part(24, 255), Some(range("10.42.255.0/24")));
-    assert_eq!(range("10.42.0.0/16").part(24, 256), None);
-    assert_eq!(range("fd00::/48").part(64, 3), Some(range("fd00:0:0:3::/64")));
-    let within = |other: &str| range("10.42.0.0/16").parts_within(24, &range(other));
+    assert_eq!(range("10.42.0.0/16").subnet_count(24), 256);
+    assert_eq!(range("10.42.0.0/24").subnet_count(24), 1);
+    assert_eq!(range("10.42.0.0/25").subnet_count(24), 0);
+    assert_eq!(range("10.42.0.0/16").nth_subnet(24, 255), Some(range("10.42.255.0/24")));
+    assert_eq!(range("10.42.0.0/16").nth_subnet(24, 256), None);
+    assert_eq!(range("fd00::/48").nth_subnet(64, 3), Some(range("fd00:0:0:3::/64")));
+    let within = |other: &str| range("10.42.0.0/16").overlapping_subnets(24, &range(other));
     assert_eq!(within("10.42.3.0/24"), Some((3, 3)));
     assert_eq!(within("10.42.4.0/23"), Some((4, 5)));
     assert_eq!(within("10.42.4.128/25"), Some((4, 4)));

@@ -195,7 +195,7 @@ impl Monitor {
             self.written.forget(&name.to_owned());
             return Ok(Next::Done);
         };
-        if !self.written.ready(&name.to_owned(), self.nodes.revision()) {
+        if !self.written.has_caught_up(&name.to_owned(), self.nodes.revision()) {
             return Ok(Next::Done);
         }
         if self.api_unreachable.load(Ordering::Relaxed) && !self.read_lease(name).await? {
@@ -225,7 +225,7 @@ impl Monitor {
                     Err(error) if is_not_found(&error) => return Ok(Next::Done),
                     Err(error) => return Err(error),
                 };
-                self.written.note(name.to_owned(), current.metadata.resource_version.as_deref());
+                self.written.record_write(name.to_owned(), current.metadata.resource_version.as_deref());
                 self.observe_zone(name, Some(&*current));
             }
         }
@@ -307,7 +307,7 @@ impl Monitor {
             Ok(patched) => {
                 eviction_counter(node)
                     .add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
-                self.written.note(name.to_owned(), patched.metadata.resource_version.as_deref());
+                self.written.record_write(name.to_owned(), patched.metadata.resource_version.as_deref());
                 Ok(next)
             }
             Err(error) if is_not_found(&error) => Ok(Next::Done),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use api_client::options::interval;
+use api_client::options::parse_interval;
 use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
@@ -43,10 +43,10 @@ pub struct ControllerSettings {
     #[arg(long)]
     pub disable_force_detach_on_timeout: bool,
     /// Interval for counting the usage of each ResourceQuota again
-    #[arg(long, default_value = "5m0s", value_parser = interval)]
+    #[arg(long, default_value = "5m0s", value_parser = parse_interval)]
     pub resource_quota_sync_period: Duration,
     /// How long a generated legacy service account token is unused before it is invalidated, and invalid before it is deleted
-    #[arg(long, default_value = "8760h0m0s", value_parser = interval)]
+    #[arg(long, default_value = "8760h0m0s", value_parser = parse_interval)]
     pub legacy_service_account_token_clean_up_period: Duration,
     /// Prefix length of a node's pod CIDR in a single-stack cluster
     #[arg(long, value_parser = value_parser!(u8).range(0..=128), conflicts_with_all = ["node_cidr_mask_size_ipv4", "node_cidr_mask_size_ipv6"])]
@@ -147,7 +147,7 @@ impl NodeLifecycle {
 #[derive(Args, Clone, Debug)]
 struct HorizontalPodAutoscaling {
     /// Interval between syncs of a HorizontalPodAutoscaler
-    #[arg(long, default_value = "15s", value_parser = interval)]
+    #[arg(long, default_value = "15s", value_parser = parse_interval)]
     pub horizontal_pod_autoscaler_sync_period: Duration,
     /// Window in which the highest recommendation is used before scaling down
     #[arg(long, default_value = "5m0s", value_parser = parse_setting)]

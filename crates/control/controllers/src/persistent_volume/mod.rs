@@ -78,7 +78,7 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
-    let offers = informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]);
+    let offers = informers.persistent_volumes.index(|volume| vec![volumes::index_value(volume)]);
     register_handlers(&queue, informers, &offers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -110,7 +110,7 @@ fn awaited_claims(pod: &PartialPod) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
+    volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
 
 /// The PVC in a PV's `claimRef`.
@@ -135,7 +135,7 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers, offers: &Ind
         let claim = change.latest();
         keys.add(Key::Claim(ObjectKey::of(&**claim)));
         // Also those that the claim does not name: it may be deleted, or bound to another, while one is provisioned for it.
-        let [reserved_for_claim, _] = volumes::offers_for(claim);
+        let [reserved_for_claim, _] = volumes::lookup_values(claim);
         for volume in offers.get(&reserved_for_claim) {
             keys.add(Key::Volume(ObjectKey::of(&*volume)));
         }
@@ -216,7 +216,7 @@ impl Controller {
             None => None,
         };
         let class = volumes::class_of_claim(claim);
-        let offers = volumes::offers_for(claim);
+        let offers = volumes::lookup_values(claim);
         let candidates: Vec<_> = offers.iter().flat_map(|offer| self.offers.get(offer)).collect();
         let classes = self.classes.list();
         let waiting = if volumes::is_bound(claim) { Vec::new() } else { self.unscheduled_pods_using(key) };

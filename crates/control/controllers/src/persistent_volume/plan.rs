@@ -148,7 +148,7 @@ fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> Write {
 fn prebound_claim_step(claim: &PersistentVolumeClaim, name: &str, volume: Option<&PersistentVolume>) -> Step {
     // The volume may still be created.
     let Some(volume) = volume else { return Step::default() };
-    if volumes::is_promised(volume, claim) {
+    if volumes::is_prebound_to(volume, claim) {
         return bind(claim, volume);
     }
     if !is_unclaimed(volume) {
@@ -247,7 +247,7 @@ fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageCl
 /// Binds both sides, the volume's first.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
     if claim_uid(volume).is_none() {
-        return Step::write(Write::Volume(Box::new(volumes::promise(volume, claim))));
+        return Step::write(Write::Volume(Box::new(volumes::prebind(volume, claim))));
     }
     if phase_of_volume(volume) != "Bound" {
         return Step::write(in_phase(volume, "Bound", None));

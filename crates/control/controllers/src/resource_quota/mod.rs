@@ -25,7 +25,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::{ListParams, PostParams};
 use pod_rules::amounts::Amounts;
 use pod_rules::partial::PartialPod;
-use pod_rules::quota::{self, Kind, Quota};
+use pod_rules::quota::{self, Evaluator, Quota};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -103,19 +103,19 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
     informers.resource_claims.on_change(move |change| {
         if change.new.is_none() {
             let namespace = change.latest().metadata.namespace.as_deref();
-            on_claim.wake(namespace, |name| Kind::ResourceClaim.counts(name));
+            on_claim.wake(namespace, |name| Evaluator::ResourceClaim.counts_toward(name));
         }
     });
     resources.on_kind(move |watched| {
-        let Some(kind @ Kind::Other(..)) = kind_of(watched) else { return };
+        let Some(kind @ Evaluator::Other(..)) = kind_of(watched) else { return };
         // A quota may be older than the CRD that it limits, and admits no object until it has been counted.
         for quota in waker.quotas.list() {
-            waker.wake_if_limiting(&quota, &|name| kind.counts(name));
+            waker.wake_if_limiting(&quota, &|name| kind.counts_toward(name));
         }
         let waker = waker.clone();
         watched.objects.on_change(Box::new(move |change| {
             if change.new.is_none() {
-                waker.wake(change.latest().metadata().namespace.as_deref(), |name| kind.counts(name));
+                waker.wake(change.latest().metadata().namespace.as_deref(), |name| kind.counts_toward(name));
             }
         }));
     });
@@ -164,8 +164,8 @@ struct Usage {
     failure: Option<kube::Error>,
 }
 
-fn kind_of(watched: &WatchedKind) -> Option<Kind> {
-    Kind::of(&watched.kind.api.group, &watched.kind.api.plural).filter(|_| watched.kind.namespaced)
+fn kind_of(watched: &WatchedKind) -> Option<Evaluator> {
+    Evaluator::of(&watched.kind.api.group, &watched.kind.api.plural).filter(|_| watched.kind.namespaced)
 }
 
 /// An object as JSON, which the quota rules read.
@@ -208,37 +208,39 @@ impl Controller {
         revision: u64,
         now: Timestamp,
     ) -> kube::Result<Usage> {
-        let wants = |kind: &Kind| quota.wanted.keys().any(|name| kind.counts(name));
+        let wants = |kind: &Evaluator| quota.wanted.keys().any(|name| kind.counts_toward(name));
         let mut usage = Usage::default();
-        if wants(&Kind::Pod) {
+        if wants(&Evaluator::Pod) {
             let pods = self
                 .list_as_json(&self.pods, namespace, revision, |pod| object_to_json(&pod.serializable()))
                 .await?;
-            let ends = pods.iter().filter_map(quota::given_up_at);
+            let ends = pods.iter().filter_map(quota::stops_counting_at);
             let left = ends.filter_map(|at| Duration::try_from(at.duration_since(now)).ok());
             // From the first whole second after it.
             usage.drops_after = left.map(|left| left + Duration::from_secs(1)).min();
-            usage.amounts.extend(quota.count(&Kind::Pod, pods.iter(), now));
+            usage.amounts.extend(quota.total_usage(&Evaluator::Pod, pods.iter(), now));
         }
-        if wants(&Kind::Service) {
+        if wants(&Evaluator::Service) {
             let services = self.list_as_json(&self.services, namespace, revision, object_to_json).await?;
-            usage.amounts.extend(quota.count(&Kind::Service, services.iter(), now));
+            usage.amounts.extend(quota.total_usage(&Evaluator::Service, services.iter(), now));
         }
-        if wants(&Kind::Claim) {
+        if wants(&Evaluator::Claim) {
             let claims = self.list_as_json(&self.claims, namespace, revision, object_to_json).await?;
-            usage.amounts.extend(quota.count(&Kind::Claim, claims.iter(), now));
+            usage.amounts.extend(quota.total_usage(&Evaluator::Claim, claims.iter(), now));
         }
         // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
-        if wants(&Kind::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some() {
+        if wants(&Evaluator::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some()
+        {
             let claims =
                 self.list_as_json(&self.resource_claims, namespace, revision, object_to_json).await?;
-            usage.amounts.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
+            usage.amounts.extend(quota.total_usage(&Evaluator::ResourceClaim, claims.iter(), now));
         }
         for name in quota.wanted.keys() {
             let Some(watched) = self.resources.get(name.strip_prefix("count/").unwrap_or(name)) else {
                 continue;
             };
-            let Some(kind @ Kind::Other(..)) = kind_of(&watched).filter(|kind| kind.counts(name)) else {
+            let Some(kind @ Evaluator::Other(..)) = kind_of(&watched).filter(|kind| kind.counts_toward(name))
+            else {
                 continue;
             };
             let count = if quota.excludes(&kind) {

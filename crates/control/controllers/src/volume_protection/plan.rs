@@ -21,8 +21,8 @@ pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
         return false;
     }
     // In foreground deletion a pod waits for the PVCs that it owns, so they must not wait for the pod to be gone.
-    let needs_own_claim = || !is_shut_down(pod) && volumes::made_for(pod, claim).is_ok();
-    volumes::uses(pod).iter().any(|used| {
+    let needs_own_claim = || !is_shut_down(pod) && volumes::check_ephemeral_owner(pod, claim).is_ok();
+    volumes::pvcs_of(pod).iter().any(|used| {
         Some(&used.claim) == claim.metadata.name.as_ref() && (!used.ephemeral || needs_own_claim())
     })
 }

@@ -113,7 +113,9 @@ impl Watches {
                     Informer::start(&own.tasks, own.shutdown, Api::all(own.client), Selection::default())
                 });
                 let on_rule = mark.clone();
-                rules.on_change(move |change| on_rule(ChangedObject::TaintRule(ObjectKey::of(&**change.latest()))));
+                rules.on_change(move |change| {
+                    on_rule(ChangedObject::TaintRule(ObjectKey::of(&**change.latest())))
+                });
                 rules.synced().await;
             }
             listed.await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use api_client::options::{
-    ClientConnection, ConfigFile, LeaderElection, SecureServing, interval, optional_duration,
+    ClientConnection, ConfigFile, LeaderElection, SecureServing, optional_duration, parse_interval,
 };
 use clap::Args;
 use field_support::flags::Program;
@@ -54,7 +54,7 @@ pub struct SchedulerSettings {
     #[arg(long)]
     pub config: Option<PathBuf>,
     /// Time after which an unschedulable pod is retried even if nothing has changed
-    #[arg(long, default_value = "5m0s", value_parser = interval)]
+    #[arg(long, default_value = "5m0s", value_parser = parse_interval)]
     pub pod_max_in_unschedulable_pods_duration: Duration,
 }
 

@@ -96,9 +96,9 @@ enum Wildcard {
 
 impl PluginSet {
     fn disables(&self, plugin: Plugin) -> bool {
-        self.disabled
-            .iter()
-            .any(|entry| entry.name == PluginOrWildcard::One(plugin) || entry.name == PluginOrWildcard::All(Wildcard::All))
+        self.disabled.iter().any(|entry| {
+            entry.name == PluginOrWildcard::One(plugin) || entry.name == PluginOrWildcard::All(Wildcard::All)
+        })
     }
 
     fn enables(&self, plugin: Plugin) -> Option<&Enabled> {
@@ -246,7 +246,8 @@ impl Plugins {
 
 impl PluginSet {
     fn disabled_by_name(&self, plugin: Plugin) -> bool {
-        self.disabled.iter().any(|entry| entry.name == PluginOrWildcard::One(plugin)) && self.enables(plugin).is_none()
+        self.disabled.iter().any(|entry| entry.name == PluginOrWildcard::One(plugin))
+            && self.enables(plugin).is_none()
     }
 }
 

@@ -158,7 +158,9 @@ impl Storage {
                     known.set_class(name, self.classes.get(&ObjectKey::new("", name.as_str())))
                 }
                 ChangedObject::Driver(key) => known.set_driver(&key.name, self.drivers.get(key).as_deref()),
-                ChangedObject::CsiNode(key) => known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref()),
+                ChangedObject::CsiNode(key) => {
+                    known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref())
+                }
                 ChangedObject::Attachment(key) => {
                     known.set_attachment(&key.name, self.attachments.get(key).as_deref())
                 }
@@ -213,7 +215,7 @@ impl Storage {
         if let Some(name) = volumes::volume_name(&claim) {
             let Some(volume) = self.volumes.get(&ObjectKey::new("", name)) else { return Ok(false) };
             // A provisioner may ignore the selected node.
-            if !volumes::reaches(node, &volume) {
+            if !volumes::matches_node_affinity(node, &volume) {
                 return Err(Error::Unreachable { volume: name.to_owned(), node: node_name.to_owned() });
             }
             return Ok(volumes::is_bound(&claim));
@@ -221,7 +223,7 @@ impl Storage {
         if let Some(chosen) = &choice.volume {
             let chosen = ObjectKey::of(&**chosen);
             let is_promised =
-                self.volumes.get(&chosen).is_some_and(|volume| volumes::is_promised(&volume, &claim));
+                self.volumes.get(&chosen).is_some_and(|volume| volumes::is_prebound_to(&volume, &claim));
             if !is_promised && volumes_revision >= written {
                 return Err(Error::ClaimRefReset(chosen.name));
             }
@@ -240,7 +242,7 @@ impl Storage {
     async fn write_choice(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
         let parameters = PostParams::default();
         if let Some(volume) = &choice.volume {
-            let promised = volumes::promise(volume, &choice.claim);
+            let promised = volumes::prebind(volume, &choice.claim);
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
             let written = api.replace(&ObjectKey::of(&**volume).name, &parameters, &promised).await?;
             return Ok(revision_of(&written.metadata));

@@ -50,7 +50,7 @@ impl Capacities {
         if !self.drivers.contains(&class.provisioner) {
             return true;
         }
-        let Some(size) = volumes::requested(claim) else { return true };
+        let Some(size) = volumes::requested_size(claim) else { return true };
         let node_labels = node.metadata.labels.as_ref();
         let each_label =
             node_labels.into_iter().flatten().map(|(key, value)| Some((key.clone(), value.clone())));

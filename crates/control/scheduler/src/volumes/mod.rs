@@ -113,7 +113,7 @@ impl Volumes {
     pub fn set_volume(&mut self, name: &str, volume: Option<Arc<PersistentVolume>>) {
         self.has_changed = true;
         if let Some(before) = self.volumes.remove(name) {
-            let offer = volumes::offer_of(&before);
+            let offer = volumes::index_value(&before);
             if let Some(offered) = self.offers.get_mut(&offer) {
                 offered.remove(name);
                 if offered.is_empty() {
@@ -122,7 +122,7 @@ impl Volumes {
             }
         }
         if let Some(volume) = volume {
-            let offered = self.offers.entry(volumes::offer_of(&volume)).or_default();
+            let offered = self.offers.entry(volumes::index_value(&volume)).or_default();
             offered.insert(name.to_owned(), volume.clone());
             self.volumes.insert(name.to_owned(), volume);
         }
@@ -160,7 +160,7 @@ impl Volumes {
     /// Whether a pod has a `ReadWriteOncePod` PVC, which a pod leaving any node may free.
     pub fn is_exclusive(&self, pending: &PendingPod) -> bool {
         let mut known = pending.info.claims.iter().filter_map(|claim| self.claims.get(&claim.key));
-        known.any(|claim| volumes::is_exclusive(claim))
+        known.any(|claim| volumes::is_read_write_once_pod(claim))
     }
 
     /// Why no node can run the pod for now, as upstream words it.
@@ -212,7 +212,7 @@ impl Volumes {
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        used.ephemeral.then(|| volumes::made_for(&pending.pod, claim).err()).flatten()
+        used.ephemeral.then(|| volumes::check_ephemeral_owner(&pending.pod, claim).err()).flatten()
     }
 
     fn class(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
@@ -235,7 +235,9 @@ impl Volumes {
         let has_filter = |filter| pending.profile.has_filter(filter);
         let mut claims = self.claims_of(pending);
         if has_filter(Plugin::VolumeRestrictions)
-            && claims.any(|(used, claim)| volumes::is_exclusive(claim) && self.users.contains_key(&used.key))
+            && claims.any(|(used, claim)| {
+                volumes::is_read_write_once_pod(claim) && self.users.contains_key(&used.key)
+            })
         {
             return Some(Conflict::Exclusive);
         }
@@ -261,7 +263,7 @@ impl Volumes {
             match volumes::volume_name(claim) {
                 Some(name) => {
                     let volume = self.volumes.get(name).ok_or(Conflict::Gone)?;
-                    if !volumes::reaches(node, volume) {
+                    if !volumes::matches_node_affinity(node, volume) {
                         return Err(Conflict::Unreachable);
                     }
                 }
@@ -271,7 +273,7 @@ impl Volumes {
             }
         }
         // The smallest request chooses first, as upstream's does.
-        unbound.stable_sort_by_key(|(_, claim)| volumes::requested(claim).map(Quantity::nanos));
+        unbound.stable_sort_by_key(|(_, claim)| volumes::requested_size(claim).map(Quantity::nanos));
         let mut choices = Vec::new();
         let mut taken = BTreeSet::new();
         for (key, claim) in unbound {
@@ -294,7 +296,8 @@ impl Volumes {
         let assumed = self.assumed.get(key);
         // Pods that share the PVC may run wherever its chosen PV can be reached, not only beside the first of them.
         if let Some(chosen) = assumed.and_then(|assumed| assumed.volume.as_ref()) {
-            let volume = self.volumes.get(chosen).filter(|volume| volumes::reaches(node, volume));
+            let volume =
+                self.volumes.get(chosen).filter(|volume| volumes::matches_node_affinity(node, volume));
             return volume.cloned().map(Some).ok_or(Conflict::NoVolume);
         }
         let selected = assumed.map(|assumed| assumed.node.as_str());
@@ -309,7 +312,7 @@ impl Volumes {
                 .filter_map(|assumed| assumed.volume.as_ref())
                 .chain(taken)
                 .collect_btree();
-            let offers = volumes::offers_for(claim);
+            let offers = volumes::lookup_values(claim);
             let offered = offers.iter().filter_map(|offer| self.offers.get(offer)).flatten();
             let free = offered.filter(|(name, _)| !chosen.contains(name)).map(|(_, volume)| volume);
             // As upstream, a pre-bound PV of another class is left to the volume binder, which may refuse it.

@@ -198,7 +198,9 @@ async fn freed_capacity_is_reserved_for_the_preemptor() {
     while let Some(action) = scheduler.next(Instant::now(), |_| 0) {
         match action {
             Action::Bind { key, .. } => bound.push(key.name),
-            Action::Report(report) => scheduler.report_finished(&report, ReportOutcome::Unchanged, Instant::now()),
+            Action::Report(report) => {
+                scheduler.report_finished(&report, ReportOutcome::Unchanged, Instant::now())
+            }
             Action::Preempt { victims, .. } => panic!("{victims:?}"),
         }
     }

@@ -76,7 +76,7 @@ impl Envelope {
 
     /// The container ID, if a container's main process exited.
     #[must_use]
-    pub fn ended(&self) -> Option<String> {
+    pub fn exited_container_id(&self) -> Option<String> {
         let exit = self.exit()?;
         (exit.id.is_empty() || exit.id == exit.container_id).then_some(exit.container_id)
     }

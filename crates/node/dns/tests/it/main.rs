@@ -193,7 +193,7 @@ async fn large_responses_are_truncated_over_udp_only() {
 
 #[tokio::test]
 async fn servfail_before_sync_and_without_an_upstream() {
-    let world = world(Zone::not_yet("cluster.local"), Vec::new()).await;
+    let world = world(Zone::unsynced("cluster.local"), Vec::new()).await;
     for name in ["web.shop.svc.cluster.local", "example.org"] {
         assert_eq!(print(&by_udp(world.server, &query(name, None)).await), "ServerFailure", "{name}");
     }

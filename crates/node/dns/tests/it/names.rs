@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use dns::answer::{Transport, Verdict, answer, followed};
+use dns::answer::{Transport, Verdict, answer, complete_cname_response};
 use dns::zone::Zone;
 use serde_json::{Value, from_value, json};
 use simple_dns::rdata::{OPT, RData};
@@ -166,7 +166,7 @@ fn an_external_name_is_followed_for_addresses_only() {
         (TYPE::A, "dangling@", "NoError"),
         (TYPE::A, "address@", "NameError"),
     ]);
-    let without_upstream = followed(&zone(), &query(TYPE::A, "mail@"), &[], Transport::Udp);
+    let without_upstream = complete_cname_response(&zone(), &query(TYPE::A, "mail@"), &[], Transport::Udp);
     assert_eq!(describe(without_upstream), "NoError mx.example.org");
 }
 

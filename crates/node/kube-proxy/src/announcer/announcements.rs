@@ -43,12 +43,12 @@ impl AnnouncementTable {
     }
 
     /// Registers an election. The result is notified when the election should retry early.
-    pub fn enter(&self, address: Ipv4Addr) -> Arc<Notify> {
+    pub fn register_election(&self, address: Ipv4Addr) -> Arc<Notify> {
         self.entries().entry(address).or_default().wake.clone()
     }
 
     /// Removes an election, which stops ARP replies for the address.
-    pub fn leave(&self, address: Ipv4Addr) {
+    pub fn remove_election(&self, address: Ipv4Addr) {
         self.entries().remove(&address);
     }
 
@@ -62,7 +62,7 @@ impl AnnouncementTable {
     ///
     /// After an inconclusive attempt the leader keeps announcing: while the API server is down no other node can be
     /// elected, and Services must keep working. If one is elected anyway, its announcements reveal that.
-    pub fn settle(
+    pub fn record_attempt(
         &self,
         address: Ipv4Addr,
         wake: &Arc<Notify>,
@@ -88,7 +88,7 @@ impl AnnouncementTable {
 
     /// Handles another host's claim to an address. If it may have been elected, this node stops at once; otherwise it
     /// is an address conflict, and this node continues.
-    pub fn contest(&self, address: Ipv4Addr, by: MacAddress, now: Instant) {
+    pub fn record_conflict(&self, address: Ipv4Addr, by: MacAddress, now: Instant) {
         let mut entries = self.entries();
         let Some(entry) = entries.get_mut(&address) else { return };
         if entry.held_until.is_some_and(|until| until < now) {
@@ -102,7 +102,7 @@ impl AnnouncementTable {
 
     /// The host that claimed the address since the last call.
     #[must_use]
-    pub fn contested(&self, address: Ipv4Addr) -> Option<MacAddress> {
+    pub fn take_conflict(&self, address: Ipv4Addr) -> Option<MacAddress> {
         self.entries().get_mut(&address)?.contested.take()
     }
 }
@@ -121,7 +121,7 @@ mod tests {
         let now = Instant::now();
         let table = AnnouncementTable::default();
         let until = now + Duration::from_secs(1);
-        let wake = table.enter(ADDRESS);
+        let wake = table.register_election(ADDRESS);
         for (attempt, change, announces) in [
             (Attempt::Unknown, Change::None, false),
             (Attempt::Others(now), Change::None, false),
@@ -132,7 +132,7 @@ mod tests {
             (Attempt::Unknown, Change::None, false),
             (Attempt::Held, Change::Taken, true),
         ] {
-            assert_eq!(table.settle(ADDRESS, &wake, attempt, until), change, "{attempt:?}");
+            assert_eq!(table.record_attempt(ADDRESS, &wake, attempt, until), change, "{attempt:?}");
             assert_eq!(table.announces(ADDRESS), announces, "{attempt:?}");
         }
     }
@@ -141,12 +141,12 @@ mod tests {
     fn a_finished_election_has_no_effect() {
         let table = AnnouncementTable::default();
         let until = Instant::now();
-        let old = table.enter(ADDRESS);
-        table.settle(ADDRESS, &old, Attempt::Held, until);
-        table.leave(ADDRESS);
-        assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
-        table.enter(ADDRESS);
-        assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
+        let old = table.register_election(ADDRESS);
+        table.record_attempt(ADDRESS, &old, Attempt::Held, until);
+        table.remove_election(ADDRESS);
+        assert_eq!(table.record_attempt(ADDRESS, &old, Attempt::Held, until), Change::None);
+        table.register_election(ADDRESS);
+        assert_eq!(table.record_attempt(ADDRESS, &old, Attempt::Held, until), Change::None);
         assert!(!table.announces(ADDRESS));
     }
 
@@ -155,14 +155,14 @@ mod tests {
         let now = Instant::now();
         let second = Duration::from_secs(1);
         let table = AnnouncementTable::default();
-        let wake = table.enter(ADDRESS);
-        table.settle(ADDRESS, &wake, Attempt::Held, now + second);
-        table.contest(ADDRESS, OTHER, now);
+        let wake = table.register_election(ADDRESS);
+        table.record_attempt(ADDRESS, &wake, Attempt::Held, now + second);
+        table.record_conflict(ADDRESS, OTHER, now);
         assert!(table.announces(ADDRESS));
-        assert_eq!((table.contested(ADDRESS), table.contested(ADDRESS)), (Some(OTHER), None));
-        table.settle(ADDRESS, &wake, Attempt::Unknown, now + second + second);
-        table.contest(ADDRESS, OTHER, now + second + second);
+        assert_eq!((table.take_conflict(ADDRESS), table.take_conflict(ADDRESS)), (Some(OTHER), None));
+        table.record_attempt(ADDRESS, &wake, Attempt::Unknown, now + second + second);
+        table.record_conflict(ADDRESS, OTHER, now + second + second);
         assert!(!table.announces(ADDRESS));
-        assert_eq!(table.contested(ADDRESS), None);
+        assert_eq!(table.take_conflict(ADDRESS), None);
     }
 }

@@ -59,22 +59,22 @@ impl Election {
         while is_running {
             let began = Instant::now();
             let attempt = self.candidate.attempt().await;
-            match self.table.settle(self.address, &wake, attempt, began + TIMING.renew_deadline) {
+            match self.table.record_attempt(self.address, &wake, attempt, began + TIMING.renew_deadline) {
                 Change::None => {}
                 Change::Taken => {
                     announcements_left = ANNOUNCEMENTS;
-                    self.taken();
+                    self.report_takeover();
                 }
                 Change::Lost => {
                     tracing::info!(address = %self.address, "another node took over the load balancer address")
                 }
             }
-            let by = self.table.contested(self.address);
+            let by = self.table.take_conflict(self.address);
             if let Some(by) = by {
                 announcements_left = announcements_left.max(1);
                 // A conflict is reported once for as long as it lasts.
                 if !contested {
-                    self.warn(by);
+                    self.report_conflict(by);
                 }
             }
             contested = by.is_some();
@@ -90,7 +90,7 @@ impl Election {
     /// Waits for the retry interval, the expiry of another node's Lease, or a conflicting ARP packet.
     async fn wait(&self, attempt: Attempt, wake: &Notify) {
         let now = Instant::now();
-        let mut next = now + self.candidate.jittered();
+        let mut next = now + self.candidate.jittered_retry_period();
         if let Attempt::Others(until) = attempt {
             next = next.min(until);
         }
@@ -101,7 +101,7 @@ impl Election {
         }
     }
 
-    fn taken(&self) {
+    fn report_takeover(&self) {
         let address = self.address;
         let node = &self.node_name;
         tracing::info!(%address, service = %self.candidacy.service, "announcing the load balancer address");
@@ -110,7 +110,7 @@ impl Election {
     }
 
     /// Reports an address conflict.
-    fn warn(&self, by: MacAddress) {
+    fn report_conflict(&self, by: MacAddress) {
         let address = self.address;
         tracing::warn!(%address, %by, "address conflict: another host on the link uses the load balancer address");
         let message = format!("{address} is used by another machine on the link, too: {by}");

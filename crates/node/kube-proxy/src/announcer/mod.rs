@@ -53,7 +53,8 @@ pub struct Config {
 pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) {
     let changed = Arc::new(Notify::new());
     let selection = Selection { fields: Some("spec.type=LoadBalancer".to_owned()), ..Selection::default() };
-    let services = follow(&context, &context.shutdown, Api::all(context.client.clone()), selection, &changed);
+    let services =
+        start_informer(&context, &context.shutdown, Api::all(context.client.clone()), selection, &changed);
     let recorder = Recorder::new(&context, "announcer", Some(config.node_name.clone()));
     let mut announcer = Announcer {
         context,
@@ -111,7 +112,7 @@ impl Announcer {
             }
         };
         for (address, stop) in std::mem::take(&mut elections.running) {
-            self.table.leave(address);
+            self.table.remove_election(address);
             stop.cancel();
         }
         while elections.tasks.join_next().await.is_some() {}
@@ -121,7 +122,9 @@ impl Announcer {
     fn handle_packet(&self, packet: &Packet, socket: &dyn ArpSocket) -> io::Result<()> {
         match responder::react(packet, socket.hardware_address()?, |address| self.table.announces(address)) {
             Reaction::None => {}
-            Reaction::Contested(address) => self.table.contest(address, packet.sender.mac, Instant::now()),
+            Reaction::Contested(address) => {
+                self.table.record_conflict(address, packet.sender.mac, Instant::now())
+            }
             Reaction::Respond(reply) => {
                 if let Err(error) = socket.send(packet.sender.mac, &reply) {
                     tracing::warn!(%error, "failed to send an ARP reply");
@@ -146,7 +149,7 @@ impl Announcer {
         elections.running.retain(|address, stop| {
             let is_still_candidate = plan.remove(address).is_some();
             if !is_still_candidate {
-                self.table.leave(*address);
+                self.table.remove_election(*address);
                 stop.cancel();
             }
             is_still_candidate
@@ -165,7 +168,7 @@ impl Announcer {
                 node_name: self.node_name.clone(),
             };
             let stop = CancellationToken::new();
-            elections.tasks.spawn_boxed(election.run(self.table.enter(address), stop.clone()));
+            elections.tasks.spawn_boxed(election.run(self.table.register_election(address), stop.clone()));
             elections.running.insert(address, stop);
         }
     }
@@ -186,7 +189,9 @@ impl Announcer {
     fn nodes(&mut self) -> &Informer<Node> {
         let Self { context, changed, nodes, .. } = self;
         let all = || Api::all(context.client.clone());
-        nodes.get_or_insert_with(|| follow(context, &context.shutdown, all(), Selection::default(), changed))
+        nodes.get_or_insert_with(|| {
+            start_informer(context, &context.shutdown, all(), Selection::default(), changed)
+        })
     }
 
     fn slices_of(&self, key: &ObjectKey) -> (Informer<EndpointSlice>, CancellationToken) {
@@ -194,12 +199,12 @@ impl Announcer {
         let labels = Some(format!("kubernetes.io/service-name={}", key.name));
         let api = Api::namespaced(self.context.client.clone(), &key.namespace);
         let selection = Selection { labels, ..Selection::default() };
-        (follow(&self.context, &stop, api, selection, &self.changed), stop)
+        (start_informer(&self.context, &stop, api, selection, &self.changed), stop)
     }
 }
 
 /// Starts an informer that notifies of changes.
-fn follow<K: Object>(
+fn start_informer<K: Object>(
     context: &Context,
     stop: &CancellationToken,
     api: Api<K>,

@@ -48,7 +48,7 @@ pub fn is_local(service: &Service) -> bool {
 }
 
 /// The Service's ingress IPs with `ipMode: VIP`.
-fn addresses(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
+fn ingress_ips(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let all = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
     let direct = all.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
@@ -65,17 +65,17 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
     held: impl Fn(Ipv4Addr) -> bool,
 ) -> BTreeMap<Ipv4Addr, Candidacy> {
     let nodes: Vec<&Node> = nodes.iter().map(Deref::deref).collect();
-    let taken = taken(&nodes);
+    let taken = node_addresses(&nodes);
     let mut plan = BTreeMap::new();
     for service in services.iter().map(Deref::deref).filter(|service| is_announced(service)) {
         let key = ObjectKey::of(service);
-        let with_endpoints = is_local(service).then(|| hosts(&slices(&key)));
-        for address in addresses(service) {
+        let with_endpoints = is_local(service).then(|| nodes_with_endpoints(&slices(&key)));
+        for address in ingress_ips(service) {
             if taken.contains(&address) {
                 tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
                 continue;
             }
-            let ranking = ranked(address, &nodes, with_endpoints.as_ref());
+            let ranking = rank_nodes(address, &nodes, with_endpoints.as_ref());
             let rank = ranking.iter().position(|name| *name == node_name);
             let Some(rank) = rank.filter(|rank| *rank < MAX_CANDIDATES || held(address)) else { continue };
             let uid = service.metadata.uid.clone().unwrap_or_default();
@@ -87,13 +87,17 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
 }
 
 /// The nodes' own addresses.
-fn taken(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
+fn node_addresses(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
     let all = nodes.iter().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
     all.flatten().filter_map(|address| address.address.parse().ok()).collect_btree()
 }
 
 /// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
-fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], eligible: Option<&BTreeSet<String>>) -> Vec<&'a str> {
+fn rank_nodes<'a>(
+    address: Ipv4Addr,
+    nodes: &[&'a Node],
+    eligible: Option<&BTreeSet<String>>,
+) -> Vec<&'a str> {
     let mut ranking = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
@@ -113,7 +117,7 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// The nodes with ready endpoints; if there is none anywhere, those whose endpoints still serve while they terminate.
-fn hosts(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
+fn nodes_with_endpoints(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
     let endpoints: Vec<&Endpoint> =
         slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default()).collect();
     let nodes_where = |is_usable: fn(&Endpoint) -> bool| -> BTreeSet<String> {

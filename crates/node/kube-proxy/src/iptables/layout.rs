@@ -27,7 +27,7 @@ impl Table {
 
 /// A chain to which every Service adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shared {
+pub enum SharedChain {
     /// Addresses that lead to backends.
     Services,
     /// Node ports that lead to backends.
@@ -40,7 +40,7 @@ pub enum Shared {
     Firewall,
 }
 
-impl Shared {
+impl SharedChain {
     /// All of them.
     pub const ALL: [Self; 5] =
         [Self::Services, Self::NodePorts, Self::Refused, Self::ExternalRefused, Self::Firewall];
@@ -57,7 +57,7 @@ impl Shared {
     }
 
     /// The rules that must come last in the chain.
-    pub fn last(self, ranges: &Ranges) -> Vec<String> {
+    pub fn trailing_rules(self, ranges: &Ranges) -> Vec<String> {
         const COMMENT: &str = "kubernetes service nodeports; NOTE: this must be the last rule in this chain";
         let jump = |to: &str| {
             format!("-m comment --comment \"{COMMENT}\" -m addrtype --dst-type LOCAL {to} -j KUBE-NODEPORTS")
@@ -75,7 +75,7 @@ impl Shared {
 }
 
 /// Whether a chain belongs to the kubelet despite its KUBE- prefix.
-pub fn others(name: &str) -> bool {
+pub fn is_kubelet_chain(name: &str) -> bool {
     ["KUBE-KUBELET-CANARY", "KUBE-FIREWALL", "KUBE-IPTABLES-HINT", "KUBE-MARK-DROP"].contains(&name)
 }
 
@@ -141,7 +141,7 @@ pub fn health_checks(ports: &[u16]) -> Chains {
 }
 
 /// Chains that do not depend on Services. `is_tcp_liberal` is the sysctl `nf_conntrack_tcp_be_liberal`.
-pub fn fixed(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) -> Chains {
+pub fn base_chains(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) -> Chains {
     let services = ranges.service_networks();
     let mut egress = vec![format!("! -s {pods} -j RETURN"), format!("-d {pods} -j RETURN")];
     egress.extend(services.iter().map(|network| format!("-d {network} -j RETURN")));
@@ -188,20 +188,20 @@ pub fn fixed(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) -> Cha
 
 /// One port's chains, and its rules in shared chains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct PortChains {
     /// Chains of the nat table that only this port has.
     pub own: BTreeMap<String, Vec<String>>,
     /// Rules in shared chains.
-    pub shared: BTreeMap<Shared, Vec<String>>,
+    pub shared: BTreeMap<SharedChain, Vec<String>>,
 }
 
 /// Builds one port.
-pub fn part(name: &PortName, plan: &PortPlan, ranges: &Ranges) -> Part {
-    let mut builder = Builder { name, plan, part: Part::default() };
+pub fn build_port_chains(name: &PortName, plan: &PortPlan, ranges: &Ranges) -> PortChains {
+    let mut builder = Builder { name, plan, part: PortChains::default() };
     let external = plan.frontends.values().find(|access| access.frontend_type != FrontendType::ClusterIp);
-    builder.backends(external, ranges);
+    builder.add_backend_chains(external, ranges);
     for (frontend, access) in &plan.frontends {
-        builder.frontend(*frontend, access);
+        builder.add_frontend(*frontend, access);
     }
     builder.part
 }
@@ -209,7 +209,7 @@ pub fn part(name: &PortName, plan: &PortPlan, ranges: &Ranges) -> Part {
 struct Builder<'a> {
     name: &'a PortName,
     plan: &'a PortPlan,
-    part: Part,
+    part: PortChains,
 }
 
 impl Builder<'_> {
@@ -217,23 +217,23 @@ impl Builder<'_> {
         names::port(prefix, self.name)
     }
 
-    fn share(&mut self, shared: Shared, rule: String) {
+    fn add_shared_rule(&mut self, shared: SharedChain, rule: String) {
         self.part.shared.entry(shared).or_default().push(rule);
     }
 
     /// The chains that choose a backend: cluster-wide, local, and for external clients.
-    fn backends(&mut self, external: Option<&Access>, ranges: &Ranges) {
+    fn add_backend_chains(&mut self, external: Option<&Access>, ranges: &Ranges) {
         let cluster = self.chain("KUBE-SVC-");
         let local = self.chain("KUBE-SVL-");
-        let internal_local = self.plan.frontends.values().any(|access| self.stays(access));
+        let internal_local = self.plan.frontends.values().any(|access| self.is_local_cluster_ip(access));
         if !self.plan.cluster.is_empty() {
             let leading_rules = self.masquerade_outside(ranges);
-            self.choose(cluster.clone(), leading_rules, &self.plan.cluster);
+            self.add_balancing_chain(cluster.clone(), leading_rules, &self.plan.cluster);
         }
         let external_local = external.is_some_and(|access| access.local_only);
         if (external_local || internal_local) && !self.plan.local.is_empty() {
             let leading_rules = if internal_local { self.masquerade_outside(ranges) } else { Vec::new() };
-            self.choose(local.clone(), leading_rules, &self.plan.local);
+            self.add_balancing_chain(local.clone(), leading_rules, &self.plan.local);
         }
         if external.is_none() || self.plan.cluster.is_empty() {
             return;
@@ -262,7 +262,7 @@ impl Builder<'_> {
     }
 
     /// Whether this is a ClusterIP with traffic policy Local.
-    fn stays(&self, access: &Access) -> bool {
+    fn is_local_cluster_ip(&self, access: &Access) -> bool {
         access.frontend_type == FrontendType::ClusterIp && access.local_only
     }
 
@@ -274,7 +274,7 @@ impl Builder<'_> {
         cluster
             .map(|(frontend, _)| {
                 let comment = self.comment("cluster IP");
-                format!("{comment} {} {clients}-j KUBE-MARK-MASQ", to(*frontend))
+                format!("{comment} {} {clients}-j KUBE-MARK-MASQ", destination_match(*frontend))
             })
             .collect()
     }
@@ -284,7 +284,7 @@ impl Builder<'_> {
     }
 
     /// A chain that picks a random backend, or the client's previous one under session affinity.
-    fn choose(&mut self, chain: String, leading_rules: Vec<String>, backends: &[Backend]) {
+    fn add_balancing_chain(&mut self, chain: String, leading_rules: Vec<String>, backends: &[Backend]) {
         let mut rules = leading_rules;
         let name = self.name;
         let comment = |(address, port): &Backend| comment(name, &format!("-> {address}:{port}"));
@@ -307,12 +307,12 @@ impl Builder<'_> {
                 _ => format!("-m statistic --mode random --probability {:0.10} ", 1.0 / remaining as f64),
             };
             rules.push(format!("{comment} {probability}-j {endpoint_chain}"));
-            self.part.own.insert(endpoint_chain, self.endpoint(backend));
+            self.part.own.insert(endpoint_chain, self.endpoint_rules(backend));
         }
         self.part.own.insert(chain, rules);
     }
 
-    fn endpoint(&self, backend: &Backend) -> Vec<String> {
+    fn endpoint_rules(&self, backend: &Backend) -> Vec<String> {
         let (address, port) = backend;
         let protocol = self.name.protocol.name();
         let comment = format!("-m comment --comment {}", self.name);
@@ -329,7 +329,7 @@ impl Builder<'_> {
         ]
     }
 
-    fn frontend(&mut self, frontend: Frontend, access: &Access) {
+    fn add_frontend(&mut self, frontend: Frontend, access: &Access) {
         let what = match (access.frontend_type, frontend) {
             (FrontendType::ClusterIp, _) => "cluster IP",
             (FrontendType::LoadBalancer, _) => "loadbalancer IP",
@@ -337,21 +337,21 @@ impl Builder<'_> {
             (FrontendType::External, Frontend::NodePort(..)) => "node port",
         };
         let comment = self.comment(what);
-        let to = to(frontend);
+        let to = destination_match(frontend);
         let is_external = access.frontend_type != FrontendType::ClusterIp;
-        let refused = if is_external { Shared::ExternalRefused } else { Shared::Refused };
+        let refused = if is_external { SharedChain::ExternalRefused } else { SharedChain::Refused };
         let local_match = match frontend {
             Frontend::Address(..) => "",
             Frontend::NodePort(..) => "-m addrtype --dst-type LOCAL ",
         };
         if self.plan.cluster.is_empty() {
             let comment = self.comment("has no endpoints");
-            self.share(refused, format!("{comment} {local_match}{to} -j REJECT"));
+            self.add_shared_rule(refused, format!("{comment} {local_match}{to} -j REJECT"));
             return;
         }
         if access.local_only && self.plan.local.is_empty() {
             let comment = self.comment("has no local endpoints");
-            self.share(refused, format!("{comment} {local_match}{to} -j DROP"));
+            self.add_shared_rule(refused, format!("{comment} {local_match}{to} -j DROP"));
             if !is_external {
                 return;
             }
@@ -360,26 +360,28 @@ impl Builder<'_> {
             (false, false) => self.chain("KUBE-SVC-"),
             (false, true) => self.chain("KUBE-SVL-"),
             (true, _) if access.sources.is_empty() => self.chain("KUBE-EXT-"),
-            (true, _) => self.restrict(&to, access),
+            (true, _) => self.add_firewall_chain(&to, access),
         };
         match frontend {
-            Frontend::Address(..) => self.share(Shared::Services, format!("{comment} {to} -j {target}")),
+            Frontend::Address(..) => {
+                self.add_shared_rule(SharedChain::Services, format!("{comment} {to} -j {target}"))
+            }
             Frontend::NodePort(..) => {
                 let comment = format!("-m comment --comment {}", self.name);
-                self.share(Shared::NodePorts, format!("{comment} {to} -j {target}"));
+                self.add_shared_rule(SharedChain::NodePorts, format!("{comment} {to} -j {target}"));
             }
         }
     }
 
     /// Sources outside `loadBalancerSourceRanges` pass untranslated and are dropped.
-    fn restrict(&mut self, to: &str, access: &Access) -> String {
+    fn add_firewall_chain(&mut self, to: &str, access: &Access) -> String {
         let chain = self.chain("KUBE-FW-");
         let external = self.chain("KUBE-EXT-");
         let comment = self.comment("loadbalancer IP");
         let rules = access.sources.iter().map(|network| format!("{comment} -s {network} -j {external}"));
         self.part.own.insert(chain.clone(), rules.collect());
         let comment = format!("-m comment --comment \"{} traffic not accepted by {chain}\"", self.name);
-        self.share(Shared::Firewall, format!("{comment} {to} -j DROP"));
+        self.add_shared_rule(SharedChain::Firewall, format!("{comment} {to} -j DROP"));
         chain
     }
 }
@@ -388,7 +390,7 @@ fn comment(name: &PortName, what: &str) -> String {
     format!("-m comment --comment \"{name} {what}\"")
 }
 
-fn to(frontend: Frontend) -> String {
+fn destination_match(frontend: Frontend) -> String {
     match frontend {
         Frontend::Address(address, protocol, port) => {
             let protocol = protocol.name();

@@ -50,7 +50,7 @@ fn of(rules: &[String]) -> Vec<&str> {
 
 #[test]
 fn a_service_has_upstreams_chains() {
-    let part = part(&name(), &port(&[1, 2], &[2], Some(10)), &ranges());
+    let part = build_port_chains(&name(), &port(&[1, 2], &[2], Some(10)), &ranges());
     let hash = "XPGD46QRK7WJZT7O";
     let first = "KUBE-SEP-";
     let second = "KUBE-SEP-";
@@ -65,7 +65,7 @@ fn a_service_has_upstreams_chains() {
     );
     assert!(rules[3].contains("--probability 0.5000000000"), "{}", rules[3]);
     assert_eq!(
-        of(&part.shared[&Shared::Services]),
+        of(&part.shared[&SharedChain::Services]),
         [
             "-m comment --comment \"ns1/svc1:p80 cluster IP\" -p tcp -m tcp -d 10.43.0.9/32 --dport 80 \
              -j KUBE-SVC-XPGD46QRK7WJZT7O",
@@ -78,14 +78,14 @@ fn a_service_has_upstreams_chains() {
 
 #[test]
 fn without_backends_it_refuses_and_without_local_ones_it_drops() {
-    let refusing = part(&name(), &port(&[], &[], None), &ranges());
+    let refusing = build_port_chains(&name(), &port(&[], &[], None), &ranges());
     assert!(refusing.own.is_empty());
-    assert!(refusing.shared[&Shared::Refused][0].ends_with("-j REJECT"));
-    assert_eq!(refusing.shared[&Shared::ExternalRefused].len(), 2);
-    let dropping = part(&name(), &port(&[1], &[], None), &ranges());
-    let dropped = &dropping.shared[&Shared::ExternalRefused];
+    assert!(refusing.shared[&SharedChain::Refused][0].ends_with("-j REJECT"));
+    assert_eq!(refusing.shared[&SharedChain::ExternalRefused].len(), 2);
+    let dropping = build_port_chains(&name(), &port(&[1], &[], None), &ranges());
+    let dropped = &dropping.shared[&SharedChain::ExternalRefused];
     assert!(dropped.iter().all(|rule| rule.ends_with("-j DROP")), "{dropped:?}");
-    assert!(!dropping.shared.contains_key(&Shared::Refused));
+    assert!(!dropping.shared.contains_key(&SharedChain::Refused));
 }
 
 #[test]
@@ -96,15 +96,15 @@ fn a_change_rewrites_only_the_chains_that_it_changes() {
     let change = |old: Option<&PortPlan>, new: Option<&PortPlan>| {
         Changes::from([(name(), PortChange { old: old.cloned(), new: new.cloned() })])
     };
-    mode.take(&change(None, Some(&one)));
-    let script = mode.take(&change(Some(&one), Some(&other))).script();
+    mode.record_changes(&change(None, Some(&one)));
+    let script = mode.record_changes(&change(Some(&one), Some(&other))).script();
     assert!(!script.contains(":KUBE-SERVICES"), "{script}");
     assert!(script.contains(":KUBE-SVC-XPGD46QRK7WJZT7O") && script.matches("\n-X KUBE-SEP-").count() == 1);
-    let script = mode.take(&change(Some(&other), None)).script();
+    let script = mode.record_changes(&change(Some(&other), None)).script();
     assert!(script.contains(":KUBE-SERVICES") && script.contains("-X KUBE-SVC-XPGD46QRK7WJZT7O"), "{script}");
     assert_eq!(
-        mode.wanted().len(),
-        fixed(&ranges(), false).len() + layout::health_checks(&[]).len() + Shared::ALL.len()
+        mode.desired_chains().len(),
+        base_chains(&ranges(), false).len() + layout::health_checks(&[]).len() + SharedChain::ALL.len()
     );
 }
 
@@ -124,15 +124,15 @@ fn only_damaged_chains_are_repaired() {
         })
         .collect();
     let whole = format!("{jumps}:KUBE-A - [0:0]\n-A KUBE-SERVICES -j KUBE-A\nCOMMIT\n");
-    assert_eq!(repair(&read(&whole), &wanted), "");
+    assert_eq!(repair_script(&parse_saved_rules(&whole), &wanted), "");
     for (damage, expected) in [
         (whole.replace("-A KUBE-SERVICES -j KUBE-A\n", ""), "-A KUBE-SERVICES -j KUBE-A"),
         (whole.replace(":KUBE-A", ":KUBE-OLD - [0:0]\n:KUBE-A"), "-X KUBE-OLD"),
         (whole.replace("-A PREROUTING -m x -j KUBE-SERVICES\n", ""), "-I PREROUTING"),
     ] {
-        let script = repair(&read(&damage), &wanted);
+        let script = repair_script(&parse_saved_rules(&damage), &wanted);
         assert!(script.contains(expected), "{damage}\n{script}");
     }
     let foreign = whole.replace(":KUBE-A", ":KUBE-FIREWALL - [0:0]\n:KUBE-A");
-    assert_eq!(repair(&read(&foreign), &wanted), "", "the kubelet's");
+    assert_eq!(repair_script(&parse_saved_rules(&foreign), &wanted), "", "the kubelet's");
 }

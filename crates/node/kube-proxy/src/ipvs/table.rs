@@ -39,7 +39,7 @@ impl Table {
     }
 
     /// Records changes and returns the affected frontends.
-    pub fn take(&mut self, changes: &Changes) -> BTreeSet<Frontend> {
+    pub fn record_changes(&mut self, changes: &Changes) -> BTreeSet<Frontend> {
         let mut touched = BTreeSet::new();
         let none = PortPlan::default();
         for (name, change) in changes {
@@ -97,7 +97,7 @@ impl Table {
     }
 
     /// Whether an address is a Service's.
-    pub fn has(&self, address: Ipv4Addr) -> bool {
+    pub fn has_address(&self, address: Ipv4Addr) -> bool {
         let first = Frontend::Address(address.into(), Protocol::Tcp, 0);
         let last = Frontend::Address(address.into(), Protocol::Sctp, u16::MAX);
         self.claims.range(first..=last).next().is_some()
@@ -109,7 +109,7 @@ impl Table {
 }
 
 /// The virtual services of some frontends.
-pub fn services(
+pub fn virtual_services(
     frontends: &BTreeSet<Frontend>,
     node_addresses: &BTreeSet<Ipv4Addr>,
 ) -> BTreeSet<VirtualService> {
@@ -179,14 +179,14 @@ pub fn difference(
 }
 
 /// Whether a destination is to be removed, so that its connection count matters.
-pub fn loses(actual: &ServiceState, desired: Option<&Target>) -> bool {
+pub fn loses_destination(actual: &ServiceState, desired: Option<&Target>) -> bool {
     let kept =
         |destination: &Destination| desired.is_some_and(|desired| desired.backends.contains(destination));
     actual.destinations.keys().any(|destination| !kept(destination))
 }
 
 /// Applies changes to the cached table.
-pub fn record(cached: &mut host::ipvs::Services, changes: &[Change]) {
+pub fn update_cache(cached: &mut host::ipvs::Services, changes: &[Change]) {
     for change in changes {
         match change {
             Change::AddService(service, scheduling) => {

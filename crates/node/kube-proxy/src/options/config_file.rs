@@ -101,12 +101,12 @@ impl TryFrom<String> for NodePortAddress {
     }
 }
 
-pub(super) fn network(text: &str) -> Result<Network> {
+pub(super) fn parse_network(text: &str) -> Result<Network> {
     Network::parse(text).with_context(|| format!("{text:?} is not an IPv4 network in CIDR notation"))
 }
 
 /// `ADDRESS:PORT`, or an address that gets the default port.
-pub(super) fn socket_address(text: &str, default_port: u16) -> Result<SocketAddr> {
+pub(super) fn parse_socket_address(text: &str, default_port: u16) -> Result<SocketAddr> {
     let without_port = || text.parse::<IpAddr>().map(|address| SocketAddr::new(address, default_port));
     text.parse().or_else(|_| without_port()).map_err(|_| anyhow!("{text:?} is not of the form ADDRESS:PORT"))
 }
@@ -121,11 +121,11 @@ fn unless_empty<'de, D: Deserializer<'de>, T>(
 }
 
 fn optional_healthz_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
-    unless_empty(input, |text| socket_address(text, HEALTHZ_PORT))
+    unless_empty(input, |text| parse_socket_address(text, HEALTHZ_PORT))
 }
 
 fn optional_metrics_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
-    unless_empty(input, |text| socket_address(text, STATUS_PORT))
+    unless_empty(input, |text| parse_socket_address(text, STATUS_PORT))
 }
 
 fn optional_mode<'de, D: Deserializer<'de>>(input: D) -> Result<Option<ProxyMode>, D::Error> {
@@ -134,5 +134,5 @@ fn optional_mode<'de, D: Deserializer<'de>>(input: D) -> Result<Option<ProxyMode
 
 fn optional_networks<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<Network>>, D::Error> {
     let texts = Vec::<String>::deserialize(input)?;
-    texts.iter().map(|text| network(text).map_err(D::Error::custom)).collect::<Result<_, _>>().map(Some)
+    texts.iter().map(|text| parse_network(text).map_err(D::Error::custom)).collect::<Result<_, _>>().map(Some)
 }

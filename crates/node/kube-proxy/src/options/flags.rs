@@ -10,7 +10,9 @@ use api_machinery::duration::parse_setting;
 use clap::Args;
 use field_support::flags::Program;
 
-use super::config_file::{Conntrack, KubeProxyConfiguration, NodePortAddress, network, socket_address};
+use super::config_file::{
+    Conntrack, KubeProxyConfiguration, NodePortAddress, parse_network, parse_socket_address,
+};
 use super::settings::{Listen, ProxySettings};
 use crate::plan::Network;
 use crate::status::{HEALTHZ_PORT, STATUS_PORT};
@@ -57,12 +59,12 @@ impl KubeProxyFlags {
         let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
         let kubeconfig =
             file.client_connection.kubeconfig.clone().filter(|path| !path.as_os_str().is_empty());
-        self.kubeconfig = pick("kubeconfig", &self.kubeconfig, &kubeconfig);
+        self.kubeconfig = file_or_flag("kubeconfig", &self.kubeconfig, &kubeconfig);
         // A DaemonSet's pods share the file, and differ in this flag.
         self.hostname_override =
             self.hostname_override.as_ref().and_then(non_empty).or(non_empty(&file.hostname_override));
-        self.cluster_cidr = pick("cluster-cidr", &self.cluster_cidr, &non_empty(&file.cluster_cidr));
-        let oom_score_adj = pick("oom-score-adj", &self.oom_score_adj, &file.oom_score_adj);
+        self.cluster_cidr = file_or_flag("cluster-cidr", &self.cluster_cidr, &non_empty(&file.cluster_cidr));
+        let oom_score_adj = file_or_flag("oom-score-adj", &self.oom_score_adj, &file.oom_score_adj);
         if oom_score_adj.is_some_and(|score| !(-1000..=1000).contains(&score)) {
             bail!("--oom-score-adj, oomScoreAdj: must be between -1000 and 1000");
         }
@@ -153,7 +155,7 @@ struct SharedFlags {
     #[arg(long, value_parser = parse_setting)]
     ipvs_sync_period: Option<Duration>,
     /// CIDRs whose IPVS virtual servers are not cleaned up
-    #[arg(long, value_delimiter = ',', value_parser = network)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_network)]
     ipvs_exclude_cidrs: Option<Vec<Network>>,
     /// Tracked connections per CPU; without this flag and --conntrack-min, or with 0, the kernel's limit stays
     #[arg(long)]
@@ -187,7 +189,7 @@ impl SharedFlags {
     }
 
     fn settings(&self, file: &KubeProxyConfiguration) -> Result<ProxySettings> {
-        let mode = pick("proxy-mode", &self.proxy_mode, &file.mode).unwrap_or_default();
+        let mode = file_or_flag("proxy-mode", &self.proxy_mode, &file.mode).unwrap_or_default();
         // An empty mode is iptables upstream, so such a file has its setting in that section.
         let masquerade_all = match file.mode {
             Some(ProxyMode::Nftables) => file.nftables.masquerade_all,
@@ -195,7 +197,7 @@ impl SharedFlags {
             None => file.iptables.masquerade_all.max(file.nftables.masquerade_all),
         };
         let node_port_addresses =
-            pick("nodeport-addresses", &self.nodeport_addresses, &file.node_port_addresses)
+            file_or_flag("nodeport-addresses", &self.nodeport_addresses, &file.node_port_addresses)
                 .unwrap_or_default();
         if node_port_addresses.len() > 1 && node_port_addresses.contains(&NodePortAddress::Primary) {
             bail!("--nodeport-addresses, nodePortAddresses: \"primary\" cannot be combined with CIDRs");
@@ -207,19 +209,20 @@ impl SharedFlags {
             );
         }
         let listen = |name, flag, field: Option<SocketAddr>| {
-            pick(name, flag, &field.map(Listen::On)).unwrap_or(Listen::Loopback)
+            file_or_flag(name, flag, &field.map(Listen::On)).unwrap_or(Listen::Loopback)
         };
         Ok(ProxySettings {
             mode,
             healthz: listen("healthz-bind-address", &self.healthz_bind_address, file.healthz_bind_address),
             metrics: listen("metrics-bind-address", &self.metrics_bind_address, file.metrics_bind_address),
-            hard_fail: pick(
+            hard_fail: file_or_flag(
                 "bind-address-hard-fail",
                 &self.bind_address_hard_fail,
                 &file.bind_address_hard_fail,
             )
             .unwrap_or_default(),
-            masquerade_all: pick("masquerade-all", &self.masquerade_all, &masquerade_all).unwrap_or_default(),
+            masquerade_all: file_or_flag("masquerade-all", &self.masquerade_all, &masquerade_all)
+                .unwrap_or_default(),
             serves_localhost,
             node_port_addresses,
             ipvs: self.ipvs(file),
@@ -231,28 +234,33 @@ impl SharedFlags {
     /// As upstream, an empty scheduler and a period of zero select the defaults.
     fn ipvs(&self, KubeProxyConfiguration { ipvs: file, .. }: &KubeProxyConfiguration) -> ipvs::Settings {
         let default = ipvs::Settings::default();
-        let scheduler = pick("ipvs-scheduler", &self.ipvs_scheduler, &file.scheduler);
-        let period = pick("ipvs-sync-period", &self.ipvs_sync_period, &file.sync_period);
+        let scheduler = file_or_flag("ipvs-scheduler", &self.ipvs_scheduler, &file.scheduler);
+        let period = file_or_flag("ipvs-sync-period", &self.ipvs_sync_period, &file.sync_period);
         ipvs::Settings {
             scheduler: scheduler.filter(|name| !name.is_empty()).unwrap_or(default.scheduler),
             sync_period: period.filter(|period| !period.is_zero()).unwrap_or(default.sync_period),
-            strict_arp: pick("ipvs-strict-arp", &self.ipvs_strict_arp, &file.strict_arp).unwrap_or_default(),
-            exclude: pick("ipvs-exclude-cidrs", &self.ipvs_exclude_cidrs, &file.exclude_cidrs)
+            strict_arp: file_or_flag("ipvs-strict-arp", &self.ipvs_strict_arp, &file.strict_arp)
+                .unwrap_or_default(),
+            exclude: file_or_flag("ipvs-exclude-cidrs", &self.ipvs_exclude_cidrs, &file.exclude_cidrs)
                 .unwrap_or_default(),
         }
     }
 
     fn conntrack(&self, file: &Conntrack) -> tuning::ConntrackSettings {
-        let timeout = |name, flag, field| pick::<Duration>(name, flag, field).unwrap_or_default();
-        let close_wait = pick(
+        let timeout = |name, flag, field| file_or_flag::<Duration>(name, flag, field).unwrap_or_default();
+        let close_wait = file_or_flag(
             "conntrack-tcp-timeout-close-wait",
             &self.conntrack_tcp_timeout_close_wait,
             &file.tcp_close_wait_timeout,
         );
         tuning::ConntrackSettings {
-            max_per_core: pick("conntrack-max-per-core", &self.conntrack_max_per_core, &file.max_per_core),
-            min: pick("conntrack-min", &self.conntrack_min, &file.min),
-            tcp_be_liberal: pick(
+            max_per_core: file_or_flag(
+                "conntrack-max-per-core",
+                &self.conntrack_max_per_core,
+                &file.max_per_core,
+            ),
+            min: file_or_flag("conntrack-min", &self.conntrack_min, &file.min),
+            tcp_be_liberal: file_or_flag(
                 "conntrack-tcp-be-liberal",
                 &self.conntrack_tcp_be_liberal,
                 &file.tcp_be_liberal,
@@ -275,13 +283,17 @@ impl SharedFlags {
 }
 
 /// The file's value, or else the flag's. Warns if that overrides the flag.
-fn pick<T: Clone + PartialEq>(name: &str, flag: &Option<T>, field: &Option<T>) -> Option<T> {
+fn file_or_flag<T: Clone + PartialEq>(name: &str, flag: &Option<T>, field: &Option<T>) -> Option<T> {
     if flag.is_some() && field.is_some() && flag != field {
         tracing::warn!("--{name} has no effect: the file of --config overrides it");
     }
     field.as_ref().or(flag.as_ref()).cloned()
 }
 
-fn listen(text: &str, default_port: u16) -> Result<Listen> {
-    if text.is_empty() { Ok(Listen::Disabled) } else { socket_address(text, default_port).map(Listen::On) }
+fn parse_listen_address(text: &str, default_port: u16) -> Result<Listen> {
+    if text.is_empty() {
+        Ok(Listen::Disabled)
+    } else {
+        parse_socket_address(text, default_port).map(Listen::On)
+    }
 }

@@ -48,8 +48,8 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
         .map(Deref::deref)
         .filter(|slice| slice.address_type == node.family.name() && !is_skipped(&slice.metadata))
         .collect();
-    let balancers = balancers(service, node.family);
-    let sources = sources(service, node.family);
+    let balancers = load_balancer_ips(service, node.family);
+    let sources = source_ranges(service, node.family);
     let mut ports = BTreeMap::new();
     for port in spec.ports.as_deref().unwrap_or_default() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
@@ -71,15 +71,15 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
             cluster,
             local,
             draining: draining.into_iter().collect(),
-            affinity: affinity(spec),
+            affinity: affinity_timeout(spec),
         };
         ports.insert(name, plan);
     }
-    ServicePlan { ports, health: health(spec, &slices, &node.name) }
+    ServicePlan { ports, health: health_check(spec, &slices, &node.name) }
 }
 
 /// Load balancer ingress IPs with `ipMode: VIP`.
-fn balancers(service: &Service, family: IpFamily) -> Vec<IpAddr> {
+fn load_balancer_ips(service: &Service, family: IpFamily) -> Vec<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
     let direct = ingress.iter().filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
@@ -98,10 +98,10 @@ fn frontends(
     let access = |frontend_type, local_only| Access { frontend_type, local_only, sources: Vec::new() };
     let external = local(&spec.external_traffic_policy);
     let mut frontends = BTreeMap::new();
-    if let Some(number) = number(port.node_port) {
+    if let Some(number) = valid_port(port.node_port) {
         frontends.insert(Frontend::NodePort(protocol, number), access(FrontendType::External, external));
     }
-    let Some(number) = number(Some(port.port)) else { return frontends };
+    let Some(number) = valid_port(Some(port.port)) else { return frontends };
     for balancer in balancers {
         let access = Access { sources: sources.to_vec(), ..access(FrontendType::LoadBalancer, external) };
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
@@ -125,7 +125,7 @@ fn frontends(
 
 /// The allowed sources at load balancer addresses. `0.0.0.0/0` is no restriction, nor are ranges of the other
 /// family alone.
-fn sources(service: &Service, family: IpFamily) -> Vec<Network> {
+fn source_ranges(service: &Service, family: IpFamily) -> Vec<Network> {
     let parse = |text: &str| match text.parse::<Range>() {
         Ok(_) => Network::parse_in(family, text),
         Err(_) => Some(Network::no_client(family)),
@@ -135,7 +135,7 @@ fn sources(service: &Service, family: IpFamily) -> Vec<Network> {
     if ranges.iter().any(|range| range.is_everything()) { Vec::new() } else { ranges.into_iter().collect() }
 }
 
-fn affinity(spec: &ServiceSpec) -> Option<Duration> {
+fn affinity_timeout(spec: &ServiceSpec) -> Option<Duration> {
     if spec.session_affinity.as_deref() != Some("ClientIP") {
         return None;
     }
@@ -144,33 +144,34 @@ fn affinity(spec: &ServiceSpec) -> Option<Duration> {
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0).max(1)))
 }
 
-fn health(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<HealthCheck> {
+fn health_check(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<HealthCheck> {
     let local = spec.type_.as_deref() == Some("LoadBalancer")
         && spec.external_traffic_policy.as_deref() == Some("Local");
-    let port = number(spec.health_check_node_port).filter(|_| local)?;
+    let port = valid_port(spec.health_check_node_port).filter(|_| local)?;
     // Endpoints without a port get no traffic, so they must not attract any.
     let has_port =
-        |slice: &&&EndpointSlice| slice.ports.iter().flatten().any(|port| number(port.port).is_some());
+        |slice: &&&EndpointSlice| slice.ports.iter().flatten().any(|port| valid_port(port.port).is_some());
     let endpoints =
         slices.iter().filter(has_port).flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
-    let ready_here =
-        endpoints.filter(|endpoint| on(endpoint, node) && matches!(state(endpoint), State::Ready));
+    let ready_here = endpoints.filter(|endpoint| {
+        is_on_node(endpoint, node) && matches!(endpoint_state(endpoint), EndpointState::Ready)
+    });
     let addresses: BTreeSet<&String> =
         ready_here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
     Some(HealthCheck { port, endpoints: addresses.len() })
 }
 
-fn number(port: Option<i32>) -> Option<u16> {
+fn valid_port(port: Option<i32>) -> Option<u16> {
     port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
 #[derive(Default)]
-struct Pool {
+struct BackendPool {
     ready: BTreeSet<Backend>,
     terminating: BTreeSet<Backend>,
 }
 
-impl Pool {
+impl BackendPool {
     /// Ready endpoints; if there is none, those that still serve while they terminate (KEP-1669).
     fn chosen(self) -> Vec<Backend> {
         let chosen = if self.ready.is_empty() { self.terminating } else { self.ready };
@@ -180,8 +181,8 @@ impl Pool {
 
 #[derive(Default)]
 struct Backends {
-    cluster: Pool,
-    local: Pool,
+    cluster: BackendPool,
+    local: BackendPool,
     hinted: HintedBackends,
     /// Only for UDP.
     serving: BTreeSet<Backend>,
@@ -198,11 +199,11 @@ impl Backends {
                 else {
                     continue;
                 };
-                backends.add((address, number), state(endpoint), on(endpoint, &node.name));
+                backends.add((address, number), endpoint_state(endpoint), is_on_node(endpoint, &node.name));
                 if protocol == Protocol::Udp && is_serving(endpoint) {
                     backends.serving.insert((address, number));
                 }
-                if matches!(state(endpoint), State::Ready) {
+                if matches!(endpoint_state(endpoint), EndpointState::Ready) {
                     backends.hinted.add((address, number), endpoint, node);
                 }
             }
@@ -210,24 +211,24 @@ impl Backends {
         backends
     }
 
-    fn add(&mut self, backend: Backend, state: State, local: bool) {
+    fn add(&mut self, backend: Backend, state: EndpointState, local: bool) {
         let pools = [Some(&mut self.cluster), local.then_some(&mut self.local)];
         for pool in pools.into_iter().flatten() {
             match state {
-                State::Ready => pool.ready.insert(backend),
-                State::ServingWhileTerminating => pool.terminating.insert(backend),
-                State::Unusable => false,
+                EndpointState::Ready => pool.ready.insert(backend),
+                EndpointState::ServingWhileTerminating => pool.terminating.insert(backend),
+                EndpointState::Unusable => false,
             };
         }
     }
 }
 
-fn on(endpoint: &Endpoint, node: &str) -> bool {
+fn is_on_node(endpoint: &Endpoint, node: &str) -> bool {
     endpoint.node_name.as_deref() == Some(node)
 }
 
 #[derive(Clone, Copy)]
-enum State {
+enum EndpointState {
     Ready,
     ServingWhileTerminating,
     Unusable,
@@ -239,14 +240,14 @@ fn is_serving(endpoint: &Endpoint) -> bool {
 }
 
 /// Conditions that are not set count as ready, not terminating (EndpointSlice API documentation).
-fn state(endpoint: &Endpoint) -> State {
+fn endpoint_state(endpoint: &Endpoint) -> EndpointState {
     let conditions = endpoint.conditions.as_ref();
     let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
     let terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
     match (ready, is_serving(endpoint), terminating) {
-        (true, ..) => State::Ready,
-        (false, true, true) => State::ServingWhileTerminating,
-        _ => State::Unusable,
+        (true, ..) => EndpointState::Ready,
+        (false, true, true) => EndpointState::ServingWhileTerminating,
+        _ => EndpointState::Unusable,
     }
 }
 
@@ -256,5 +257,5 @@ fn port_number(slice: &EndpointSlice, name: &str, protocol: Protocol) -> Option<
         port.name.as_deref().unwrap_or("") == name
             && Protocol::parse(port.protocol.as_deref()) == Some(protocol)
     })?;
-    number(port.port)
+    valid_port(port.port)
 }

@@ -245,10 +245,10 @@ fn a_plan_reports_the_changes_of_a_service() {
     let mut whole = Plan::default();
     let mut changes = whole.replace(&name, part(&[2]));
     assert_eq!(whole.replace(&name, part(&[2])), Changes::new(), "the same again");
-    merge(&mut changes, whole.replace(&name, part(&[2, 3])));
+    merge_changes(&mut changes, whole.replace(&name, part(&[2, 3])));
     let change = changes.values().next().unwrap();
     assert_eq!((change.old.is_none(), change.new.as_ref().unwrap().cluster.len()), (true, 2));
-    merge(&mut changes, whole.replace(&name, ServicePlan::default()));
+    merge_changes(&mut changes, whole.replace(&name, ServicePlan::default()));
     assert_eq!(changes.values().next().unwrap(), &PortChange { old: None, new: None });
     assert_eq!(whole, Plan::default());
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use host::ip_family::IpFamily;
 use ipnet::IpNet;
 
-use super::element::Family;
+use super::element::MapGroup;
 use super::{AFFINITY_SET_PREFIX, Chain, Key, MapName, Ruleset, Value, fingerprint};
 use crate::plan::{Access, Backend, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
@@ -27,7 +27,7 @@ pub(super) const POSTROUTING: &str = "type nat hook postrouting priority 100;";
 /// Hooks of the chains that reject packets.
 pub(super) const INPUT: &str = "type filter hook input priority 0;";
 pub(super) const FORWARD: &str = "type filter hook forward priority 0;";
-pub(super) const OWN: &str = "type filter hook output priority 0;";
+pub(super) const FILTER_OUTPUT: &str = "type filter hook output priority 0;";
 
 /// The clients of an external frontend whose connections are marked for masquerading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,18 +65,18 @@ impl Marking {
 
 /// A map or chain that Services share. It exists as long as one of them needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shared {
+pub enum SharedObject {
     /// A map.
     Map(MapName),
     /// Translates to the backend in a slot.
-    Slot(Family, u16),
+    Slot(MapGroup, u16),
     /// Picks one of N slots at random.
-    Pick(Family, u16),
+    Pick(MapGroup, u16),
     /// The same after marking the connection.
-    MarkedPick(Family, u16, Marking),
+    MarkedPick(MapGroup, u16, Marking),
 }
 
-impl Shared {
+impl SharedObject {
     /// The chain's name and rules; a map has none.
     pub fn chain(self, ip: IpFamily) -> Option<(String, Chain)> {
         let (name, rule) = match self {
@@ -88,17 +88,17 @@ impl Shared {
             Self::Pick(family, count) => {
                 let slots = (0..count).map(|slot| format!("{slot} : goto {}", MapName::Slot(family, slot)));
                 let slots = slots.collect::<Vec<_>>().join(", ");
-                (pick(family, count), format!("numgen random mod {count} vmap {{ {slots} }}"))
+                (pick_chain_name(family, count), format!("numgen random mod {count} vmap {{ {slots} }}"))
             }
             Self::MarkedPick(family, count, marking) => {
-                return Some(marking.chain_before(&pick(family, count)));
+                return Some(marking.chain_before(&pick_chain_name(family, count)));
             }
         };
         Some((name, Chain::plain([rule])))
     }
 }
 
-fn pick(family: Family, count: u16) -> String {
+fn pick_chain_name(family: MapGroup, count: u16) -> String {
     format!("{}-pick-{count}", family.prefix())
 }
 
@@ -108,7 +108,7 @@ pub struct Fragment {
     /// Elements in shared maps.
     pub elements: BTreeMap<(MapName, Key), Value>,
     /// Shared maps and chains.
-    pub shared: BTreeSet<Shared>,
+    pub shared: BTreeSet<SharedObject>,
     /// Chains of its own.
     pub chains: BTreeMap<String, Chain>,
     /// Sets of its own, with their types.
@@ -120,10 +120,10 @@ pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
     let mut fragment = Fragment::default();
     let sticky = plan.affinity.map(|timeout| {
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        Sticky { identity, protocol: name.protocol.name(), timeout, all: &plan.cluster }
+        SessionAffinity { identity, protocol: name.protocol.name(), timeout, all: &plan.cluster }
     });
     for (frontend, access) in &plan.frontends {
-        fragment.add(name, plan, *frontend, access, sticky.as_ref());
+        fragment.add_frontend(name, plan, *frontend, access, sticky.as_ref());
     }
     fragment
 }
@@ -134,110 +134,123 @@ fn in_name(address: IpAddr) -> String {
 }
 
 /// A port with session affinity.
-struct Sticky<'a> {
+struct SessionAffinity<'a> {
     identity: String,
     protocol: &'static str,
     timeout: Duration,
     all: &'a [Backend],
 }
 
-impl Sticky<'_> {
-    fn set(&self, (address, port): &Backend) -> String {
+impl SessionAffinity<'_> {
+    fn set_name(&self, (address, port): &Backend) -> String {
         format!("{AFFINITY_SET_PREFIX}{}-{}-{port}", self.identity, in_name(*address))
     }
 
-    fn chain(&self, (address, port): &Backend) -> String {
+    fn chain_name(&self, (address, port): &Backend) -> String {
         format!("stick-{}-{}-{port}", self.identity, in_name(*address))
     }
 }
 
 impl Fragment {
-    fn add(
+    fn add_frontend(
         &mut self,
         name: &PortName,
         plan: &PortPlan,
         frontend: Frontend,
         access: &Access,
-        sticky: Option<&Sticky<'_>>,
+        sticky: Option<&SessionAffinity<'_>>,
     ) {
         let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
         if access.frontend_type == FrontendType::ClusterIp {
             match plan.backends(access) {
                 // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
-                [] if !plan.cluster.is_empty() => self.verdict(internal, key, Value::Drop),
+                [] if !plan.cluster.is_empty() => self.set_verdict(internal, key, Value::Drop),
                 [] => {}
-                backends => self.lead(internal, key, backends, None, sticky),
+                backends => self.route_to_backends(internal, key, backends, None, sticky),
             }
             return;
         }
-        self.restrict(name, frontend, access);
+        self.restrict_sources(name, frontend, access);
         if plan.cluster.is_empty() {
-            let set = if internal == Family::Service { MapName::Refused } else { MapName::RefusedNodePorts };
+            let set =
+                if internal == MapGroup::Service { MapName::Refused } else { MapName::RefusedNodePorts };
             self.elements.insert((set, key), Value::Nothing);
             return;
         }
-        self.lead(internal, key, &plan.cluster, Some(Marking::of(access)), sticky);
+        self.route_to_backends(internal, key, &plan.cluster, Some(Marking::of(access)), sticky);
         match plan.local.as_slice() {
             _ if !access.local_only => {}
-            [] => self.verdict(external, key, Value::Drop),
-            local => self.lead(external, key, local, None, sticky),
+            [] => self.set_verdict(external, key, Value::Drop),
+            local => self.route_to_backends(external, key, local, None, sticky),
         }
     }
 
-    pub(super) fn verdict(&mut self, family: Family, key: Key, verdict: Value) {
+    pub(super) fn set_verdict(&mut self, family: MapGroup, key: Key, verdict: Value) {
         self.elements.insert((MapName::Frontends(family), key), verdict);
     }
 
     /// Directs a frontend to one of `backends`.
-    fn lead(
+    fn route_to_backends(
         &mut self,
-        family: Family,
+        family: MapGroup,
         key: Key,
         backends: &[Backend],
         marking: Option<Marking>,
-        sticky: Option<&Sticky<'_>>,
+        sticky: Option<&SessionAffinity<'_>>,
     ) {
-        self.hairpin(backends);
+        self.add_hairpins(backends);
         let chain = match sticky {
-            Some(sticky) => self.stick(sticky, backends, marking),
-            None => self.draw(family, key, backends, marking),
+            Some(sticky) => self.add_affinity_chain(sticky, backends, marking),
+            None => self.add_random_chain(family, key, backends, marking),
         };
-        self.verdict(family, key, Value::Goto(chain.into()));
+        self.set_verdict(family, key, Value::Goto(chain.into()));
     }
 
     /// Marks these backends for hairpin masquerading.
-    pub(super) fn hairpin(&mut self, backends: &[Backend]) {
+    pub(super) fn add_hairpins(&mut self, backends: &[Backend]) {
         for (address, _) in backends {
             self.elements.insert((MapName::Hairpin, Key::Pair(*address, *address)), Value::Nothing);
         }
     }
 
     /// A chain that picks one of `backends` from the slot maps.
-    fn draw(&mut self, family: Family, key: Key, backends: &[Backend], marking: Option<Marking>) -> String {
+    fn add_random_chain(
+        &mut self,
+        family: MapGroup,
+        key: Key,
+        backends: &[Backend],
+        marking: Option<Marking>,
+    ) -> String {
         // A Service has at most a few thousand endpoints; the rest of an absurd number gets no connections.
         let count = u16::try_from(backends.len()).unwrap_or(u16::MAX);
         for (slot, (address, port)) in (0..count).zip(backends) {
-            self.shared.extend([Shared::Map(MapName::Slot(family, slot)), Shared::Slot(family, slot)]);
+            self.shared
+                .extend([SharedObject::Map(MapName::Slot(family, slot)), SharedObject::Slot(family, slot)]);
             self.elements.insert((MapName::Slot(family, slot), key), Value::Backend(*address, *port));
         }
-        self.shared.insert(Shared::Pick(family, count));
+        self.shared.insert(SharedObject::Pick(family, count));
         if let Some(marking) = marking {
-            self.shared.insert(Shared::MarkedPick(family, count, marking));
-            return marking.chain_name(&pick(family, count));
+            self.shared.insert(SharedObject::MarkedPick(family, count, marking));
+            return marking.chain_name(&pick_chain_name(family, count));
         }
-        pick(family, count)
+        pick_chain_name(family, count)
     }
 
     /// A chain that sends a client to its previous backend, or picks one. Affinity is shared by all frontends of the
     /// port.
-    fn stick(&mut self, sticky: &Sticky<'_>, backends: &[Backend], marking: Option<Marking>) -> String {
-        let Sticky { identity, protocol, timeout, all } = sticky;
+    fn add_affinity_chain(
+        &mut self,
+        sticky: &SessionAffinity<'_>,
+        backends: &[Backend],
+        marking: Option<Marking>,
+    ) -> String {
+        let SessionAffinity { identity, protocol, timeout, all } = sticky;
         let suffix = if backends == *all { "" } else { "-local" };
         let name = format!("sticky-{identity}{suffix}");
         let mut rules = Vec::new();
         for backend in backends {
-            let set = sticky.set(backend);
-            let chain = sticky.chain(backend);
+            let set = sticky.set_name(backend);
+            let chain = sticky.chain_name(backend);
             let family = IpFamily::of(backend.0);
             let ip = family.nft();
             rules.push(format!("{ip} saddr @{set} goto {chain}"));
@@ -247,7 +260,7 @@ impl Fragment {
             self.sets.insert(set, format!("{}; size 65536; flags dynamic,timeout", family.nft_type()));
         }
         let slots = backends.iter().enumerate();
-        let slots = slots.map(|(slot, backend)| format!("{slot} : goto {}", sticky.chain(backend)));
+        let slots = slots.map(|(slot, backend)| format!("{slot} : goto {}", sticky.chain_name(backend)));
         let slots = slots.collect::<Vec<_>>().join(", ");
         rules.push(format!("numgen random mod {} vmap {{ {slots} }}", backends.len()));
         self.chains.insert(name.clone(), Chain::plain(rules));
@@ -258,7 +271,7 @@ impl Fragment {
     }
 
     /// Enforces `loadBalancerSourceRanges`, with or without backends: other clients get no response at all.
-    pub(super) fn restrict(&mut self, name: &PortName, frontend: Frontend, access: &Access) {
+    pub(super) fn restrict_sources(&mut self, name: &PortName, frontend: Frontend, access: &Access) {
         let Frontend::Address(address, ..) = frontend else { return };
         if access.sources.is_empty() {
             return;
@@ -277,9 +290,9 @@ impl Fragment {
 pub(super) struct FrontendMaps {
     pub key: Key,
     /// For pods and the node itself, and for external clients that `external` has no element for.
-    pub internal: Family,
+    pub internal: MapGroup,
     /// For external clients, with traffic policy Local.
-    pub external: Family,
+    pub external: MapGroup,
 }
 
 impl FrontendMaps {
@@ -287,12 +300,14 @@ impl FrontendMaps {
         match frontend {
             Frontend::Address(address, protocol, port) => Self {
                 key: Key::Address(address, protocol, port),
-                internal: Family::Service,
-                external: Family::ServiceLocal,
+                internal: MapGroup::Service,
+                external: MapGroup::ServiceLocal,
             },
-            Frontend::NodePort(protocol, port) => {
-                Self { key: Key::Node(protocol, port), internal: Family::Node, external: Family::NodeLocal }
-            }
+            Frontend::NodePort(protocol, port) => Self {
+                key: Key::Node(protocol, port),
+                internal: MapGroup::Node,
+                external: MapGroup::NodeLocal,
+            },
         }
     }
 }
@@ -302,7 +317,7 @@ pub fn base(ranges: &Ranges) -> Ruleset {
     assemble(
         ranges.family(),
         [MapName::Hairpin, MapName::Refused, MapName::RefusedNodePorts, MapName::Restricted],
-        chains(ranges),
+        base_chains(ranges),
     )
 }
 
@@ -323,7 +338,7 @@ pub(super) fn assemble<'a>(
     chains: impl IntoIterator<Item = (&'a str, &'a str, Vec<String>)>,
 ) -> Ruleset {
     let mut ruleset = Ruleset { family, ..Ruleset::default() };
-    for map in maps.into_iter().chain(Family::ALL.map(MapName::Frontends)) {
+    for map in maps.into_iter().chain(MapGroup::ALL.map(MapName::Frontends)) {
         ruleset
             .maps
             .insert(map.to_string(), super::Map { kind: map.kind(family), elements: BTreeMap::new() });
@@ -348,23 +363,25 @@ fn node_port_destinations(ranges: &Ranges) -> Option<String> {
 }
 
 /// The map lookups for new connections, incoming and locally generated.
-pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
+pub(super) fn lookup_rules(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
     let ip = ranges.family().nft();
-    let key = Family::Service.key_expression(ranges.family());
-    let find = |family: Family, matches: &str| {
+    let key = MapGroup::Service.key_expression(ranges.family());
+    let find = |family: MapGroup, matches: &str| {
         format!("{matches}{} vmap @{}", family.key_expression(ranges.family()), MapName::Frontends(family))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
     let external = format!("{ip} saddr != {pods} fib saddr type != local ");
-    let mut outgoing = vec![restricted.clone(), find(Family::Service, "")];
-    let mut incoming = vec![restricted, find(Family::ServiceLocal, &external), find(Family::Service, "")];
+    let mut outgoing = vec![restricted.clone(), find(MapGroup::Service, "")];
+    let mut incoming = vec![restricted, find(MapGroup::ServiceLocal, &external), find(MapGroup::Service, "")];
     if let Some(to_node) = node_port_destinations(ranges) {
-        outgoing.push(find(Family::Node, &to_node));
-        incoming
-            .extend([find(Family::NodeLocal, &format!("{external}{to_node}")), find(Family::Node, &to_node)]);
+        outgoing.push(find(MapGroup::Node, &to_node));
+        incoming.extend([
+            find(MapGroup::NodeLocal, &format!("{external}{to_node}")),
+            find(MapGroup::Node, &to_node),
+        ]);
     }
     if ranges.has_localhost() {
-        outgoing.push(find(Family::Node, "ip daddr 127.0.0.1 "));
+        outgoing.push(find(MapGroup::Node, "ip daddr 127.0.0.1 "));
     }
     (incoming, outgoing)
 }
@@ -415,10 +432,10 @@ fn reject_new(matches: &str) -> [String; 2] {
     ]
 }
 
-fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
+fn base_chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
     let family = ranges.family();
     let ip = family.nft();
-    let (incoming, outgoing) = lookups(ranges);
+    let (incoming, outgoing) = lookup_rules(ranges);
     // Before the connection is translated back, the original destination says whether it came through a service.
     let through_service = format!("ct status dnat ct original {ip} daddr {}", service_networks(ranges));
     let mut masquerade = vec![
@@ -430,7 +447,7 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
     ];
     masquerade.extend(masquerade_egress(ranges));
     let refuse_addresses =
-        reject_new(&format!("{} @{}", Family::Service.key_expression(family), MapName::Refused));
+        reject_new(&format!("{} @{}", MapGroup::Service.key_expression(family), MapName::Refused));
     let mut refuse_routed = vec![reject_untranslated(ranges)];
     refuse_routed.extend(refuse_addresses.clone());
     // Without endpoints nothing is translated, and a program of the node that has the port would get the connection.
@@ -438,7 +455,7 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
     if let Some(to_node) = node_port_destinations(ranges) {
         refuse_local.extend(reject_new(&format!(
             "{to_node}{} @{}",
-            Family::Node.key_expression(family),
+            MapGroup::Node.key_expression(family),
             MapName::RefusedNodePorts
         )));
     }
@@ -448,6 +465,6 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
         ("masquerade-out", POSTROUTING, masquerade),
         ("refuse-here", INPUT, refuse_local),
         ("refuse-forwarded", FORWARD, refuse_routed.clone()),
-        ("refuse-own", OWN, refuse_routed),
+        ("refuse-own", FILTER_OUTPUT, refuse_routed),
     ]
 }

@@ -24,15 +24,15 @@ pub enum MapName {
     /// The ports that IPVS serves at those addresses.
     Served,
     /// Addresses or node ports, and the chains that choose their backends.
-    Frontends(Family),
+    Frontends(MapGroup),
     /// The K-th backend of each address or node port.
-    Slot(Family, u16),
+    Slot(MapGroup, u16),
 }
 
 /// A group of maps and chains. Addresses and node ports have different key types, and external clients may reach other
 /// backends than internal ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum MapGroup {
     /// Addresses.
     Service,
     /// Node ports.
@@ -43,7 +43,7 @@ pub enum Family {
     NodeLocal,
 }
 
-impl Family {
+impl MapGroup {
     /// All of them.
     pub const ALL: [Self; 4] = [Self::Service, Self::Node, Self::ServiceLocal, Self::NodeLocal];
 
@@ -82,10 +82,10 @@ impl MapName {
         let address = ip.nft_type();
         match self {
             Self::Hairpin => format!("{address} . {address}"),
-            Self::Refused | Self::Served => Family::Service.key_type(ip),
-            Self::RefusedNodePorts => Family::Node.key_type(ip),
+            Self::Refused | Self::Served => MapGroup::Service.key_type(ip),
+            Self::RefusedNodePorts => MapGroup::Node.key_type(ip),
             Self::Held => address.to_owned(),
-            Self::Restricted => format!("{} : verdict", Family::Service.key_type(ip)),
+            Self::Restricted => format!("{} : verdict", MapGroup::Service.key_type(ip)),
             Self::Frontends(family) => format!("{} : verdict", family.key_type(ip)),
             Self::Slot(family, _) => format!("{} : {address} . inet_service", family.key_type(ip)),
         }
@@ -124,10 +124,12 @@ impl Key {
     /// Reads what nft writes.
     pub fn parse(text: &str) -> Option<Self> {
         match text.split(" . ").collect::<Vec<_>>()[..] {
-            [address, protocol, port] => {
-                Some(Self::Address(address.parse().ok()?, Protocol::named(protocol)?, port.parse().ok()?))
-            }
-            [one, other] => match Protocol::named(one) {
+            [address, protocol, port] => Some(Self::Address(
+                address.parse().ok()?,
+                Protocol::from_nft_name(protocol)?,
+                port.parse().ok()?,
+            )),
+            [one, other] => match Protocol::from_nft_name(one) {
                 Some(protocol) => Some(Self::Node(protocol, other.parse().ok()?)),
                 None => Some(Self::Pair(one.parse().ok()?, other.parse().ok()?)),
             },

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Chain, Fragment, Key, Map, MapName, Ruleset, Shared, Transaction, Translator, Value};
+use super::{Chain, Fragment, Key, Map, MapName, Ruleset, SharedObject, Transaction, Translator, Value};
 use crate::plan::{Changes, PortName, PortPlan, Ranges};
 
 type Element = (MapName, Key);
@@ -17,16 +17,16 @@ pub struct Ledger {
     /// Claims in the order of their owners; never empty.
     elements: BTreeMap<Element, Vec<(Arc<PortName>, Value)>>,
     /// How many ports need it; never zero.
-    shared: BTreeMap<Shared, usize>,
+    shared: BTreeMap<SharedObject, usize>,
     chains: BTreeMap<String, Chain>,
     sets: BTreeMap<String, String>,
 }
 
 /// The previous state of everything that a change touches.
 #[derive(Default)]
-struct Touched {
+struct PreviousState {
     elements: BTreeMap<Element, Option<Value>>,
-    shared: BTreeMap<Shared, bool>,
+    shared: BTreeMap<SharedObject, bool>,
     chains: BTreeMap<String, Option<Chain>>,
     sets: BTreeMap<String, Option<String>>,
 }
@@ -51,15 +51,15 @@ impl Ledger {
 
     /// Records changes and returns the resulting transaction.
     pub fn apply(&mut self, changes: &Changes) -> Transaction {
-        let mut touched = Touched::default();
+        let mut touched = PreviousState::default();
         for (name, change) in changes {
             let fragment_of = |plan: &Option<PortPlan>| {
                 plan.as_ref().map(|plan| self.translator.fragment(name, plan)).unwrap_or_default()
             };
             let old = fragment_of(&change.old);
             let new = fragment_of(&change.new);
-            self.remember(&mut touched, &old);
-            self.remember(&mut touched, &new);
+            self.save_previous_state(&mut touched, &old);
+            self.save_previous_state(&mut touched, &new);
             let owner = Arc::new(name.clone());
             self.release(&owner, old);
             self.claim(&owner, new);
@@ -67,7 +67,7 @@ impl Ledger {
         self.transaction(&touched)
     }
 
-    fn remember(&self, touched: &mut Touched, fragment: &Fragment) {
+    fn save_previous_state(&self, touched: &mut PreviousState, fragment: &Fragment) {
         for element in fragment.elements.keys() {
             touched.elements.entry(*element).or_insert_with(|| self.value(element));
         }
@@ -132,7 +132,7 @@ impl Ledger {
                 (_, Some((name, chain))) => {
                     ruleset.chains.insert(name, chain);
                 }
-                (Shared::Map(map), None) => {
+                (SharedObject::Map(map), None) => {
                     let empty = Map { kind: map.kind(self.base.family), elements: BTreeMap::new() };
                     ruleset.maps.insert(map.to_string(), empty);
                 }
@@ -148,15 +148,15 @@ impl Ledger {
         for ((map, key), claims) in &self.elements {
             let (_, value) = claims.first().expect("an element has a claim");
             if current.as_ref().is_none_or(|(name, _)| name != map) {
-                fill(&mut ruleset, current.take());
+                set_map_elements(&mut ruleset, current.take());
             }
             current.get_or_insert_with(|| (*map, BTreeMap::new())).1.insert(*key, value.clone());
         }
-        fill(&mut ruleset, current);
+        set_map_elements(&mut ruleset, current);
         ruleset
     }
 
-    fn transaction(&self, touched: &Touched) -> Transaction {
+    fn transaction(&self, touched: &PreviousState) -> Transaction {
         let mut transaction = Transaction::new(self.base.family);
         let mut written = Vec::new();
         let mut unused_chains = Vec::new();
@@ -169,10 +169,10 @@ impl Ledger {
             match (shared.chain(self.base.family), shared) {
                 (Some((name, chain)), _) if is_needed => written.push((name, None, chain)),
                 (Some((name, _)), _) => unused_chains.push(name),
-                (None, Shared::Map(map)) if is_needed => {
+                (None, SharedObject::Map(map)) if is_needed => {
                     transaction.add_map(&map.to_string(), &map.kind(self.base.family))
                 }
-                (None, Shared::Map(map)) => unused_maps.push(map.to_string()),
+                (None, SharedObject::Map(map)) => unused_maps.push(map.to_string()),
                 (None, _) => {}
             }
         }
@@ -195,10 +195,10 @@ impl Ledger {
             transaction.add_chain(name, &chain.hook);
         }
         for (name, before, chain) in &written {
-            transaction.rewrite(name, before.as_ref(), chain);
+            transaction.rewrite_chain(name, before.as_ref(), chain);
         }
         for (element @ (map, key), before) in &touched.elements {
-            transaction.element(&map.to_string(), *key, before.clone(), self.value(element));
+            transaction.change_element(&map.to_string(), *key, before.clone(), self.value(element));
         }
         let unused_chains: Vec<&str> = unused_chains.iter().map(String::as_str).collect();
         transaction.delete(&unused_chains, unused_maps.iter().map(String::as_str));
@@ -206,7 +206,7 @@ impl Ledger {
     }
 }
 
-fn fill(ruleset: &mut Ruleset, elements: Option<(MapName, BTreeMap<Key, Value>)>) {
+fn set_map_elements(ruleset: &mut Ruleset, elements: Option<(MapName, BTreeMap<Key, Value>)>) {
     if let Some((name, elements)) = elements {
         let family = ruleset.family;
         let map = || Map { kind: name.kind(family), elements: BTreeMap::new() };

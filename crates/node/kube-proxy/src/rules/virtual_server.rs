@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::build::{
-    self, FORWARD, FrontendMaps, INPUT, MARK, MASQUERADE, Marking, OUTPUT, OWN, POSTROUTING, PREROUTING,
+    self, FILTER_OUTPUT, FORWARD, FrontendMaps, INPUT, MARK, MASQUERADE, Marking, OUTPUT, POSTROUTING,
+    PREROUTING,
 };
-use super::element::Family;
+use super::element::MapGroup;
 use super::{Fragment, Key, MapName, Ruleset, Value};
 use crate::plan::{Access, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
@@ -34,7 +35,7 @@ pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr
 impl Fragment {
     fn serve(&mut self, name: &PortName, plan: &PortPlan, frontend: Frontend, access: &Access) {
         let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
-        self.restrict(name, frontend, access);
+        self.restrict_sources(name, frontend, access);
         // Without any backend nothing is served, and so refused.
         if plan.cluster.is_empty() {
             return;
@@ -42,24 +43,24 @@ impl Fragment {
         let backends = if access.local_only { plan.local.as_slice() } else { &plan.cluster };
         if access.frontend_type == FrontendType::ClusterIp && backends.is_empty() {
             // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
-            self.verdict(internal, key, Value::Drop);
+            self.set_verdict(internal, key, Value::Drop);
         }
-        if internal == Family::Service {
+        if internal == MapGroup::Service {
             self.elements.insert((MapName::Served, key), Value::Nothing);
         }
-        self.hairpin(&plan.cluster);
+        self.add_hairpins(&plan.cluster);
         // Hints can exclude local backends from the cluster-wide ones.
         if access.local_only {
-            self.hairpin(backends);
+            self.add_hairpins(backends);
         }
         if access.frontend_type == FrontendType::ClusterIp {
             return;
         }
-        self.verdict(internal, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
+        self.set_verdict(internal, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
         match backends {
             _ if !access.local_only => {}
-            [] => self.verdict(external, key, Value::Drop),
-            _ => self.verdict(external, key, Value::Goto(SERVED.into())),
+            [] => self.set_verdict(external, key, Value::Drop),
+            _ => self.set_verdict(external, key, Value::Goto(SERVED.into())),
         }
     }
 }
@@ -67,7 +68,7 @@ impl Fragment {
 /// The ruleset without any Service.
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let services = build::service_networks(ranges);
-    let (incoming, outgoing) = build::lookups(ranges);
+    let (incoming, outgoing) = build::lookup_rules(ranges);
     let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!(
@@ -83,7 +84,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
         format!(
             "ct state new meta l4proto {protocols} ip daddr @{} {} != @{}",
             MapName::Held,
-            Family::Service.key_expression(ranges.family()),
+            MapGroup::Service.key_expression(ranges.family()),
             MapName::Served
         )
     };
@@ -104,7 +105,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
             ("masquerade-out", POSTROUTING, masquerade),
             ("refuse-here", INPUT, refuse_here),
             ("refuse-forwarded", FORWARD, refuse.clone()),
-            ("refuse-own", OWN, refuse),
+            ("refuse-own", FILTER_OUTPUT, refuse),
         ],
     )
 }

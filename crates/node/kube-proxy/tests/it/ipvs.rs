@@ -227,7 +227,7 @@ fn ipvs_and_other_modes_follow_each_other() {
         for mode in [nftables, ipvs, iptables, ipvs, nftables, iptables, nftables] {
             let mut world = World::new(mode);
             world.apply(&plan).await;
-            cleanup::others(mode).await.unwrap();
+            cleanup::remove_other_modes(mode).await.unwrap();
             assert!(send_request(at(9)).await.is_ok(), "{mode:?}");
             let link = run("ip", &["link", "show", "dev", LINK]).await.is_ok();
             let services = !kernel.services().await.unwrap().is_empty();

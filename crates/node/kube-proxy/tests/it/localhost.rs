@@ -60,7 +60,7 @@ fn node_ports_are_served_on_localhost_and_loopback_stays_closed() {
             }
         };
         tokio::select! {
-            () = localhost::keep(&*world.nft, monitor) => panic!("the monitor ended"),
+            () = localhost::restore_on_change(&*world.nft, monitor) => panic!("the monitor ended"),
             restored = timeout(TIMEOUT, restored) => restored.expect("the table is restored"),
         }
         assert!(!is_loopback_open(&site, SILENCE).await);

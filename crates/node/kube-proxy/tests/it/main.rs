@@ -65,8 +65,8 @@ fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
             services: "10.43.0.0/16".to_owned(),
             local: vec![IpAddr::from([10, 43, 0, 10])],
         };
-        network::hold(&held).await.unwrap();
-        network::hold(&held).await.expect("holding twice is holding");
+        network::prepare_node(&held).await.unwrap();
+        network::prepare_node(&held).await.expect("holding twice is holding");
         if mode == ProxyMode::Ipvs {
             Kernel::new(TaskTracker::new()).prepare(false).await.expect("this test needs a kernel with IPVS");
         }
@@ -108,8 +108,8 @@ impl World {
         let changes = changes(&self.plan, plan);
         self.mode.reconcile(plan, &changes).await.unwrap();
         self.plan = plan.clone();
-        for flow in conntrack::stale(&changes) {
-            conntrack::forget(host::ip_family::IpFamily::V4, &flow).await.unwrap();
+        for flow in conntrack::stale_after_changes(&changes) {
+            conntrack::delete_entries(host::ip_family::IpFamily::V4, &flow).await.unwrap();
         }
     }
 }

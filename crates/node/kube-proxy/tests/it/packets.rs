@@ -8,7 +8,7 @@ use std::time::Duration;
 use host::nft::Nft;
 use host::process;
 use kube_proxy::ProxyMode;
-use kube_proxy::nftables::read;
+use kube_proxy::nftables::parse_listing;
 use kube_proxy::plan::{Frontend, Plan, PortPlan, Protocol};
 use kube_proxy::rules::{self, TABLE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -51,7 +51,7 @@ pub fn at(last: u8) -> SocketAddr {
 pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
     let listing =
         world.nft.list(host::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
-    rules::difference(read(&listing).as_ref(), &rules::build(plan, &ranges()))
+    rules::difference(parse_listing(&listing).as_ref(), &rules::build(plan, &ranges()))
 }
 
 every_mode!(connections_spread_over_all_backends_and_node_ports_lead_to_them_too);

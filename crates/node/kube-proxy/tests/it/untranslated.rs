@@ -104,7 +104,7 @@ fn the_rules_of_ipvs_mode_load_with_both_policies_and_an_added_cidr() {
     isolated_in(ProxyMode::Nftables, async |mut world| {
         let ranges = Ranges { added_services: vec!["10.45.0.0/24".parse().unwrap()], ..ranges() };
         let translator = Translator::VirtualServer([NODE].into());
-        world.mode = Box::new(Nftables::with(world.nft.clone(), translator, &ranges));
+        world.mode = Box::new(Nftables::with_translator(world.nft.clone(), translator, &ranges));
         let ports = [(30080, false), (30081, true)].map(|(number, local_only)| {
             let mut port = port(Frontend::NodePort(Protocol::Tcp, number), target([1], 8080));
             port.frontends.values_mut().for_each(|access| access.local_only = local_only);

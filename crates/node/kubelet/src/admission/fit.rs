@@ -133,7 +133,7 @@ fn failed_predicate(pod: &Pod, node: &Node, others: &[AdmittedPod]) -> Option<(&
     let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     if !affinity::matches_required(pod, node) {
         Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"))
-    } else if ports::conflict(&ports::host_ports(pod), &used_ports) {
+    } else if ports::any_conflict(&ports::host_ports(pod), &used_ports) {
         Some(("NodePorts", "node(s) didn't have free ports for the requested pod ports"))
     } else if !is_mirror(pod) && taints::untolerated(pod, node_taints, &[taints::NO_EXECUTE]).is_some() {
         Some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))

@@ -107,7 +107,7 @@ async fn wait_for_provider_id(context: &Context, name: &str) -> String {
 }
 
 fn bind_socket(socket: &Path) -> std::io::Result<UnixListener> {
-    host::files::make_dir(socket.parent().unwrap_or(socket), 0o750)?;
+    host::files::create_dir(socket.parent().unwrap_or(socket), 0o750)?;
     if socket.exists() {
         std::fs::remove_file(socket)?;
     }

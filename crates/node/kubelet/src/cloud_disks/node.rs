@@ -90,7 +90,7 @@ impl NodePlugin {
             let source = if mount_of(request.volume_capability.as_ref()).is_some() {
                 ensure!(self.is_mounted(staged)?, "the volume is not staged");
                 require_same_device(staged, &device)?;
-                host::files::make_dir(target, 0o750)?;
+                host::files::create_dir(target, 0o750)?;
                 staged.to_owned()
             } else {
                 device.require_unmounted(&read_mountinfo()?)?;

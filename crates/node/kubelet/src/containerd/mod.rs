@@ -89,7 +89,8 @@ impl Containerd {
     pub fn new(data_dir: &Path, program: PathBuf, cni_plugins: PathBuf) -> Result<Self, ContainerdError> {
         let layout = Layout::under(data_dir);
 
-        host::files::make_dir(&layout.directory, 0o700).map_err(ContainerdError::file(&layout.directory))?;
+        host::files::create_dir(&layout.directory, 0o700)
+            .map_err(ContainerdError::file(&layout.directory))?;
         std::fs::create_dir_all(&layout.cni_config).map_err(ContainerdError::file(&layout.cni_config))?;
         if let Some(parent) = layout.socket.parent() {
             std::fs::create_dir_all(parent).map_err(ContainerdError::file(parent))?;
@@ -200,7 +201,7 @@ impl Containerd {
         let hosts = self.additions.hosts();
         let fail = |cause| ContainerdError::File { path: root.clone(), cause };
         for (name, text) in hosts {
-            host::files::make_dir(&root.join(name), 0o700).map_err(fail)?;
+            host::files::create_dir(&root.join(name), 0o700).map_err(fail)?;
             self.write(&root.join(name).join("hosts.toml"), text.as_bytes())?;
         }
         for directory in crate::files::list(&root).map_err(fail)? {
@@ -279,7 +280,7 @@ impl Containerd {
             };
         }
         let recorded = Identity::read(&self.layout.pid_file());
-        Ok(recorded.filter(|identity| identity.alive() && self.is_ours(identity)))
+        Ok(recorded.filter(|identity| identity.is_alive() && self.is_ours(identity)))
     }
 
     fn is_ours(&self, process: &Identity) -> bool {
@@ -296,7 +297,7 @@ impl Containerd {
                 Ok(()) => return Ok(()),
                 Err(error) => error.to_string(),
             };
-            let gone = !process.alive();
+            let gone = !process.is_alive();
             if gone || Instant::now() >= deadline {
                 let reason = if gone { "it ended".to_owned() } else { reason };
                 let socket = self.layout.socket.clone();

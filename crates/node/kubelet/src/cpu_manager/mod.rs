@@ -105,7 +105,7 @@ impl CpuManager {
     pub fn admit(&self, pod: &Pod) -> Result<(), AllocationError> {
         let Some(policy) = &self.policy else { return Ok(()) };
         // The spec then has requests that were never granted.
-        if pod_rules::resources::is_infeasible(pod) {
+        if pod_rules::resources::is_resize_infeasible(pod) {
             return Ok(());
         }
         let mut assignments = self.lock();

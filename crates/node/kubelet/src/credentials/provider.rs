@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use api_client::Context;
-use api_machinery::duration::nanoseconds;
+use api_machinery::duration::parse_nanoseconds;
 use api_machinery::field::aggregate;
 use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
@@ -78,7 +78,7 @@ impl Provider {
         let mut command = Command::new(&self.program)
             .args(&self.config.args)
             .stdin(request.to_string())
-            .limit(EXEC_TIMEOUT);
+            .timeout(EXEC_TIMEOUT);
         command.env =
             self.config.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect_btree();
         let output = runner.run(&command).await?;
@@ -252,7 +252,7 @@ impl CredentialProviders {
                 let response = provider.send_request(self.runner.as_ref(), repository, account).await?;
                 let cache_duration = match &response.cache_duration {
                     // An invalid duration disables caching.
-                    Some(text) => SignedDuration::from_nanos(nanoseconds(text).unwrap_or(0)),
+                    Some(text) => SignedDuration::from_nanos(parse_nanoseconds(text).unwrap_or(0)),
                     None => provider.config.default_cache_duration.unwrap_or_default(),
                 };
                 let expires_at = now.checked_add(cache_duration).unwrap_or(Timestamp::MAX).min(latest_expiry);

@@ -57,7 +57,9 @@ fn is_shared(claim: &PersistentVolumeClaim) -> bool {
 
 /// False if the PVC alone shows that there is nothing to expand, which saves reading its PersistentVolume.
 pub(crate) fn may_need_expansion(claim: &PersistentVolumeClaim) -> bool {
-    resize_status(claim).is_some() || reported_capacity(claim) < volumes::requested(claim) || is_shared(claim)
+    resize_status(claim).is_some()
+        || reported_capacity(claim) < volumes::requested_size(claim)
+        || is_shared(claim)
 }
 
 /// Why a volume must be expanded on this node.
@@ -123,7 +125,7 @@ fn failure_patch(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Opt
     let infeasible = match error {
         Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
         // If the user has since requested another size, only the resizer can continue, and it waits for this status.
-        _ => volumes::requested(claim) != allocated_storage(claim),
+        _ => volumes::requested_size(claim) != allocated_storage(claim),
     };
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());

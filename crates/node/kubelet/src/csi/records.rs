@@ -71,7 +71,7 @@ struct UnstageRecord {
 impl VolumeRecord {
     /// Its name in the Node's `volumesInUse`.
     pub fn unique_name(&self) -> String {
-        attachments::volume(&self.driver_name, &self.volume_handle)
+        attachments::unique_volume_name(&self.driver_name, &self.volume_handle)
     }
 }
 
@@ -113,7 +113,7 @@ impl PodVolume {
 
     pub fn write(&self, paths: &Paths) -> io::Result<()> {
         let directory = self.directory(paths);
-        host::files::make_dir(&directory, 0o750)?;
+        host::files::create_dir(&directory, 0o750)?;
         host::files::write_atomic(&directory.join(RECORD_FILE), &serde_json::to_vec(&self.record)?, 0o600)
     }
 
@@ -134,7 +134,7 @@ impl PodVolume {
             name: self.name.clone(),
             volume: self.record.clone(),
         };
-        host::files::make_dir(&paths.agent_dir().join(UNSTAGING_DIR), 0o750)?;
+        host::files::create_dir(&paths.agent_dir().join(UNSTAGING_DIR), 0o750)?;
         host::files::write_atomic(&self.unstage_file(paths), &serde_json::to_vec(&record)?, 0o600)
     }
 

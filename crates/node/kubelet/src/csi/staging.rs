@@ -132,7 +132,7 @@ impl CsiManager {
 
 /// An existing directory is not touched: it may be the root of the volume, staged for another pod, or a hung mount.
 fn create_staging_target(path: &Path) -> io::Result<()> {
-    host::files::make_dir(path.parent().unwrap_or(path), 0o750)?;
+    host::files::create_dir(path.parent().unwrap_or(path), 0o750)?;
     match std::fs::DirBuilder::new().mode(0o750).create(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         Ok(()) | Err(_) => Ok(()),

@@ -233,7 +233,7 @@ impl CsiManager {
         request: NodePublishVolumeRequest,
     ) -> Result<(), PublishError> {
         let target = volume.target(&self.paths);
-        host::files::make_dir(target.parent().unwrap_or(&target), 0o750)?;
+        host::files::create_dir(target.parent().unwrap_or(&target), 0o750)?;
         let was_absent = volume.record.publication == Publication::Absent;
         volume.record.publication = Publication::Uncertain;
         volume.write(&self.paths)?;

@@ -297,7 +297,7 @@ pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service)
 /// Removes all sockets in the directory and binds `kubelet.sock`, which tells plugins to register again.
 fn bind_kubelet_socket(directory: &Path) -> std::io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
-    host::files::make_dir(directory, 0o750)?;
+    host::files::create_dir(directory, 0o750)?;
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_socket() {

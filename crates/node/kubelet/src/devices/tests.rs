@@ -61,7 +61,7 @@ fn upstream_host_paths_map_to_the_data_directory() {
 async fn devices_of_init_containers_are_reused() {
     let data = tempfile::tempdir().expect("a directory");
     let config = Config::new("n", data.path());
-    host::files::make_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
+    host::files::create_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
     let devices = DeviceManager::new(context(), &config);
     devices.serve();
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");

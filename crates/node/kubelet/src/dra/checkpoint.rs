@@ -154,7 +154,7 @@ impl Checkpoint {
 
     pub fn save(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         let write = || {
-            host::files::make_dir(&self.directory, 0o700)?;
+            host::files::create_dir(&self.directory, 0o700)?;
             host::files::write_atomic(&self.file(claim), &serde_json::to_vec(claim)?, 0o600)
         };
         write().map_err(|error: io::Error| anyhow!("checkpoint ResourceClaim {}: {error}", claim.name))?;

@@ -147,7 +147,7 @@ impl DraManager {
     async fn add_pod(&self, pod: &Pod, claim: &ResourceClaim) -> anyhow::Result<ClaimState> {
         // After a restart, the kubelet finds the pods that were deleted meanwhile by their directories.
         let directory = self.pods_dir.join(uid(pod));
-        host::files::make_dir(&directory, 0o750)
+        host::files::create_dir(&directory, 0o750)
             .map_err(|error| anyhow!("{}: {error}", directory.display()))?;
         let mut new = ClaimState::of(claim);
         match self.claim_state(&new.key()) {

@@ -132,8 +132,8 @@ impl EvictionManager {
         // because the kernel reclaims it on demand.
         let total_memory = host::system::memory_use()?.total;
         let available_memory = host::system::memory_available()?;
-        let used_by_pods = self.stats.all_pods()?.memory.held();
-        let (used_pids, max_pids) = host::system::processes()?;
+        let used_by_pods = self.stats.all_pods()?.memory.unreclaimable();
+        let (used_pids, max_pids) = host::system::pid_usage()?;
         let disk = host::system::disk(&self.data_dir)?;
         let image_disk = self.images.image_fs_usage().await.unwrap_or(disk);
         let mut observations = Observations::from([

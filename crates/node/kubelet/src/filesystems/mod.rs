@@ -41,7 +41,7 @@ pub(crate) struct MountSpec<'a> {
 
 /// A program whose last argument is a path.
 pub(crate) fn tool_command(program: &str, arguments: &[&str], path: &Path) -> Command {
-    Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).limit(TOOL_TIMEOUT)
+    Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).timeout(TOOL_TIMEOUT)
 }
 
 fn is_ext(fs_type: &str) -> bool {

@@ -214,11 +214,11 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
         if let Some(digest) = small_code::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
-        return Ok(LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?);
+        return Ok(LinuxRunner.run(&loader.command(Some(path))?.timeout(IMPORT_TIMEOUT)).await?);
     };
     let input = std::fs::File::open(path)?;
     let (reader, writer) = io::pipe()?;
-    let mut command = loader.command(None)?.limit(IMPORT_TIMEOUT);
+    let mut command = loader.command(None)?.timeout(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
     let decompressed = small_code::spawn_blocking(move || compression.decompress(input, writer));
     let imported = LinuxRunner.run(&command).await;

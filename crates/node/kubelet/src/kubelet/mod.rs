@@ -83,7 +83,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     // The path may also be that of one manifest.
     let manifests = config.static_pod_path.clone().filter(|path| !path.exists());
     for (directory, mode) in directories.into_iter().chain(manifests.map(|path| (path, 0o755))) {
-        host::files::make_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
+        host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
     let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
         Some((address, tls)) => Some(server::bind(*address, tls, &config.tls).await?),

@@ -25,8 +25,8 @@ pub(crate) async fn enforce_allocatable(
     };
     for (group, reserved) in &config.enforcement.reserved_cgroups {
         // As upstream, the name of a slice may be given without its suffix.
-        let group = if group.contains(".slice") { group.clone() } else { names.driver().place(group) };
-        if let Err(error) = hierarchy.limit(&group, &reservation_limits(reserved)) {
+        let group = if group.contains(".slice") { group.clone() } else { names.driver().cgroup_path(group) };
+        if let Err(error) = hierarchy.set_limits(&group, &reservation_limits(reserved)) {
             report_failure(&group, error);
         }
     }
@@ -42,7 +42,7 @@ pub(crate) async fn enforce_allocatable(
         return;
     }
     let apply = async {
-        let (_, max_pids) = host::system::processes()?;
+        let (_, max_pids) = host::system::pid_usage()?;
         let pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
         let pids = pids.filter(|_| config.reserved.pids > 0);
         groups.apply(&group, &Limits { pids, ..allocatable_limits(&config.reserved, machine) }).await

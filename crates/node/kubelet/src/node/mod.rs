@@ -132,7 +132,7 @@ impl NodeStatusManager {
                 match self.patch_status(&known, &desired, metadata).await {
                     Ok(node) => {
                         self.record_transitions(&known, &node);
-                        self.written.note((), node.metadata.resource_version.as_deref());
+                        self.written.record_write((), node.metadata.resource_version.as_deref());
                         known = node;
                         reported_at = Some(tokio::time::Instant::now());
                     }
@@ -172,7 +172,7 @@ impl NodeStatusManager {
 
     /// The informer's copy of the Node, unless it is from before our last write.
     fn cached_node_if_fresh(&self) -> Option<Node> {
-        if !self.written.ready(&(), self.own_node.revision()) {
+        if !self.written.has_caught_up(&(), self.own_node.revision()) {
             return None;
         }
         self.own_node.get(&ObjectKey::new("", &self.config.node_name)).as_deref().cloned()

@@ -48,7 +48,7 @@ impl PodCgroupNames {
             (Some("cri-o"), Driver::Cgroupfs) => format!("{pod}/crio-{id}"),
             (Some("cri-o"), Driver::Systemd) => format!("{pod}/crio-{id}.scope"),
             (Some("docker"), Driver::Systemd) => format!("{pod}/docker-{id}.scope"),
-            (_, driver) => driver.container(pod, id),
+            (_, driver) => driver.container_path(pod, id),
         }
     }
 
@@ -59,17 +59,17 @@ impl PodCgroupNames {
 
     /// The parent cgroup of all pods.
     pub fn kubepods(&self) -> String {
-        self.driver().place(&self.root)
+        self.driver().cgroup_path(&self.root)
     }
 
     /// The parent cgroup of Burstable pods.
     pub(crate) fn burstable(&self) -> String {
-        self.driver().place(&format!("{}/burstable", self.root))
+        self.driver().cgroup_path(&format!("{}/burstable", self.root))
     }
 
     /// The parent cgroup of BestEffort pods.
     pub(crate) fn best_effort(&self) -> String {
-        self.driver().place(&format!("{}/besteffort", self.root))
+        self.driver().cgroup_path(&format!("{}/besteffort", self.root))
     }
 
     /// A pod's cgroup.
@@ -88,7 +88,7 @@ impl PodCgroupNames {
     }
 
     fn in_class(&self, class: &str, uid: &str) -> String {
-        self.driver().place(&format!("{}{class}/pod{uid}", self.root))
+        self.driver().cgroup_path(&format!("{}{class}/pod{uid}", self.root))
     }
 }
 

@@ -49,7 +49,7 @@ async fn remove_when_drained(client: &cri::Client, exit: TaskExit) -> Result<(),
             return Ok(());
         }
         let mut outputs = [process.stdout, process.stderr].into_iter().filter(|pipe| !pipe.is_empty());
-        if !outputs.any(|pipe| host::files::is_read(Path::new(&pipe))) {
+        if !outputs.any(|pipe| host::files::pipe_has_reader(Path::new(&pipe))) {
             return client.remove_process(request).await.map(drop);
         }
     }

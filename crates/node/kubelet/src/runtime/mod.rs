@@ -311,9 +311,9 @@ impl Runtime for cri::Client {
         let request = SubscribeRequest { filters };
         match fail_if_rejected(async move { client.subscribe_containerd(request).await }.boxed()).await {
             // The exit of an exec process, such as a probe's, changes nothing.
-            Ok(stream) => {
-                forward_events(tasks, stop, stream, sender, |event| event.ended().map(RuntimeEvent::Exited))
-            }
+            Ok(stream) => forward_events(tasks, stop, stream, sender, |event| {
+                event.exited_container_id().map(RuntimeEvent::Exited)
+            }),
             Err(error) if error.is_unimplemented() => {
                 let client = self.clone();
                 let stream =

@@ -118,7 +118,7 @@ impl RuntimeManager {
             let note = "Pod sandbox changed, it will be killed and re-created.";
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
-        host::files::make_dir(&self.paths.log_dir(pod), 0o755)?;
+        host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);

@@ -97,7 +97,7 @@ impl RuntimeManager {
             isolation: &isolation,
         };
         let mounts = self.volumes.container_mounts(pod, container, &parts).await.map_err(config_error)?;
-        host::files::make_dir(&log_dir.join(&container.name), 0o755)
+        host::files::create_dir(&log_dir.join(&container.name), 0o755)
             .map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
 
         let target = start.target.as_ref().map(TargetContainer::require_id);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use api_client::reviews::{self, Wanted};
+use api_client::reviews::{self, RequestAttributes};
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
@@ -109,7 +109,9 @@ impl Authorizer {
         if let Some(cached) = self.token_reviews.get(&key) {
             return cached.ok_or_else(unauthorized);
         }
-        let review = tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
+        let review =
+            tokio::time::timeout(REVIEW_TIMEOUT, reviews::authenticate_token(&self.client, token.trim()))
+                .await;
         let user = match review {
             Ok(Ok(user)) => user,
             Ok(Err(error)) => {
@@ -132,7 +134,7 @@ impl Authorizer {
         if let Some(cached) = self.access_reviews.get(&key) {
             return Ok(cached);
         }
-        let attributes = Wanted::Resource(Box::new(ResourceAttributes {
+        let attributes = RequestAttributes::Resource(Box::new(ResourceAttributes {
             verb: Some(verb.to_owned()),
             version: Some("v1".to_owned()),
             resource: Some("nodes".to_owned()),
@@ -140,7 +142,9 @@ impl Authorizer {
             name: Some(self.node.clone()),
             ..ResourceAttributes::default()
         }));
-        let review = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, attributes)).await;
+        let review =
+            tokio::time::timeout(REVIEW_TIMEOUT, reviews::is_authorized(&self.client, user, attributes))
+                .await;
         let allowed = review.map_err(|_| crate::api::RequestError::TimedOut)??;
         self.access_reviews.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)

@@ -206,7 +206,7 @@ async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorRespo
     };
     let file = host::files::read_beneath(root, path).map_err(refuse)?;
     if file.metadata().map_err(refuse)?.is_dir() {
-        let names = host::files::names(&file).map_err(refuse)?;
+        let names = host::files::list_names(&file).map_err(refuse)?;
         let lines: String =
             names.iter().map(|name| format!("<a href=\"{0}\">{0}</a>\n", escape_html(name))).collect();
         return Ok(response_with_type(

@@ -142,15 +142,15 @@ fn sample(
             }
         }
     }
-    let began = Timestamp::from_second(host::system::began()?).map_err(io::Error::other)?;
+    let began = Timestamp::from_second(host::system::boot_time()?).map_err(io::Error::other)?;
     let sample = Sample {
         at,
         taken: tokio::time::Instant::now(),
         began,
         machine: hierarchy.usage("/")?.unwrap_or_default(),
         memory: host::system::memory_use()?,
-        network: host::network::traffic(None)?,
-        processes: host::system::processes()?,
+        network: host::network::link_stats(None)?,
+        processes: host::system::pid_usage()?,
         all_pods: hierarchy.usage(&groups.kubepods())?.unwrap_or_default(),
         daemons: Vec::new(),
         pods,
@@ -215,7 +215,7 @@ fn pod_network_stats(
     // The sandbox's process lives longest, but CRI-O's sandboxes usually have none.
     let ids = std::iter::once(&sandbox.id).chain(running.map(|container| &container.id));
     let process = first_process(hierarchy, ids.map(|id| groups.container(&subject.group, id)))?;
-    match process.map(|process| host::network::traffic(Some(process))) {
+    match process.map(|process| host::network::link_stats(Some(process))) {
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Some(traffic) => traffic,
         None => Ok(Vec::new()),

@@ -55,7 +55,7 @@ impl ClaimRecord {
         if Self::read(pod_dir, volume)?.as_ref() == Some(self) {
             return Ok(());
         }
-        host::files::make_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
+        host::files::create_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
         host::files::write_atomic(&record_file(pod_dir, volume), &serde_json::to_vec(self)?, 0o600)
     }
 }

@@ -54,7 +54,7 @@ impl VolumeManager {
     /// Creates the directory and mounts its medium. Returns whether the volume is new, as one in memory is after a reboot.
     pub(super) fn create_directory(&self, path: &Path, medium: Medium) -> io::Result<bool> {
         let missing = !path.is_dir();
-        host::files::make_dir_if_missing(path, 0o777)?;
+        host::files::create_dir_if_missing(path, 0o777)?;
         match medium {
             Medium::Disk => return Ok(missing),
             _ if self.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),

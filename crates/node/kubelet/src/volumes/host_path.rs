@@ -20,7 +20,7 @@ pub(super) fn create_or_check(path: &Path, path_type: &str) -> Result<(), HostPa
     let failed = |source| HostPathError::Create { path: path.to_owned(), source };
     match path_type {
         "" => return Ok(()),
-        "DirectoryOrCreate" if !path.exists() => return host::files::make_dir(path, 0o755).map_err(failed),
+        "DirectoryOrCreate" if !path.exists() => return host::files::create_dir(path, 0o755).map_err(failed),
         // In place: a rename would replace a dangling link, or the file that another pod has just got.
         "FileOrCreate" if !path.exists() => {
             let created = OpenOptions::new().append(true).create(true).mode(0o644).open(path);

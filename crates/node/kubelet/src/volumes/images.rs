@@ -57,7 +57,7 @@ impl VolumeManager {
         mount_point: &Path,
     ) -> Result<bool, Waiting> {
         // Teardown finds views by their directories, so the directory must exist first.
-        host::files::make_dir(mount_point, 0o755).map_err(mount_error)?;
+        host::files::create_dir(mount_point, 0o755).map_err(mount_error)?;
         let layers = self
             .runtime
             .view_image(&image.id, &view_key(uid(pod), &volume.name))

@@ -75,7 +75,7 @@ impl VolumeManager {
         if !self.mounts.under(target)?.is_empty() {
             return Ok(());
         }
-        host::files::make_dir(target, 0o750)?;
+        host::files::create_dir(target, 0o750)?;
         let device = PathBuf::from(&source.path);
         let fs_type = source.fs_type.clone().unwrap_or_default();
         let target = target.to_owned();
@@ -103,7 +103,7 @@ impl VolumeManager {
         target: &Path,
     ) -> anyhow::Result<()> {
         if self.mounts.under(target)?.is_empty() {
-            host::files::make_dir(target, 0o750)?;
+            host::files::create_dir(target, 0o750)?;
             self.mounts.bind(directory, target)?;
         }
         // A bind mount takes options only on remount. No container gets the mount before that has succeeded.

@@ -286,7 +286,7 @@ impl VolumeManager {
         self.create_directory(path, if is_secret { Medium::Memory { size: None } } else { Medium::Disk })?;
         volume_ownership::set_root(pod, path, if volume.config_map.is_some() { 0o777 } else { 0o1777 })?;
         for mount_point in nested_mounts::mount_points(pod, &volume.name, &files) {
-            host::files::make_dir_if_missing(&path.join(mount_point), 0o755)?;
+            host::files::create_dir_if_missing(&path.join(mount_point), 0o755)?;
         }
         // Upstream's name, by which programs that watch the volume leave the directory out.
         let time = self.context.clock.now().strftime("%Y_%m_%d_%H_%M_%S");

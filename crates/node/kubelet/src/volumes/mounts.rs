@@ -69,7 +69,7 @@ impl VolumeManager {
             let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
             let file_error = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
             if let Some(parent) = file.parent() {
-                host::files::make_dir(parent, 0o750).map_err(file_error)?;
+                host::files::create_dir(parent, 0o750).map_err(file_error)?;
             }
             // Whatever user the container runs as may write to it.
             std::fs::write(&file, b"").map_err(file_error)?;

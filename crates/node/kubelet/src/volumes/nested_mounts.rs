@@ -41,7 +41,7 @@ fn directly_below(outer: &VolumeMount, mounts: &[VolumeMount]) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use host::files::Projected;
+    use host::files::ProjectedFile;
     use serde_json::json;
 
     use super::*;
@@ -54,7 +54,7 @@ mod tests {
         let pod = json!({"spec": {"containers": [{"name": "c", "volumeMounts": mounts}]}});
         let pod = serde_json::from_value(pod).expect("a pod");
         let files =
-            Files::from([("key".to_owned(), Projected { bytes: Vec::new(), mode: 0o644, user: None })]);
+            Files::from([("key".to_owned(), ProjectedFile { bytes: Vec::new(), mode: 0o644, user: None })]);
         assert_eq!(mount_points(&pod, "outer", &files), ["b", "d/e"].map(PathBuf::from).into());
     }
 }

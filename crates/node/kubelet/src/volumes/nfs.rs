@@ -57,7 +57,7 @@ fn mount_command(
         options.push("ro");
     }
     let command = Command::new("mount.nfs").args([export]).args([at]).args(["-o", &options.join(",")]);
-    let mut command = command.limit(MOUNT_TIMEOUT);
+    let mut command = command.timeout(MOUNT_TIMEOUT);
     let inherited = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
     command.env.insert("PATH".into(), format!("{HELPER_DIRS}:{inherited}").into());
     Ok(command)
@@ -76,7 +76,7 @@ impl VolumeManager {
             return Ok(());
         }
         let command = mount_command(source, options, read_only, at)?;
-        host::files::make_dir_if_missing(at, 0o750)?;
+        host::files::create_dir_if_missing(at, 0o750)?;
         match LinuxRunner.run(&command).await {
             Err(ProcessError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 Err(anyhow!("mount.nfs is not installed on the node: install nfs-common or nfs-utils"))

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use host::files::Projected;
+use host::files::ProjectedFile;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
 use small_code::CollectBTree;
 
 use crate::podspec::{ConfigError, Downward, field_ref_value, resource_field};
 use crate::volume_ownership::{fs_group, fs_user};
 
-pub(crate) type Files = BTreeMap<String, Projected>;
+pub(crate) type Files = BTreeMap<String, ProjectedFile>;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceOptions<'a> {
@@ -40,12 +40,15 @@ impl FileAccess {
     }
 }
 
-fn projected_file(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Projected, ConfigError> {
+fn projected_file(
+    bytes: Vec<u8>,
+    FileAccess { mode, user }: FileAccess,
+) -> Result<ProjectedFile, ConfigError> {
     let valid = |user: i64| {
         let id = i32::try_from(user).and_then(u32::try_from);
         id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
     };
-    Ok(Projected {
+    Ok(ProjectedFile {
         bytes,
         mode: u32::try_from(mode).unwrap_or(0o644) & 0o777,
         user: user.map(valid).transpose()?,

@@ -164,7 +164,7 @@ impl VolumeManager {
         let node = with_request_timeout(nodes.get(&self.projector.node_name))
             .await
             .map_err(|error| failed(error.into()))?;
-        if volumes::reaches(&node, &bound.persistent) {
+        if volumes::matches_node_affinity(&node, &bound.persistent) {
             return Ok(());
         }
         Err(failed(anyhow!("no matching NodeSelectorTerms")))
@@ -241,7 +241,7 @@ impl VolumeManager {
     ) -> anyhow::Result<(PersistentVolumeClaim, PersistentVolume)> {
         let claim = self.read_claim(pod, name).await?;
         if volume.ephemeral.is_some() {
-            volumes::made_for(pod, &claim).map_err(anyhow::Error::msg)?;
+            volumes::check_ephemeral_owner(pod, &claim).map_err(anyhow::Error::msg)?;
         }
         if claim.metadata.deletion_timestamp.is_some() {
             bail!("PVC is being deleted");
@@ -262,7 +262,7 @@ impl VolumeManager {
             with_request_timeout(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
         let persistent =
             persistent.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
-        if !volumes::is_promised(&persistent, claim) {
+        if !volumes::is_prebound_to(&persistent, claim) {
             bail!("PV {name} is bound to another claim");
         }
         Ok(persistent)
@@ -323,6 +323,6 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
 }
 
 fn create_link(target: &Path, link_path: &Path) -> std::io::Result<()> {
-    host::files::make_dir(link_path.parent().unwrap_or(link_path), 0o755)?;
+    host::files::create_dir(link_path.parent().unwrap_or(link_path), 0o755)?;
     std::os::unix::fs::symlink(target, link_path)
 }

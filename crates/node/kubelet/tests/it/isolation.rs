@@ -84,7 +84,7 @@ fn pod_settings_take_effect() {
 /// A bound local PersistentVolume with a private file, and a link to a file outside it.
 fn local_volume(machine: &Machine, name: &str, group: u32) -> Value {
     let root = machine.config.data_dir.join(name);
-    host::files::make_dir(&root, 0o2770).expect("a directory");
+    host::files::create_dir(&root, 0o2770).expect("a directory");
     for file in ["f", "../outside"] {
         host::files::write_atomic(&root.join(file), b"", 0o400).expect("a file");
     }

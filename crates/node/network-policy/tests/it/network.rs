@@ -77,7 +77,7 @@ impl Host {
             services: SERVICE_CIDR.to_owned(),
             local: vec![DNS.into()],
         };
-        node.run(async move { network::hold(&held).await.unwrap() }).await;
+        node.run(async move { network::prepare_node(&held).await.unwrap() }).await;
         node.ip(&format!(
             "link add {BRIDGE} address 02:00:00:00:00:01 up type bridge; address add 10.42.{number}.1/24 dev {BRIDGE}"
         ))

@@ -44,7 +44,7 @@ pub(super) fn chains(family: IpFamily, bridge: &str, services: &[IpNet], dns: &[
 }
 
 /// The `iptables-restore` script for a table that `iptables-save` printed; `None` if nothing is to be done.
-pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
+pub(super) fn repair_script(saved: &str, chains: &[Chain]) -> Option<String> {
     let mut declarations = String::new();
     let mut commands = String::new();
     for Chain { built_in, rules } in chains {
@@ -120,11 +120,11 @@ mod tests {
     fn commands(policy: &str, rules: &[&str]) -> Vec<String> {
         let mut saved = format!("*filter\n:INPUT ACCEPT [0:0]\n:FORWARD {policy} [0:0]\n");
         if rules.contains(&JUMP) {
-            let first = repair(":FORWARD DROP [0:0]\n", &wanted()).unwrap();
+            let first = repair_script(":FORWARD DROP [0:0]\n", &wanted()).unwrap();
             saved.extend(first.split_inclusive('\n').filter(|line| !line.starts_with("-I")));
         }
         saved.extend(rules.iter().map(|rule| format!("-A FORWARD {rule}\n")));
-        let script = repair(&saved, &wanted()).unwrap_or_default();
+        let script = repair_script(&saved, &wanted()).unwrap_or_default();
         script.lines().filter(|line| line.contains(" FORWARD ")).map(|line| line.replace(JUMP, "J")).collect()
     }
 
@@ -151,13 +151,13 @@ mod tests {
 
     #[test]
     fn every_rule_is_limited_to_the_bridge_or_to_translated_connections() {
-        let script = repair(":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n", &wanted()).unwrap();
+        let script = repair_script(":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n", &wanted()).unwrap();
         let rules: Vec<_> = script.lines().filter_map(|line| line.split_once(" -m comment")).collect();
         assert_eq!(rules.len(), 7, "{script}");
         assert!(
             rules.iter().all(|(rule, _)| rule.contains(" skiff-pods") || rule.contains("--ctstate DNAT"))
         );
         assert!(!script.contains("fd43"), "{script}");
-        assert_eq!(repair("", &wanted()), None);
+        assert_eq!(repair_script("", &wanted()), None);
     }
 }

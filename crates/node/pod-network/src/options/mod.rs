@@ -13,7 +13,7 @@ pub struct BackendFlags {
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pod_network: PodNetwork,
     /// Pod network backend by k3s's names: vxlan, host-gw, or none for a CNI plugin in /etc/cni/net.d and /opt/cni/bin
-    #[arg(long, value_parser = flannel_backend, conflicts_with = "pod_network", value_name = "BACKEND")]
+    #[arg(long, value_parser = parse_flannel_backend, conflicts_with = "pod_network", value_name = "BACKEND")]
     flannel_backend: Option<FlannelBackend>,
     /// Masquerade IPv6 traffic that leaves the pod network; turn it off if the pod CIDR is routed. Defaults to true
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -24,7 +24,7 @@ pub struct BackendFlags {
 #[derive(Clone, Copy, Debug)]
 struct FlannelBackend(Option<Mode>);
 
-fn flannel_backend(text: &str) -> Result<FlannelBackend> {
+fn parse_flannel_backend(text: &str) -> Result<FlannelBackend> {
     match text {
         "vxlan" => Ok(FlannelBackend(Some(Mode::Vxlan))),
         "host-gw" => Ok(FlannelBackend(Some(Mode::Direct))),

@@ -101,7 +101,7 @@ pub fn set_ip_families(
     }
     let configured: Vec<&str> = allocator.ranges().map(|range| range.family()).collect();
     let mut errors = Errors::new();
-    api_catalog::settle_families(new, old, &configured, &mut errors);
+    api_catalog::resolve_ip_families(new, old, &configured, &mut errors);
     if errors.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use api_machinery::LOCAL_CONNECTION_EXTRA;
 use api_machinery::clock::Clock;
 use api_machinery::status::ApiError;
-use auth::SignIn;
+use auth::AuthConfig;
 use auth::authn::Anonymous;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
@@ -49,12 +49,12 @@ pub struct Methods {
     /// Whether joining nodes may use bootstrap tokens.
     pub bootstrap_tokens: bool,
     /// OIDC, the token file, webhooks, anonymous paths and the chain of authorizers.
-    pub sign_in: SignIn,
+    pub sign_in: AuthConfig,
 }
 
 impl Default for Methods {
     fn default() -> Methods {
-        Methods { anonymous: true, bootstrap_tokens: true, sign_in: SignIn::default() }
+        Methods { anonymous: true, bootstrap_tokens: true, sign_in: AuthConfig::default() }
     }
 }
 

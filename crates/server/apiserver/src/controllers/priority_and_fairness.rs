@@ -108,8 +108,10 @@ async fn maintain_defaults(context: &ControllerContext, dispatcher: &Dispatcher,
         restore_at = delay.map(|delay| restore_at.map_or(now + delay, |at| at.min(now + delay)));
         if restore_at.take_if(|at| *at <= now).is_none() {
             let time = context.clock.now_rfc3339();
-            let statuses =
-                stored.schemas.iter().filter_map(|schema| ensure::status(schema, &stored.levels, &time));
+            let statuses = stored
+                .schemas
+                .iter()
+                .filter_map(|schema| ensure::dangling_status(schema, &stored.levels, &time));
             requests = statuses.map(|status| apply_status(&status)).collect();
         }
         let previous =
@@ -141,7 +143,7 @@ fn restorations(stored: &StoredConfiguration) -> (Vec<Request<Vec<u8>>>, Option<
     let mut delays = Vec::new();
     for (resource, objects) in [(Resource::Levels, &stored.levels), (Resource::Schemas, &stored.schemas)] {
         let collection = format!("/apis/{GROUP}/v1/{}", resource.plural());
-        for write in ensure::defaults(resource, objects) {
+        for write in ensure::plan_default_writes(resource, objects) {
             delays.push(if matches!(write, Write::Create(_)) { RECREATE_DELAY } else { REVERT_DELAY });
             requests.push(match write {
                 Write::Create(object) => {

@@ -113,7 +113,9 @@ pub fn object(
     };
     let schema = Some(resource.schema.view());
     let Decoded { mut value, findings } = match body.media.as_str() {
-        PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
+        PROTOBUF => {
+            Decoded { value: api_protobuf::decode_object(&body.bytes, resource)?, findings: Vec::new() }
+        }
         _ if body_format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
     };
@@ -206,7 +208,7 @@ pub fn normalize_and_check(resource: &Resource, mut value: Value) -> Result<Valu
 /// An object of some other kind than the resource's, such as `DeleteOptions`.
 pub fn untyped(body: &Body) -> Result<Value, ApiError> {
     let value = match body.media.as_str() {
-        PROTOBUF => api_protobuf::any(&body.bytes)?,
+        PROTOBUF => api_protobuf::decode_any(&body.bytes)?,
         _ => decode::decode(body_format(body)?, &body.bytes, None)?.value,
     };
     must_be_object(&value)?;

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use api_machinery::status::ApiError;
-use api_machinery::tunnel::is_ordinary;
+use api_machinery::tunnel::is_dialable;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -118,7 +118,7 @@ async fn destination(
     trust: Trust,
 ) -> Result<Option<Destination>, ApiError> {
     let address = endpoint.array_field("addresses").first().and_then(Value::as_str);
-    let address = address.and_then(|address| address.parse().ok()).filter(|address| is_ordinary(*address));
+    let address = address.and_then(|address| address.parse().ok()).filter(|address| is_dialable(*address));
     let Some(address) = address else { return Ok(None) };
     let socket = SocketAddr::new(address, port);
     let target_ref = endpoint.get("targetRef").filter(|target_ref| target_ref.str_field("kind") == "Pod");

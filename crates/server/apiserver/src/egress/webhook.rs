@@ -105,7 +105,9 @@ pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<Str
         }
         Target::Url { host, port } => dial_host(routes, host, *port).await?,
     };
-    exchange::secure(stream, config, server_name).await.map_err(|error| anyhow!(describe_tls_error(&error)))
+    exchange::start_tls(stream, config, server_name)
+        .await
+        .map_err(|error| anyhow!(describe_tls_error(&error)))
 }
 
 fn describe_service_error(error: &ServiceError, service: &str) -> String {

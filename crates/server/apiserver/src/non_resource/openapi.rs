@@ -209,7 +209,7 @@ async fn generate<T: Send + 'static>(
         let descriptions = api_catalog::catalog().descriptions();
         let catalog = cache.catalog();
         let resources = catalog.all().map(|resource| &**resource);
-        let documents = Documents::new(resources, &descriptions, &git_version).with(&aggregated);
+        let documents = Documents::new(resources, &descriptions, &git_version).with_aggregated(&aggregated);
         let render = |spec: &Spec| match spec {
             Spec::V2 => documents.v2(),
             Spec::V2Protobuf => documents.v2_protobuf(),

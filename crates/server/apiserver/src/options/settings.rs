@@ -67,7 +67,7 @@ pub struct ApiserverSettings {
     pub shutdown_delay_duration: Duration,
     /// Authentication and authorization.
     #[command(flatten)]
-    pub sign_in: auth::SignInFlags,
+    pub sign_in: auth::AuthFlags,
     /// Issuer of service account tokens; if repeated, the first issues tokens and all are accepted
     #[arg(long)]
     pub service_account_issuer: Vec<String>,
@@ -263,7 +263,7 @@ impl ApiserverSettings {
 fn check_runtime_config(entry: &str) -> Result<()> {
     let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
     let enabled =
-        value.is_empty() || field_support::flags::boolean(value.trim()).map_err(anyhow::Error::msg)?;
+        value.is_empty() || field_support::flags::parse_bool(value.trim()).map_err(anyhow::Error::msg)?;
     let catalog = Catalog::built_in();
     let serves = |group: &str, version: &str, plural: Option<&str>| {
         catalog.all().any(|api| {

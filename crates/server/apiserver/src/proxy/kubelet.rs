@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::status::{ApiError, Reason};
-use api_machinery::tunnel::is_ordinary;
+use api_machinery::tunnel::is_dialable;
 use async_trait::async_trait;
 use http::{Request, StatusCode};
 use rustls::ClientConfig;
@@ -131,7 +131,7 @@ impl KubeletClient {
             ApiError::bad_request(format!("node {name} has no IP address of these types: {kinds}"))
         })?;
         let loopback = address.is_loopback() && self.allow_loopback;
-        if !is_ordinary(address) && !loopback {
+        if !is_dialable(address) && !loopback {
             return Err(ApiError::bad_request(format!(
                 "address {address} of node {name} is not allowed as a proxy target"
             )));

@@ -37,7 +37,7 @@ use crate::body::{full, with_guard};
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::egress::service::{ServicePort, Trust};
 use crate::egress::{Egress, ServiceError};
-use crate::exchange::{ExchangeError, Exchanged, exchange, secure};
+use crate::exchange::{ExchangeError, Exchanged, exchange, start_tls};
 use crate::lifecycle::Lifecycle;
 use crate::response::encode::add_warnings;
 use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
@@ -90,14 +90,14 @@ pub(crate) async fn forward(proxy: &Proxy, proxied: ProxyRequest) -> Result<Resp
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
     let mut outgoing = backend_request(&parts, host.as_ref(), &target, &path_and_query, body)?;
     if let Some(translation) = &translation {
-        translation.request(&mut outgoing);
+        translation.rewrite_request(&mut outgoing);
     }
     let (exchanged, backend) = send(&proxy.kubelets, &target, outgoing, upgrading).await?;
     let Exchanged { mut response, upgraded } = exchanged;
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
         if let Some(translation) = &translation {
-            translation.reply(response.headers_mut())?;
+            translation.rewrite_response(response.headers_mut())?;
         }
         let relaying = relay_upgraded(client, backend, permit, translation);
         proxy.lifecycle.spawn_until_shutdown(relaying);
@@ -214,7 +214,7 @@ async fn send(
     let stream = if tls {
         let config = kubelets.transport.tls_with_pods();
         let config = config.ok_or_else(|| unreachable_error(upgrading, &"TLS to pods is not configured"))?;
-        secure(stream, config, ServerName::IpAddress(address.ip().into())).await.map_err(failed)?
+        start_tls(stream, config, ServerName::IpAddress(address.ip().into())).await.map_err(failed)?
     } else {
         stream
     };
@@ -274,7 +274,7 @@ pub(crate) async fn relay_upgraded(
         Err(error) => return tracing::debug!(%error, "client disconnected before the upgrade"),
     };
     if let Some(translation) = translation {
-        translation.carry(Box::new(client), backend).await;
+        translation.relay(Box::new(client), backend).await;
     } else if let Err(error) = relay(client, backend).await {
         tracing::debug!(%error, "upgraded connection closed with an error");
     }

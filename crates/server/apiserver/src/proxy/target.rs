@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use api_machinery::status::ApiError;
-use api_machinery::tunnel::is_ordinary;
+use api_machinery::tunnel::is_dialable;
 use api_machinery::value_ext::ValueExt;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
@@ -104,7 +104,7 @@ async fn resolve_pod(
     let pod = cache.get("", "pods", &call.namespace, id.name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", id.name))?;
     let address =
-        pod_addresses(&pod).next().filter(|address| is_ordinary(*address)).ok_or_else(not_allowed)?;
+        pod_addresses(&pod).next().filter(|address| is_dialable(*address)).ok_or_else(not_allowed)?;
     let spec = crate::references::spec(&pod);
     let declared =
         spec.array_field("containers").iter().find_map(|container| container.array_field("ports").first());
@@ -125,7 +125,7 @@ async fn resolve_node(kubelets: &KubeletClient, id: TargetName<'_>) -> Result<Op
         return Ok(Some(Target::Kubelet(kubelet)));
     }
     // Only a kubelet, which is authenticated, may be at a loopback address.
-    if !is_ordinary(kubelet.address) {
+    if !is_dialable(kubelet.address) {
         return Err(not_allowed());
     }
     let address = SocketAddr::new(kubelet.address, port);

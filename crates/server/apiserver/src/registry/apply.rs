@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use api_machinery::apply::fits;
+use api_machinery::apply::validate_against_schema;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::structural::FieldValidation;
@@ -135,7 +135,7 @@ fn decode_applied(
     check_names(call, lens, &applied)?;
     // Errors name the object as the request did.
     if lens.is_whole() && meta::name(&applied).is_empty() {
-        fits(&applied, resource.schema.view(), &resource.api_version())
+        validate_against_schema(&applied, resource.schema.view(), &resource.api_version())
             .map_err(|error| redact::apply_error(resource, error.into()))?;
     }
     meta::set_name(&mut applied, &call.info.name);

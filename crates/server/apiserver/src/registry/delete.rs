@@ -221,7 +221,9 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
             meta::set_text(&mut new, "deletionTimestamp", &rfc3339(now));
             DeletionStep::Mark(new)
         }
-        None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => DeletionStep::Remove(old.clone()),
+        None if grace == 0 && !has_finalizers && rules.graceful_delete.is_none() => {
+            DeletionStep::Remove(old.clone())
+        }
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark_terminating(&mut new, deadline, grace);

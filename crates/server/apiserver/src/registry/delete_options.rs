@@ -122,7 +122,8 @@ fn parse_propagation_policy(
         errors.invalid(&path, text.clone(), "orphanDependents and deletionPropagation cannot be both set");
     }
     match text.as_deref() {
-        None => orphan.map(|orphan| if orphan { PropagationPolicy::Orphan } else { PropagationPolicy::Background }),
+        None => orphan
+            .map(|orphan| if orphan { PropagationPolicy::Orphan } else { PropagationPolicy::Background }),
         Some("Orphan") => Some(PropagationPolicy::Orphan),
         Some("Background") => Some(PropagationPolicy::Background),
         Some("Foreground") => Some(PropagationPolicy::Foreground),

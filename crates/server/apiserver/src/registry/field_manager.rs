@@ -5,7 +5,9 @@
 
 use std::borrow::Cow;
 
-use api_machinery::apply::{self, Applied, ApplyError, OtherVersion, Part, Tracked, Write};
+use api_machinery::apply::{
+    self, Applied, ApplyError, OtherVersion, OwnableFields, Tracked, WriteAttributes,
+};
 use api_machinery::field::is_printable;
 use api_machinery::resource::Resource;
 use http::header::USER_AGENT;
@@ -28,7 +30,7 @@ pub struct FieldManager<'a> {
     versions: Vec<String>,
     /// The other one of a view and its stored resource, with its `apiVersion`.
     other: Option<(&'a Resource, String)>,
-    part: Part,
+    part: OwnableFields,
     now: Timestamp,
 }
 
@@ -38,11 +40,11 @@ impl<'a> FieldManager<'a> {
         let manager = if manager.is_empty() { default_manager(call) } else { manager.to_owned() };
         let stored = &call.stored;
         let part = match lens {
-            Lens::Status if stored.rules.status_resets.is_empty() => Part::Status,
-            Lens::Status => Part::StatusExcept(stored.rules.status_resets),
-            Lens::Main if !stored.rules.managed_spec => Part::Metadata,
-            Lens::Main | Lens::Part("finalize") if stored.subresources.status => Part::ButStatus,
-            _ => Part::Whole,
+            Lens::Status if stored.rules.status_resets.is_empty() => OwnableFields::Status,
+            Lens::Status => OwnableFields::StatusExcept(stored.rules.status_resets),
+            Lens::Main if !stored.rules.managed_spec => OwnableFields::Metadata,
+            Lens::Main | Lens::Part("finalize") if stored.subresources.status => OwnableFields::ButStatus,
+            _ => OwnableFields::Whole,
         };
         let (requested, other) = if call.is_view() {
             (&call.resource, Some(stored))
@@ -61,9 +63,9 @@ impl<'a> FieldManager<'a> {
         }
     }
 
-    fn write_context(&self) -> Write<'_> {
+    fn write_context(&self) -> WriteAttributes<'_> {
         let requested = if self.call.is_view() { &self.call.resource } else { &self.call.stored };
-        Write {
+        WriteAttributes {
             schema: requested.schema.view(),
             manager: &self.manager,
             subresource: self.subresource,

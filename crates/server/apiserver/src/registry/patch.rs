@@ -111,7 +111,7 @@ impl Patch {
         let object = || decode::patch_object(body);
         match body.media.as_str() {
             JSON => {
-                let (patch, findings) = api_machinery::patch::json::Patch::read(&body.bytes)?;
+                let (patch, findings) = api_machinery::patch::json::Patch::parse_with_findings(&body.bytes)?;
                 if let Some(limit) = body.max_decoded_bytes
                     && memory::estimate::exceeds(&body.bytes, limit)
                 {

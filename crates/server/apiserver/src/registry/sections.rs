@@ -97,5 +97,5 @@ pub fn encode(
     outline: Option<&Outline>,
 ) -> Result<Bytes, ApiError> {
     let section = resource.rules.section.map(|section| section.path).zip(outline.and_then(Outline::section));
-    encode::spliced(object, managed_fields, section).map_err(ApiError::internal)
+    encode::stored_with_section(object, managed_fields, section).map_err(ApiError::internal)
 }

@@ -389,7 +389,7 @@ impl Update<'_> {
         let resource = &*self.call.stored;
         let has_generation = resource.has_generation && *self.lens != Lens::Status;
         if has_generation
-            && (spec_changed(resource, new, old) || empty_fields::change_generation(resource, empty, new))
+            && (spec_changed(resource, new, old) || empty_fields::changes_generation(resource, empty, new))
         {
             // The kind's own rules may have counted this change already.
             meta::set_generation(new, meta::generation(new).max(meta::generation(old) + 1));

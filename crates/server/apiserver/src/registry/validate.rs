@@ -93,7 +93,7 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
     let validate_metadata = |errors: &mut Errors| {
         meta::validate_meta(object, resource.namespaced(), rules.name, errors);
         if rules.qualified_finalizers {
-            meta::validate_owners_of_finalizers(object, errors);
+            meta::validate_finalizer_domains(object, errors);
         }
     };
     if rules.metadata_validation != MetadataValidation::Never {
@@ -191,7 +191,7 @@ fn validate_mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &m
             .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),
     );
     if rules.qualified_finalizers {
-        meta::validate_owners_of_finalizers(object, errors);
+        meta::validate_finalizer_domains(object, errors);
     }
 }
 

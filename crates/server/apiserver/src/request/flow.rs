@@ -248,7 +248,7 @@ impl FlowStage {
                 (Work::list((count.min(selected) * size) as u64, max_seats), None)
             }
             "create" | "update" | "patch" | "delete" if request.subresource != "token" => {
-                let watches = self.watches.interested(request);
+                let watches = self.watches.count_interested(request);
                 (Work::mutation(watches, max_seats), Some(watches))
             }
             _ => (Work::MINIMAL, None),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_machinery::duration::nanoseconds;
+use api_machinery::duration::parse_nanoseconds;
 use api_machinery::field::go_quote;
 use api_machinery::status::ApiError;
 
@@ -18,7 +18,7 @@ pub fn parse(info: &RequestInfo, query: &Query, longest: Duration) -> Result<Dur
     let Some(text) = query.get("timeout").filter(|text| !text.is_empty() && !long_running) else {
         return Ok(longest);
     };
-    let nanos = nanoseconds(text).ok_or_else(|| {
+    let nanos = parse_nanoseconds(text).ok_or_else(|| {
         let problem = if text.parse::<u32>().is_ok() { "missing unit in" } else { "invalid" };
         let shown = go_quote(text);
         ApiError::bad_request(format!(

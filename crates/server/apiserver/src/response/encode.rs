@@ -40,7 +40,7 @@ fn serialize(value: &Value, format: Media) -> Result<Bytes, ApiError> {
     Ok(match format {
         Media::Json => value.to_string().into(),
         Media::Yaml => yaml::to_string(value).into(),
-        Media::Protobuf => api_protobuf::reply(value)?,
+        Media::Protobuf => api_protobuf::encode_response(value)?,
     })
 }
 

@@ -150,7 +150,11 @@ impl Render for EventRenderer {
     }
 
     fn frame(&self, line: Bytes) -> Bytes {
-        if self.call.accept.format == Media::Protobuf { api_protobuf::events(&line) } else { line }
+        if self.call.accept.format == Media::Protobuf {
+            api_protobuf::encode_watch_events(&line)
+        } else {
+            line
+        }
     }
 
     fn bookmark(&self, revision: u64, initial_end: bool) -> Value {

@@ -189,7 +189,7 @@ mod tests {
         for object in objects.iter().chain(&objects) {
             let value = object.value().expect("decoded");
             let mut item = BytesMut::new();
-            assert_eq!(protobuf.response(object), api_protobuf::reply(&value).ok());
+            assert_eq!(protobuf.response(object), api_protobuf::encode_response(&value).ok());
             protobuf.write_item(object, &mut item).expect("encoded");
             assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));
             assert_eq!(protobuf.item_size(object), Some(item.len()));

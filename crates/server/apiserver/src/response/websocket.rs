@@ -138,7 +138,7 @@ async fn send_body(
                     send_chunk(&chunk, sender, encoding).await?;
                 }
             }
-            ping = sender.pinged() => sender.pong(&ping).await?,
+            ping = sender.next_ping() => sender.pong(&ping).await?,
         }
     }
 }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-pub use self::claims::{KubernetesClaim, Claims, Reference};
+pub use self::claims::{Claims, KubernetesClaim, Reference};
 use self::keys::{Verifier, parse_private_key};
 
 const MAX_TOKEN_BYTES: usize = 16 * 1024;

@@ -370,7 +370,7 @@ impl Cache {
         revision: u64,
         cache: Option<&ResourceCache>,
     ) -> Arc<CachedObject> {
-        let shared = self.store.packed(store_key, revision).filter(|packed| packed.is(&value));
+        let shared = self.store.packed(store_key, revision).filter(|packed| packed.equals(&value));
         let packed = shared.unwrap_or_else(|| {
             let previous = cache.and_then(|cache| cache.get(key));
             let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);

@@ -218,7 +218,7 @@ impl CachedObject {
         if let Some(value) = shared.upgrade() {
             return Some(value);
         }
-        let value = Arc::new(self.decode(encode::parse_unowned)?);
+        let value = Arc::new(self.decode(encode::parse_without_managed_fields)?);
         *shared = Arc::downgrade(&value);
         Some(value)
     }

@@ -522,7 +522,9 @@ impl Subscription {
             self.changed = events.last().map_or(self.changed, |last| last.revision);
             return NextEvents::Events(events);
         }
-        let Some(channel) = inner.channels.get_mut(&self.interest) else { return NextEvents::Events(Vec::new()) };
+        let Some(channel) = inner.channels.get_mut(&self.interest) else {
+            return NextEvents::Events(Vec::new());
+        };
         if inner.ended && self.next >= channel.ring.next_sequence() {
             return NextEvents::Ended;
         }

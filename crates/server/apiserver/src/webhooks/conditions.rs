@@ -11,7 +11,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use cel::Variables;
 use cel::authorizer::{Attributes, Authorizer, Decision, authorizer, request_resource};
-use cel::conditions::{Verdict, request_schema};
+use cel::conditions::{MatchResult, request_schema};
 use cel::value::Value as CelValue;
 use serde_json::Value;
 
@@ -99,9 +99,9 @@ pub async fn evaluate<T>(
 }
 
 /// Counts an expression that does not compile as a match condition that fails: only a false one overrides it.
-pub fn with_compile_error(verdict: Verdict, error: Option<&str>) -> Verdict {
+pub fn with_compile_error(verdict: MatchResult, error: Option<&str>) -> MatchResult {
     match (verdict, error) {
-        (Verdict::Matches, Some(error)) => Verdict::Failed(vec![error.to_owned()]),
+        (MatchResult::Matches, Some(error)) => MatchResult::Failed(vec![error.to_owned()]),
         (verdict, _) => verdict,
     }
 }

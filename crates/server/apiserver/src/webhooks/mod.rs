@@ -24,7 +24,7 @@ use api_machinery::field::go_quote;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::structural::FieldValidation;
-use cel::conditions::Verdict;
+use cel::conditions::MatchResult;
 use futures::future::join_all;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -289,10 +289,12 @@ async fn matching_resource(
     let evaluate = |checks: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, evaluate).await?;
     match conditions::with_compile_error(verdict, hook.condition_error.as_deref()) {
-        Verdict::Matches => Ok(Some(matched_resource)),
-        Verdict::Excluded(_) => Ok(None),
-        Verdict::Failed(_) if hook.ignores_failure => Ok(None),
-        Verdict::Failed(message) => Err(subject.forbidden(object, api_machinery::field::aggregate(&message))),
+        MatchResult::Matches => Ok(Some(matched_resource)),
+        MatchResult::Excluded(_) => Ok(None),
+        MatchResult::Failed(_) if hook.ignores_failure => Ok(None),
+        MatchResult::Failed(message) => {
+            Err(subject.forbidden(object, api_machinery::field::aggregate(&message)))
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause, Reason};
 use api_machinery::structural::FieldValidation;
 use api_machinery::{apply, meta};
-use cel::conditions::Verdict;
+use cel::conditions::MatchResult;
 use cel::policy::Change;
 use serde_json::Value;
 
@@ -126,10 +126,10 @@ impl MutatingPolicies {
             }
             check_deadline(admission)?;
             match match_conditions(dynamic, &subject, invocation, object).await? {
-                Verdict::Matches => {}
+                MatchResult::Matches => {}
                 // A policy that was not invoked is not reinvoked either, even if a later change makes it match.
-                Verdict::Excluded(_) => continue,
-                Verdict::Failed(errors) => {
+                MatchResult::Excluded(_) => continue,
+                MatchResult::Failed(errors) => {
                     failures.push(invocation.failure(&aggregate(&errors)));
                     continue;
                 }
@@ -197,10 +197,11 @@ async fn match_conditions(
     subject: &Subject<'_>,
     invocation: &Invocation<'_>,
     object: &Value,
-) -> Result<Verdict, ApiError> {
+) -> Result<MatchResult, ApiError> {
     let bound = invocation.bound;
     let input = invocation.input(dynamic, subject, object).await?;
-    let applies = |checks: &AuthorizerChecks| bound.policy.applies(&input.variables(checks));
+    let applies =
+        |checks: &AuthorizerChecks| bound.policy.evaluate_match_conditions(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, applies).await?;
     Ok(conditions::with_compile_error(verdict, bound.compile_error.as_deref()))
 }
@@ -214,7 +215,7 @@ async fn invoke(
 ) -> Result<Vec<String>, ApiError> {
     let policy = &invocation.bound.policy;
     let mut failures = Vec::new();
-    for index in 0..policy.mutations() {
+    for index in 0..policy.mutation_count() {
         let change = {
             let input = invocation.input(dynamic, subject, object).await?;
             let mutate = |checks: &AuthorizerChecks| policy.mutate(index, &input.variables(checks));
@@ -258,7 +259,7 @@ async fn apply_mutation(
                 applied[field] = shown[field].clone();
             }
             let view = matched_resource.schema.view();
-            match apply::merged(&shown, &applied, view, meta::api_version(&shown)) {
+            match apply::merge_unmanaged(&shown, &applied, view, meta::api_version(&shown)) {
                 Ok(merged) => (merged, FieldValidation::Ignore),
                 Err(error) => return failed(format!("error applying patch: {error}")),
             }

@@ -4,7 +4,7 @@
 //! dynamically; type errors are reported in the policy's status.
 
 use api_machinery::status::{ApiError, Cause, Reason};
-use cel::conditions::Verdict;
+use cel::conditions::MatchResult;
 use cel::policy::FailedValidation;
 use serde_json::Value;
 
@@ -53,7 +53,7 @@ pub async fn validate(
     }
     let Some(Denial { message, reason }) = denial else { return Ok(()) };
     let forbidden = subject.forbidden(object, &message);
-    let reason = Reason::of(&reason).unwrap_or(Reason::Invalid);
+    let reason = Reason::parse(&reason).unwrap_or(Reason::Invalid);
     let error = ApiError::new(reason, forbidden.message());
     let error = error.with_details(forbidden.details().cloned().unwrap_or_default());
     Err(error.with_cause(Cause { message, ..Cause::default() }))
@@ -108,9 +108,10 @@ impl PolicyEvaluation<'_, '_> {
     async fn evaluate_binding(&mut self, binding: &Binding, input: &CelInput<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
         if let Some(error) = &bound.compile_error {
-            let applies = |checks: &AuthorizerChecks| bound.policy.applies(&input.variables(checks));
+            let applies =
+                |checks: &AuthorizerChecks| bound.policy.evaluate_match_conditions(&input.variables(checks));
             let verdict = conditions::evaluate(&*self.dynamic.gate, input, applies).await?;
-            if !bound.ignores_failure && !matches!(verdict, Verdict::Excluded(_)) {
+            if !bound.ignores_failure && !matches!(verdict, MatchResult::Excluded(_)) {
                 self.apply_actions(binding, &FailedValidation::failure(0, error.clone()));
             }
             return Ok(());

@@ -262,7 +262,7 @@ fn denial_error(name: &str, result: ResponseStatus) -> ApiError {
         Some(why) => format!("{denied}: {why}"),
         None => format!("{denied} without explanation"),
     };
-    let reason = reason.as_deref().and_then(Reason::of).unwrap_or(Reason::Unknown);
+    let reason = reason.as_deref().and_then(Reason::parse).unwrap_or(Reason::Unknown);
     let code = result.code.unwrap_or(0).max(400);
     let code = u16::try_from(code).ok().filter(|code| *code < 1000).unwrap_or(500);
     let error = ApiError::new(reason, message).with_code(code);

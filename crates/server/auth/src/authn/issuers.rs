@@ -42,7 +42,7 @@ pub struct Issuers {
     pub anonymous: Option<Anonymous>,
     issuers: Vec<Issuer>,
     algorithms: Vec<String>,
-    verified: Cache<Verified>,
+    verified: Cache<VerifiedToken>,
 }
 
 struct Issuer {
@@ -55,7 +55,7 @@ struct Issuer {
 }
 
 #[derive(Clone)]
-struct Verified {
+struct VerifiedToken {
     user: Arc<User>,
     expiry: Timestamp,
     issuer: usize,
@@ -69,12 +69,13 @@ impl Issuers {
         let config: AuthenticationConfiguration = yaml::from_str(text)?;
         file::check_kind(&config.api_version, &config.kind, "AuthenticationConfiguration")?;
         let mut errors = Errors::new();
-        let issuers = compile(&config.jwt, disallowed, previous, &mut errors)?;
-        let anonymous = config.anonymous.map(|anonymous| validation::anonymous(&anonymous, &mut errors));
+        let issuers = compile_issuers(&config.jwt, disallowed, previous, &mut errors)?;
+        let anonymous =
+            config.anonymous.map(|anonymous| validation::compile_anonymous(&anonymous, &mut errors));
         if previous.is_some_and(|previous| previous.anonymous != anonymous) {
             errors.forbidden(&Path::new("anonymous"), "changed from initial configuration file");
         }
-        file::report(&errors, text).context("invalid authentication configuration")?;
+        file::fail_on_errors(&errors, text).context("invalid authentication configuration")?;
         let issuers = Issuers {
             anonymous,
             issuers,
@@ -88,25 +89,25 @@ impl Issuers {
     }
 
     /// The one issuer of the `--oidc-*` flags.
-    pub fn single(
+    pub fn from_flags(
         config: JwtAuthenticator,
         algorithms: Vec<String>,
         disallowed: &[String],
     ) -> Result<Issuers> {
         let mut errors = Errors::new();
-        let issuers = compile(&[config], disallowed, None, &mut errors)?;
-        file::report(&errors, "").context("invalid authentication configuration")?;
+        let issuers = compile_issuers(&[config], disallowed, None, &mut errors)?;
+        file::fail_on_errors(&errors, "").context("invalid authentication configuration")?;
         Ok(Issuers { anonymous: None, issuers, algorithms, verified: Cache::default() })
     }
 
     pub fn prefetch(&self) {
         for issuer in &self.issuers {
-            issuer.provider.fetch();
+            issuer.provider.start_fetch();
         }
     }
 
-    pub fn cached(&self, token: &Digest, now: Timestamp) -> Option<Arc<User>> {
-        let Verified { user, expiry, issuer, generation } = self.verified.get(token)?;
+    pub fn cached_user(&self, token: &Digest, now: Timestamp) -> Option<Arc<User>> {
+        let VerifiedToken { user, expiry, issuer, generation } = self.verified.get(token)?;
         (now <= expiry && self.issuers[issuer].provider.generation() == generation).then_some(user)
     }
 
@@ -128,7 +129,7 @@ impl Issuers {
 }
 
 /// The result is incomplete if errors were added.
-fn compile(
+fn compile_issuers(
     configs: &[JwtAuthenticator],
     disallowed: &[String],
     previous: Option<&Issuers>,
@@ -144,8 +145,8 @@ fn compile(
         let item = list.index(index);
         let issuer = &config.issuer;
         let at = item.child("issuer");
-        validation::issuer(issuer, disallowed, &at, errors);
-        let mapper = validation::mapper(config, &item, errors);
+        validation::validate_issuer(issuer, disallowed, &at, errors);
+        let mapper = validation::compile_mapper(config, &item, errors);
         let earlier = || configs[..index].iter().map(|earlier| &earlier.issuer);
         if earlier().any(|earlier| earlier.url == issuer.url) {
             errors.duplicate(&at.child("url"), issuer.url.as_str());
@@ -186,8 +187,8 @@ impl Issuer {
         mut jwt: Jwt<'_>,
         algorithms: &[String],
         now: Timestamp,
-    ) -> Result<Verified> {
-        let expiry = self.check(&jwt, algorithms, now).context("oidc: verify token")?;
+    ) -> Result<VerifiedToken> {
+        let expiry = self.check_claims_and_header(&jwt, algorithms, now).context("oidc: verify token")?;
         let generation = self.provider.verify(&jwt).await?;
         if let Source::Claim { name, .. } = &self.mapper.groups
             && jwt.claims.get(name).is_none()
@@ -197,11 +198,16 @@ impl Issuer {
             let groups = self.distributed_claim(name, source, algorithms, now).await;
             jwt.claims[name] = groups.context("oidc: could not expand distributed claims")?;
         }
-        let user = Arc::new(self.mapper.user(&jwt.claims)?);
-        Ok(Verified { user, expiry, issuer: index, generation })
+        let user = Arc::new(self.mapper.map_user(&jwt.claims)?);
+        Ok(VerifiedToken { user, expiry, issuer: index, generation })
     }
 
-    fn check(&self, jwt: &Jwt<'_>, algorithms: &[String], now: Timestamp) -> Result<Timestamp> {
+    fn check_claims_and_header(
+        &self,
+        jwt: &Jwt<'_>,
+        algorithms: &[String],
+        now: Timestamp,
+    ) -> Result<Timestamp> {
         let expiry = jwt.check_claims(&self.audiences, now)?;
         jwt.check_header(algorithms).map(|()| expiry)
     }
@@ -224,7 +230,7 @@ impl Issuer {
         let body = body.with_context(|| format!("while getting distributed claim {name:?}"))?;
         let jwt = str::from_utf8(&body).ok().and_then(|text| Jwt::parse(text.trim()));
         let jwt = jwt.context("the endpoint did not return a JWT")?;
-        self.check(&jwt, algorithms, now)?;
+        self.check_claims_and_header(&jwt, algorithms, now)?;
         let provider = self.claim_provider(jwt.issuer())?;
         provider.verify(&jwt).await?;
         jwt.claims

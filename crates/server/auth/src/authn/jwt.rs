@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde_json::Value;
 
-use super::mapping::strings;
+use super::mapping::string_list_claim;
 
 /// The supported signing algorithms. Upstream also has ES512, which ring lacks.
 pub const ALGORITHMS: [&str; 8] = ["ES256", "ES384", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512"];
@@ -69,7 +69,7 @@ impl Jwt<'_> {
 
     /// Checks the audience and the validity period, and returns the expiry.
     pub fn check_claims(&self, audiences: &[String], now: Timestamp) -> Result<Timestamp> {
-        let found = strings(&self.claims["aud"])
+        let found = string_list_claim(&self.claims["aud"])
             .context("oidc: failed to unmarshal claims: aud is not a list of strings")?;
         if !audiences.iter().any(|audience| found.contains(&audience.as_str())) {
             match audiences {
@@ -84,11 +84,11 @@ impl Jwt<'_> {
                 Timestamp::MAX
             })
         };
-        let expiry = time(self.seconds("exp")?.context("oidc: token is expired (it has no exp claim)")?);
+        let expiry = time(self.time_claim("exp")?.context("oidc: token is expired (it has no exp claim)")?);
         if expiry < now {
             bail!("oidc: token is expired (Token Expiry: {expiry})");
         }
-        match self.seconds("nbf")? {
+        match self.time_claim("nbf")? {
             Some(start) if time(start - LEEWAY) > now => {
                 bail!("oidc: current time {now} before the nbf (not before) time: {}", time(start))
             }
@@ -97,7 +97,7 @@ impl Jwt<'_> {
     }
 
     /// Some providers write times as strings.
-    fn seconds(&self, name: &str) -> Result<Option<f64>> {
+    fn time_claim(&self, name: &str) -> Result<Option<f64>> {
         let Some(claim) = self.claims.get(name).filter(|claim| !claim.is_null()) else { return Ok(None) };
         let seconds =
             claim.as_f64().or_else(|| claim.as_str()?.parse().ok()).filter(|seconds| seconds.is_finite());
@@ -151,7 +151,7 @@ impl Jwt<'_> {
 
 impl Key {
     /// The signing keys of supported types in a key set. `None` if the document is not a key set.
-    pub fn all(set: &Value) -> Option<Vec<Key>> {
+    pub fn from_key_set(set: &Value) -> Option<Vec<Key>> {
         Some(set["keys"].as_array()?.iter().filter_map(Key::from_jwk).take(MAX_KEYS).collect())
     }
 

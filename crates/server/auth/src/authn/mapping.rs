@@ -42,14 +42,14 @@ pub struct ClaimMapper {
 }
 
 impl ClaimMapper {
-    pub fn user(&self, claims: &Value) -> Result<User> {
+    pub fn map_user(&self, claims: &Value) -> Result<User> {
         let input =
             for_expressions(claims, self.expressions().any(|expression| expression.source.contains("__")));
         let mut user = User { name: self.username(claims, &input)?, ..User::default() };
         user.groups = match &self.groups {
             Source::None => Vec::new(),
             Source::Claim { name, prefix } => {
-                let groups = strings(&claims[name]);
+                let groups = string_list_claim(&claims[name]);
                 let groups = groups.with_context(|| {
                     format!("oidc: parse groups claim {name:?}: not a string or a list of strings")
                 })?;
@@ -61,9 +61,9 @@ impl ClaimMapper {
         };
         user.uid = match &self.uid {
             Source::None => String::new(),
-            Source::Claim { name, .. } => {
-                string(claims, name).with_context(|| format!("oidc: parse uid claim {name:?}"))?.to_owned()
-            }
+            Source::Claim { name, .. } => string_claim(claims, name)
+                .with_context(|| format!("oidc: parse uid claim {name:?}"))?
+                .to_owned(),
             Source::Expression(uid) => evaluate_string(uid, "uid", &input)?,
         };
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
@@ -78,11 +78,12 @@ impl ClaimMapper {
             }
         }
         self.check_required(claims)?;
-        check(&self.claim_rules, &input).context("oidc: error evaluating claim validation expression")?;
+        check_rules(&self.claim_rules, &input)
+            .context("oidc: error evaluating claim validation expression")?;
         let info =
             json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
-        check(&self.user_rules, &info).context("oidc: error evaluating user info validation rule")?;
-        Ok(user.authenticated())
+        check_rules(&self.user_rules, &info).context("oidc: error evaluating user info validation rule")?;
+        Ok(user.with_authenticated_group())
     }
 
     fn expressions(&self) -> impl Iterator<Item = &Expression> {
@@ -105,7 +106,7 @@ impl ClaimMapper {
             }
             Source::None => bail!("oidc: no username mapping"),
         };
-        let username = string(claims, name)
+        let username = string_claim(claims, name)
             .and_then(|text| if text.is_empty() { bail!("the claim is empty") } else { Ok(text) });
         let username = username.with_context(|| format!("oidc: parse username claims {name:?}"))?;
         match claims.get("email_verified").filter(|_| name == "email") {
@@ -120,7 +121,7 @@ impl ClaimMapper {
             if claims.get(name).is_none() {
                 bail!("oidc: required claim {name} not present in ID token");
             }
-            let found = string(claims, name).with_context(|| format!("oidc: parse claim {name}"))?;
+            let found = string_claim(claims, name).with_context(|| format!("oidc: parse claim {name}"))?;
             if found != wanted {
                 bail!("oidc: required claim {name} value does not match. Got = {found}, want = {wanted}");
             }
@@ -129,12 +130,12 @@ impl ClaimMapper {
     }
 }
 
-fn string<'a>(claims: &'a Value, name: &str) -> Result<&'a str> {
+fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str> {
     claims.get(name).context("claim not present")?.as_str().context("not a string")
 }
 
 /// A claim that is a string, a list of strings, or absent.
-pub fn strings(claim: &Value) -> Option<Vec<&str>> {
+pub fn string_list_claim(claim: &Value) -> Option<Vec<&str>> {
     match claim {
         Value::Null => Some(Vec::new()),
         Value::Array(items) => items.iter().map(Value::as_str).collect(),
@@ -189,7 +190,7 @@ fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String
     Ok(texts)
 }
 
-fn check(rules: &[Rule], input: &Value) -> Result<()> {
+fn check_rules(rules: &[Rule], input: &Value) -> Result<()> {
     for Rule { condition, message } in rules {
         if !condition.is_true(input)? {
             bail!("validation expression '{}' failed: {message}", condition.source);

@@ -24,7 +24,7 @@ pub(crate) use self::webhook::TokenWebhook;
 use crate::cache::digest;
 use crate::file::Reloading;
 use crate::log_limit::LogLimit;
-use crate::review_client::shorten;
+use crate::review_client::truncate_message;
 use crate::user::User;
 
 /// A longer token is rejected without being parsed or sent anywhere.
@@ -86,7 +86,7 @@ impl Authentication {
         }
         let digest = digest(token.as_bytes());
         let listed = self.token_file.as_ref().and_then(|file| file.get().user(&digest));
-        listed.or_else(|| self.issuers.as_ref()?.get().cached(&digest, now))
+        listed.or_else(|| self.issuers.as_ref()?.get().cached_user(&digest, now))
     }
 
     /// Tries the token's OIDC issuer and then the webhook. `api_audiences` are the server's audiences. The error has the reason of
@@ -109,14 +109,14 @@ impl Authentication {
                 match issuers.verify(token, now).await {
                     Ok(Some(user)) => return Ok(Identity { user, audiences }),
                     Ok(None) => {}
-                    Err(error) => reasons.push(shorten(format!("{error:#}"))),
+                    Err(error) => reasons.push(truncate_message(format!("{error:#}"))),
                 }
             }
             if let Some(webhook) = &self.webhook {
                 match webhook.verify(token, api_audiences, requested_audiences).await {
                     Ok(Some(identity)) => return Ok(identity),
                     Ok(None) => {}
-                    Err(error) => reasons.push(shorten(format!("{error:#}"))),
+                    Err(error) => reasons.push(truncate_message(format!("{error:#}"))),
                 }
             }
             if !reasons.is_empty() && self.log_limit.allows() {
@@ -135,7 +135,7 @@ pub fn intersection(requested_audiences: &[String], valid: &[String]) -> Vec<Str
 /// Parses `text` as a token, a key set, a token file and an AuthenticationConfiguration, for fuzzing. Returns how many of
 /// these it is.
 pub fn parse_all(text: &str) -> usize {
-    let keys = serde_json::from_str(text).ok().and_then(|set| jwt::Key::all(&set));
+    let keys = serde_json::from_str(text).ok().and_then(|set| jwt::Key::from_key_set(&set));
     let token = jwt::Jwt::parse(text);
     let is_valid =
         token.is_some_and(|token| token.check_claims(&["a".to_owned()], Timestamp::UNIX_EPOCH).is_ok());

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::jwt::{Jwt, Key};
-use crate::review_client::shorten;
+use crate::review_client::truncate_message;
 
 /// Older keys are fetched again before they are used, so that a removed key stops working.
 pub const MAX_KEY_AGE: Duration = Duration::from_secs(60);
@@ -93,14 +93,14 @@ impl Provider {
             (state.checked.is_none_or(|checked| checked.elapsed() >= MAX_KEY_AGE), state.error.is_none())
         };
         // No token with a known key waits for a provider that is known to be down.
-        let fetch = if is_old { self.fetch().filter(|_| is_healthy) } else { None };
-        let has_waited = wait(fetch).await;
+        let fetch = if is_old { self.start_fetch().filter(|_| is_healthy) } else { None };
+        let has_waited = wait_for_fetch(fetch).await;
         let verified = self.verify_with_current_keys(token);
         if verified.is_ok() || has_waited {
             return verified;
         }
         // The provider may have added the token's key since the last fetch.
-        if !wait(self.fetch()).await {
+        if !wait_for_fetch(self.start_fetch()).await {
             return verified;
         }
         self.verify_with_current_keys(token)
@@ -122,7 +122,7 @@ impl Provider {
     }
 
     /// Starts a fetch or joins the running one. `None` if there have been too many.
-    pub fn fetch(&self) -> Option<watch::Receiver<()>> {
+    pub fn start_fetch(&self) -> Option<watch::Receiver<()>> {
         let mut state = self.shared.state();
         if !state.is_fetching {
             let now = Instant::now();
@@ -146,7 +146,7 @@ impl Provider {
 }
 
 /// Waits a limited time for a fetch. Returns whether there was one.
-async fn wait(fetch: Option<watch::Receiver<()>>) -> bool {
+async fn wait_for_fetch(fetch: Option<watch::Receiver<()>>) -> bool {
     let Some(mut fetch) = fetch else { return false };
     if tokio::time::timeout(MAX_WAIT, fetch.changed()).await.is_err() {
         tracing::debug!("the OIDC provider is slow; continuing with the known keys");
@@ -184,7 +184,7 @@ impl Shared {
                 state.jwks_uri = Some(jwks_uri);
             }
             Err(error) => {
-                let error = shorten(format!("{error:#}"));
+                let error = truncate_message(format!("{error:#}"));
                 if last_error.as_ref() != Some(&error) {
                     tracing::error!(issuer, error, "failed to fetch the keys of an OIDC provider");
                 }
@@ -202,8 +202,8 @@ impl Shared {
             None => self.discover().await?,
         };
         let set = serde_json::from_slice(&self.get(&jwks_uri, "").await?).unwrap_or_default();
-        let keys =
-            Key::all(&set).context("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
+        let keys = Key::from_key_set(&set)
+            .context("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
         Ok((jwks_uri, keys))
     }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::provider::{FETCH_BURST, FETCH_INTERVAL, MAX_KEY_AGE};
 use super::{Anonymous, Issuers};
-use crate::SignIn;
+use crate::AuthConfig;
 use crate::test_server::{TestServer, skip};
 
 const NOW: i64 = 1_000_000;
@@ -64,7 +64,7 @@ async fn provider() -> (TestServer, SigningKey) {
 }
 
 /// The user's name, UID, groups and extras, or the reasons for a rejection.
-async fn user_at(sign_in: &SignIn, token: &str, seconds: i64) -> Result<String, String> {
+async fn user_at(sign_in: &AuthConfig, token: &str, seconds: i64) -> Result<String, String> {
     let own = ["api".to_owned()];
     let now = Timestamp::from_second(seconds).expect("a time");
     let user = match sign_in.authentication.known_user(token, now) {
@@ -81,11 +81,11 @@ async fn user_at(sign_in: &SignIn, token: &str, seconds: i64) -> Result<String, 
     Ok(format!("{}|{}|{}|{}", user.name, user.uid, user.groups.join(","), json!(user.extra)))
 }
 
-async fn user(sign_in: &SignIn, token: &str) -> Result<String, String> {
+async fn user(sign_in: &AuthConfig, token: &str) -> Result<String, String> {
     user_at(sign_in, token, NOW).await
 }
 
-async fn assert_rejected(sign_in: &SignIn, token: &str, message: &str) {
+async fn assert_rejected(sign_in: &AuthConfig, token: &str, message: &str) {
     let reason = user(sign_in, token).await.expect_err(message);
     assert!(reason.contains(message) && !reason.contains(token), "expected {message}: {reason}");
 }

@@ -19,7 +19,7 @@ impl TokenFile {
             if record.trim_start().starts_with('#') {
                 continue;
             }
-            let fields = fields(record).map_err(|why| anyhow!("line {line}: {why}"))?;
+            let fields = split_csv_record(record).map_err(|why| anyhow!("line {line}: {why}"))?;
             let [token, name, uid, rest @ ..] = &fields[..] else {
                 let found = fields.len();
                 bail!(
@@ -49,7 +49,7 @@ impl TokenFile {
             let groups = rest.first().into_iter().flat_map(|groups| groups.split(','));
             let groups = groups.filter(|group| !group.is_empty()).map(str::to_owned).collect();
             let user = User { name: name.clone(), uid: uid.clone(), groups, ..User::default() };
-            if users.insert(digest(token.as_bytes()), Arc::new(user.authenticated())).is_some() {
+            if users.insert(digest(token.as_bytes()), Arc::new(user.with_authenticated_group())).is_some() {
                 tracing::warn!(line, "duplicate token in the token file; the last one counts");
             }
         }
@@ -62,7 +62,7 @@ impl TokenFile {
 }
 
 /// The fields of a CSV record on one line.
-fn fields(mut rest: &str) -> Result<Vec<String>, &'static str> {
+fn split_csv_record(mut rest: &str) -> Result<Vec<String>, &'static str> {
     const QUOTE: &str = "extraneous or missing \" in quoted-field";
     if rest.contains('\r') {
         return Err("lines must end with LF or CRLF");

@@ -18,7 +18,7 @@ const EMAIL_UNVERIFIED: &str = "claims.email_verified must be used in claimMappi
     claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in \
     claimMappings.username.expression";
 
-pub fn anonymous(config: &AnonymousConfig, errors: &mut Errors) -> Anonymous {
+pub fn compile_anonymous(config: &AnonymousConfig, errors: &mut Errors) -> Anonymous {
     let paths: Vec<String> = config.conditions.iter().map(|condition| condition.path.clone()).collect();
     let at = Path::new("anonymous.conditions");
     if !config.enabled && !paths.is_empty() {
@@ -33,7 +33,7 @@ pub fn anonymous(config: &AnonymousConfig, errors: &mut Errors) -> Anonymous {
 }
 
 /// `disallowed` are the issuers of service account tokens.
-pub fn issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, errors: &mut Errors) {
+pub fn validate_issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, errors: &mut Errors) {
     if disallowed.contains(&issuer.url) {
         let why = format!("URL must not overlap with disallowed issuers: [{}]", disallowed.join(" "));
         errors.invalid(&at.child("url"), issuer.url.as_str(), why);
@@ -41,7 +41,7 @@ pub fn issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, error
     if issuer.url.is_empty() {
         errors.required(&at.child("url"), "");
     } else {
-        url(&issuer.url, &at.child("url"), errors);
+        validate_url(&issuer.url, &at.child("url"), errors);
     }
     if !issuer.discovery_url.is_empty() {
         let at = at.child("discoveryURL");
@@ -49,9 +49,9 @@ pub fn issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, error
         if issuer.url.trim_end_matches('/') == discovery.trim_end_matches('/') {
             errors.invalid(&at, discovery, "discoveryURL must be different from URL");
         }
-        url(discovery, &at, errors);
+        validate_url(discovery, &at, errors);
     }
-    audiences(issuer, at, errors);
+    validate_audiences(issuer, at, errors);
     if let Err(why) = http_client::Client::new(issuer.certificate_authority.as_bytes()) {
         let why = format!("data does not contain any valid RSA or ECDSA certificates: {why}");
         errors.invalid(&at.child("certificateAuthority"), "<omitted>", why);
@@ -63,7 +63,7 @@ pub fn issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, error
     }
 }
 
-fn url(text: &str, at: &Path<'_>, errors: &mut Errors) {
+fn validate_url(text: &str, at: &Path<'_>, errors: &mut Errors) {
     let authority =
         text.split("//").nth(1).and_then(|rest| rest.split(['/', '?', '#']).next()).unwrap_or_default();
     let is_https = text.starts_with("https://");
@@ -81,7 +81,7 @@ fn url(text: &str, at: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
+fn validate_audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
     let list = at.child("audiences");
     let audiences = &issuer.audiences;
     for (index, audience) in audiences.iter().enumerate() {
@@ -105,19 +105,24 @@ fn audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
 }
 
 /// Compiles the mappings and rules. The result is incomplete if errors were added.
-pub fn mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Errors) -> ClaimMapper {
+pub fn compile_mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Errors) -> ClaimMapper {
     let mappings = &config.claim_mappings;
     let path = at.child("claimMappings");
     let mut mapper = ClaimMapper::default();
-    claim_rules(&mut mapper, &config.claim_validation_rules, &at.child("claimValidationRules"), errors);
+    compile_claim_rules(
+        &mut mapper,
+        &config.claim_validation_rules,
+        &at.child("claimValidationRules"),
+        errors,
+    );
     let username = path.child("username");
     if mappings.username.claim.is_empty() && mappings.username.expression.is_empty() {
         errors.required(&username, EITHER);
     }
-    mapper.username = source(&mappings.username, true, &username, errors);
-    mapper.groups = source(&mappings.groups, true, &path.child("groups"), errors);
-    mapper.uid = source(&mappings.uid, false, &path.child("uid"), errors);
-    mapper.extra = extra(&mappings.extra, &path.child("extra"), errors);
+    mapper.username = compile_mapping(&mappings.username, true, &username, errors);
+    mapper.groups = compile_mapping(&mappings.groups, true, &path.child("groups"), errors);
+    mapper.uid = compile_mapping(&mappings.uid, false, &path.child("uid"), errors);
+    mapper.extra = compile_extra(&mappings.extra, &path.child("extra"), errors);
     if let Source::Expression(name) = &mapper.username {
         let rules = mapper.claim_rules.iter().map(|rule| &rule.condition);
         let mut all = rules.chain(mapper.extra.iter().map(|(_, value)| value)).chain([&**name]);
@@ -125,11 +130,12 @@ pub fn mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Errors) -> 
             errors.invalid(&username.child("expression"), name.source.as_str(), EMAIL_UNVERIFIED);
         }
     }
-    mapper.user_rules = user_rules(&config.user_validation_rules, &at.child("userValidationRules"), errors);
+    mapper.user_rules =
+        compile_user_rules(&config.user_validation_rules, &at.child("userValidationRules"), errors);
     mapper
 }
 
-fn claim_rules(mapper: &mut ClaimMapper, rules: &[ClaimRule], list: &Path<'_>, errors: &mut Errors) {
+fn compile_claim_rules(mapper: &mut ClaimMapper, rules: &[ClaimRule], list: &Path<'_>, errors: &mut Errors) {
     for (index, ClaimRule { claim, required_value, expression, message }) in rules.iter().enumerate() {
         let at = list.index(index);
         let earlier = &rules[..index];
@@ -166,7 +172,7 @@ fn claim_rules(mapper: &mut ClaimMapper, rules: &[ClaimRule], list: &Path<'_>, e
     }
 }
 
-fn source(mapping: &Mapping, has_prefix: bool, at: &Path<'_>, errors: &mut Errors) -> Source {
+fn compile_mapping(mapping: &Mapping, has_prefix: bool, at: &Path<'_>, errors: &mut Errors) -> Source {
     let prefix = at.child("prefix");
     if !has_prefix && mapping.prefix.is_some() {
         errors.forbidden(&prefix, "unknown field");
@@ -194,12 +200,16 @@ fn source(mapping: &Mapping, has_prefix: bool, at: &Path<'_>, errors: &mut Error
     }
 }
 
-fn extra(mappings: &[ExtraMapping], list: &Path<'_>, errors: &mut Errors) -> Vec<(String, Expression)> {
+fn compile_extra(
+    mappings: &[ExtraMapping],
+    list: &Path<'_>,
+    errors: &mut Errors,
+) -> Vec<(String, Expression)> {
     let mut compiled = Vec::new();
     for (index, ExtraMapping { key, value_expression }) in mappings.iter().enumerate() {
         let item = list.index(index);
         let at = item.child("valueExpression");
-        extra_key(key, &item.child("key"), errors);
+        validate_extra_key(key, &item.child("key"), errors);
         if mappings[..index].iter().any(|earlier| earlier.key == *key) {
             errors.duplicate(&item.child("key"), key.as_str());
         } else if value_expression.is_empty() {
@@ -211,7 +221,7 @@ fn extra(mappings: &[ExtraMapping], list: &Path<'_>, errors: &mut Errors) -> Vec
     compiled
 }
 
-fn extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
+fn validate_extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
     if key.is_empty() {
         return errors.required(at, "");
     }
@@ -238,7 +248,7 @@ fn extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn user_rules(rules: &[UserRule], list: &Path<'_>, errors: &mut Errors) -> Vec<Rule> {
+fn compile_user_rules(rules: &[UserRule], list: &Path<'_>, errors: &mut Errors) -> Vec<Rule> {
     let user = Variable::with_user("user", "kubernetes.UserInfo", "username", json!({}));
     let mut compiled = Vec::new();
     for (index, UserRule { expression, message }) in rules.iter().enumerate() {

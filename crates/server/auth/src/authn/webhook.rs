@@ -12,7 +12,7 @@ use small_code::CollectBTree;
 
 use super::{Identity, intersection};
 use crate::cache::{Cache, digest};
-use crate::review_client::{ReviewClient, ReviewError, field};
+use crate::review_client::{ReviewClient, ReviewError, decode_field};
 use crate::user::User;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,14 +52,16 @@ impl TokenWebhook {
         if self.rejected.get(&key).is_some() {
             return Ok(None);
         }
-        let status = self.client.review(key, &spec).await.map_err(describe)?;
-        if let Some(identity) = identity(&status, api_audiences, requested_audiences).map_err(describe)? {
+        let status = self.client.review(key, &spec).await.map_err(without_response_body)?;
+        if let Some(identity) =
+            parse_identity(&status, api_audiences, requested_audiences).map_err(without_response_body)?
+        {
             let size = identity.user.size()
                 + identity.audiences.iter().map(|audience| audience.len() + 48).sum::<usize>();
             self.accepted.insert(key, identity.clone(), size, self.ttl);
             return Ok(Some(identity));
         }
-        let reason: String = field(&status, "error").map_err(describe)?;
+        let reason: String = decode_field(&status, "error").map_err(without_response_body)?;
         if !reason.is_empty() {
             bail!(reason.replace(token, "[token]"));
         }
@@ -69,7 +71,7 @@ impl TokenWebhook {
 }
 
 /// An error page may repeat the request and its token, so it is not quoted.
-fn describe(error: ReviewError) -> anyhow::Error {
+fn without_response_body(error: ReviewError) -> anyhow::Error {
     match error {
         ReviewError::Call(CallError::Status { code, .. }) => {
             anyhow!("the token webhook responded with the status code {code}")
@@ -78,27 +80,27 @@ fn describe(error: ReviewError) -> anyhow::Error {
     }
 }
 
-fn identity(
+fn parse_identity(
     status: &Value,
     api_audiences: &[String],
     requested_audiences: &[String],
 ) -> Result<Option<Identity>, ReviewError> {
     // A webhook that knows no audiences validates the token for the server's own.
-    let valid: Vec<String> = field(status, "audiences")?;
+    let valid: Vec<String> = decode_field(status, "audiences")?;
     let audiences = intersection(requested_audiences, if valid.is_empty() { api_audiences } else { &valid });
-    if !field::<bool>(status, "authenticated")? || audiences.is_empty() {
+    if !decode_field::<bool>(status, "authenticated")? || audiences.is_empty() {
         return Ok(None);
     }
     let info = &status["user"];
-    let extra: BTreeMap<String, Option<Vec<String>>> = field(info, "extra")?;
+    let extra: BTreeMap<String, Option<Vec<String>>> = decode_field(info, "extra")?;
     let user = User {
-        name: field(info, "username")?,
-        uid: field(info, "uid")?,
-        groups: field(info, "groups")?,
+        name: decode_field(info, "username")?,
+        uid: decode_field(info, "uid")?,
+        groups: decode_field(info, "groups")?,
         extra: extra.into_iter().map(|(key, values)| (key, values.unwrap_or_default())).collect_btree(),
     };
     if user.name.is_empty() {
         return Err(ReviewError::Malformed("the user has no username".to_owned()));
     }
-    Ok(Some(Identity { user: Arc::new(user.authenticated()), audiences }))
+    Ok(Some(Identity { user: Arc::new(user.with_authenticated_group()), audiences }))
 }

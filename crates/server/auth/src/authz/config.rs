@@ -77,9 +77,14 @@ pub fn parse(text: &str, abac: Option<&Arc<AbacPolicy>>, previous: Option<&[Link
         _ => {}
     }
     for (index, authorizer) in config.authorizers.iter().enumerate().take(MAX_AUTHORIZERS) {
-        webhooks.push(validate(authorizer, &config.authorizers[..index], &list.index(index), &mut errors));
+        webhooks.push(validate_authorizer(
+            authorizer,
+            &config.authorizers[..index],
+            &list.index(index),
+            &mut errors,
+        ));
     }
-    file::report(&errors, text)?;
+    file::fail_on_errors(&errors, text)?;
     let mut links = Vec::new();
     for (authorizer, webhook) in config.authorizers.iter().zip(webhooks) {
         links.push(match webhook {
@@ -110,7 +115,7 @@ fn check_reload(previous: &[Link], links: &[Link]) -> Result<()> {
 }
 
 /// Returns the settings of a webhook, which are incomplete if errors were added.
-fn validate(
+fn validate_authorizer(
     authorizer: &AuthorizerConfig,
     earlier: &[AuthorizerConfig],
     at: &Path<'_>,
@@ -119,7 +124,7 @@ fn validate(
     let kind = authorizer.r#type.as_str();
     let name = authorizer.name.as_str();
     let path = at.child("name");
-    if !choice(kind, &MODES, &at.child("type"), errors) {
+    if !validate_choice(kind, &MODES, &at.child("type"), errors) {
         return None;
     }
     if kind != "Webhook" && earlier.iter().any(|earlier| earlier.r#type == kind) {
@@ -142,7 +147,7 @@ fn validate(
         );
     }
     match (kind, &authorizer.webhook) {
-        ("Webhook", Some(config)) => return Some(webhook(name, config, at, errors)),
+        ("Webhook", Some(config)) => return Some(validate_webhook(name, config, at, errors)),
         ("Webhook", None) => errors.required(&at.child("webhook"), "required when type=Webhook"),
         (_, Some(_)) => {
             errors.invalid(&at.child("webhook"), "non-null", "may only be specified when type=Webhook")
@@ -152,24 +157,29 @@ fn validate(
     None
 }
 
-fn webhook(name: &str, config: &WebhookConfig, at: &Path<'_>, errors: &mut Errors) -> WebhookSettings {
+fn validate_webhook(
+    name: &str,
+    config: &WebhookConfig,
+    at: &Path<'_>,
+    errors: &mut Errors,
+) -> WebhookSettings {
     let path = at.child("timeout");
     let range = "must be > 0s and <= 30s";
-    let timeout = duration(&config.timeout, range, &path, errors);
+    let timeout = parse_duration(&config.timeout, range, &path, errors);
     match timeout {
         Some(Duration::ZERO) => errors.required(&path, ""),
         Some(timeout) if timeout > MAX_TIMEOUT => errors.invalid(&path, config.timeout.as_str(), range),
         _ => {}
     }
     let mut ttl = |text: &str, field: &str, is_cached: Option<bool>, default: u64| {
-        let ttl = duration(text, "must be > 0s", &at.child(field), errors).filter(|ttl| !ttl.is_zero());
+        let ttl = parse_duration(text, "must be > 0s", &at.child(field), errors).filter(|ttl| !ttl.is_zero());
         if is_cached == Some(false) { Duration::ZERO } else { ttl.unwrap_or(Duration::from_secs(default)) }
     };
     let authorized_ttl = ttl(&config.authorized_ttl, "authorizedTTL", config.cache_authorized_requests, 300);
     let unauthorized_ttl =
         ttl(&config.unauthorized_ttl, "unauthorizedTTL", config.cache_unauthorized_requests, 30);
     let version = &config.subject_access_review_version;
-    choice(version, &["v1", "v1beta1"], &at.child("subjectAccessReviewVersion"), errors);
+    validate_choice(version, &["v1", "v1beta1"], &at.child("subjectAccessReviewVersion"), errors);
     let path = at.child("matchConditionSubjectAccessReviewVersion");
     match config.match_condition_subject_access_review_version.as_str() {
         "" if !config.match_conditions.is_empty() => {
@@ -178,8 +188,8 @@ fn webhook(name: &str, config: &WebhookConfig, at: &Path<'_>, errors: &mut Error
         "" | "v1" => {}
         other => errors.not_supported(&path, other, &["v1"]),
     }
-    choice(&config.failure_policy, &["NoOpinion", "Deny"], &at.child("failurePolicy"), errors);
-    connection(&config.connection_info, &at.child("connectionInfo"), errors);
+    validate_choice(&config.failure_policy, &["NoOpinion", "Deny"], &at.child("failurePolicy"), errors);
+    validate_connection_info(&config.connection_info, &at.child("connectionInfo"), errors);
     WebhookSettings {
         name: name.to_owned(),
         kubeconfig: config.connection_info.kube_config_file.clone().into(),
@@ -188,12 +198,12 @@ fn webhook(name: &str, config: &WebhookConfig, at: &Path<'_>, errors: &mut Error
         authorized_ttl,
         unauthorized_ttl,
         denies_on_failure: config.failure_policy == "Deny",
-        conditions: conditions(&config.match_conditions, &at.child("matchConditions"), errors),
+        conditions: compile_match_conditions(&config.match_conditions, &at.child("matchConditions"), errors),
     }
 }
 
 /// Returns whether a required field has one of its values.
-fn choice(value: &str, supported: &[&str], at: &Path<'_>, errors: &mut Errors) -> bool {
+fn validate_choice(value: &str, supported: &[&str], at: &Path<'_>, errors: &mut Errors) -> bool {
     if value.is_empty() {
         errors.required(at, "");
     } else if !supported.contains(&value) {
@@ -203,8 +213,9 @@ fn choice(value: &str, supported: &[&str], at: &Path<'_>, errors: &mut Errors) -
 }
 
 /// Zero if the field is absent. `range` is the message for a negative value.
-fn duration(text: &str, range: &str, at: &Path<'_>, errors: &mut Errors) -> Option<Duration> {
-    let nanoseconds = if text.is_empty() { Some(0) } else { api_machinery::duration::nanoseconds(text) };
+fn parse_duration(text: &str, range: &str, at: &Path<'_>, errors: &mut Errors) -> Option<Duration> {
+    let nanoseconds =
+        if text.is_empty() { Some(0) } else { api_machinery::duration::parse_nanoseconds(text) };
     match nanoseconds.map(u64::try_from) {
         Some(Ok(nanoseconds)) => return Some(Duration::from_nanos(nanoseconds)),
         Some(Err(_)) => errors.invalid(at, text, range),
@@ -213,7 +224,7 @@ fn duration(text: &str, range: &str, at: &Path<'_>, errors: &mut Errors) -> Opti
     None
 }
 
-fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
+fn validate_connection_info(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
     if info.r#type == "InClusterConfig" {
         return errors.invalid(
             &at.child("type"),
@@ -221,7 +232,7 @@ fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
             "kube-apiserver supports only KubeConfigFile",
         );
     }
-    if !choice(&info.r#type, &["InClusterConfig", "KubeConfigFile"], &at.child("type"), errors) {
+    if !validate_choice(&info.r#type, &["InClusterConfig", "KubeConfigFile"], &at.child("type"), errors) {
         return;
     }
     let at = at.child("kubeConfigFile");
@@ -235,7 +246,11 @@ fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn conditions(conditions: &[MatchCondition], list: &Path<'_>, errors: &mut Errors) -> Vec<Expression> {
+fn compile_match_conditions(
+    conditions: &[MatchCondition],
+    list: &Path<'_>,
+    errors: &mut Errors,
+) -> Vec<Expression> {
     let request = request_variable();
     let mut compiled = Vec::new();
     if conditions.len() > MAX_CONDITIONS {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{AbacPolicy, Attributes, Mode, WebhookDecision};
-use crate::SignIn;
+use crate::AuthConfig;
 use crate::authn::Anonymous;
 use crate::test_server::{HANG, TestServer, skip};
 
@@ -48,13 +48,13 @@ fn get_pod(name: &str) -> Attributes<'_> {
     }
 }
 
-async fn decide(sign_in: &SignIn, request: Attributes<'_>) -> WebhookDecision {
+async fn decide(sign_in: &AuthConfig, request: Attributes<'_>) -> WebhookDecision {
     let links = sign_in.authorizers.links();
     let Mode::Webhook(webhook) = &links[0].mode else { panic!("the first authorizer is not a webhook") };
     webhook.authorize(request).await
 }
 
-fn names(sign_in: &SignIn) -> String {
+fn names(sign_in: &AuthConfig) -> String {
     sign_in.authorizers.links().iter().map(|link| link.name.as_str()).collect::<Vec<_>>().join(",")
 }
 

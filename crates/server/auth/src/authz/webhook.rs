@@ -13,7 +13,7 @@ use super::attributes::{Attributes, omit_empty};
 use crate::cache::{Cache, digest};
 use crate::expression::Expression;
 use crate::log_limit::LogLimit;
-use crate::review_client::{ReviewClient, ReviewError, field, shorten};
+use crate::review_client::{ReviewClient, ReviewError, decode_field, truncate_message};
 
 static EVALUATIONS: Counter<2> = Counter::new(
     &API_SERVER,
@@ -112,7 +112,7 @@ impl WebhookAuthorizer {
                 Err(error) => Err(error),
             };
             decision.unwrap_or_else(|error| {
-                let error = shorten(format!("{error:#}"));
+                let error = truncate_message(format!("{error:#}"));
                 if self.log_limit.allows() {
                     tracing::error!(webhook = self.name(), error, "an authorization webhook failed");
                 }
@@ -154,8 +154,8 @@ impl WebhookAuthorizer {
             return Ok(decision);
         }
         let started = Instant::now();
-        let result = self.client.review(key, &spec).await.and_then(|status| decision(&status));
-        self.record(result.as_ref().err(), started.elapsed());
+        let result = self.client.review(key, &spec).await.and_then(|status| parse_decision(&status));
+        self.record_metrics(result.as_ref().err(), started.elapsed());
         let decision = result?;
         let (cache, ttl) = if decision.allowed {
             (&self.allowed, self.settings.authorized_ttl)
@@ -166,7 +166,7 @@ impl WebhookAuthorizer {
         Ok(decision)
     }
 
-    fn record(&self, error: Option<&ReviewError>, duration: Duration) {
+    fn record_metrics(&self, error: Option<&ReviewError>, duration: Duration) {
         let result = match error {
             None => "success",
             Some(ReviewError::Call(error)) if error.is_timeout() => "timeout",
@@ -180,11 +180,11 @@ impl WebhookAuthorizer {
     }
 }
 
-fn decision(status: &Value) -> Result<WebhookDecision, ReviewError> {
-    let allowed: bool = field(status, "allowed")?;
-    let denied: bool = field(status, "denied")?;
+fn parse_decision(status: &Value) -> Result<WebhookDecision, ReviewError> {
+    let allowed: bool = decode_field(status, "allowed")?;
+    let denied: bool = decode_field(status, "denied")?;
     let both = "webhook subject access review returned both allow and deny response";
-    let mut reason = shorten(field(status, "reason")?);
+    let mut reason = truncate_message(decode_field(status, "reason")?);
     reason.shrink_to_fit();
     Ok(WebhookDecision {
         allowed: allowed && !denied,

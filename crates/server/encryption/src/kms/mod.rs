@@ -135,10 +135,10 @@ impl Plugin {
     async fn confirm_key(&self, random: &Random) -> Result<()> {
         let status: StatusResponse = self.call(STATUS, ()).await?;
         if status.healthz != "ok" {
-            bail!("got unexpected healthz status: {:?}", shortened(&status.healthz));
+            bail!("got unexpected healthz status: {:?}", sanitize_message(&status.healthz));
         }
         if !["v2", "v2beta1"].contains(&&*status.version) {
-            bail!("expected KMSv2 API version v2, got {:?}", shortened(&status.version));
+            bail!("expected KMSv2 API version v2, got {:?}", sanitize_message(&status.version));
         }
         let expires = Instant::now() + WRITE_TTL;
         if let Some(writer) =
@@ -151,13 +151,13 @@ impl Plugin {
         random(&mut seed)?;
         let request = EncryptRequest { plaintext: seed.clone(), uid: self.entropy.uuid() };
         let encrypted: EncryptResponse = self.call(ENCRYPT, request).await?;
-        validate(&encrypted)?;
+        validate_encrypted_seed(&encrypted)?;
         if encrypted.key_id != status.key_id {
             bail!("Encrypt returned another key ID than Status");
         }
         let seed = Seed::from(seed);
         let mut state = self.state();
-        state.remember(encrypted.clone(), Ok(seed.clone()));
+        state.cache_seed(encrypted.clone(), Ok(seed.clone()));
         state.writer = Some(WriteSeed { seed, encrypted, expires });
         Ok(())
     }
@@ -169,20 +169,21 @@ impl Plugin {
     {
         let began = Instant::now();
         let response = self.connection.unary(method, request, self.config.timeout).await;
-        metrics::kms_call(&self.config.name, method, response.as_ref().err(), began.elapsed());
+        metrics::record_kms_call(&self.config.name, method, response.as_ref().err(), began.elapsed());
         self.state().is_unreachable =
             matches!(response, Err(grpc::Error::Unavailable(_) | grpc::Error::Deadline(_)));
-        response.map_err(|error| CallError::Failed(shortened(&error.to_string())))
+        response.map_err(|error| CallError::Failed(sanitize_message(&error.to_string())))
     }
 
     /// Encrypts a value with the current seed.
     pub fn encrypt(&self, context: &str, value: &[u8], random: &Random) -> Result<Vec<u8>> {
         let writer = self.state().writer.clone().filter(|writer| Instant::now() < writer.expires);
-        let WriteSeed { seed, encrypted, .. } = writer
-            .ok_or_else(|| self.describe(&self.failure().unwrap_or_else(|| "no response".to_owned())))?;
+        let WriteSeed { seed, encrypted, .. } = writer.ok_or_else(|| {
+            self.provider_error(&self.failure().unwrap_or_else(|| "no response".to_owned()))
+        })?;
         let mut info = [0; SEED_BYTES];
         random(&mut info)?;
-        let key = derive(&seed, &info).context("cannot derive a key")?;
+        let key = derive_key(&seed, &info).context("cannot derive a key")?;
         let data = [&info[..], &Algorithm::AesGcm.encrypt(&key, context, value, random)?].concat().into();
         let EncryptResponse { ciphertext: source, key_id, annotations } = encrypted;
         Ok(EncryptedObject { data, key_id, source, annotations, source_type: SOURCE_IS_SEED }.encode_to_vec())
@@ -193,13 +194,13 @@ impl Plugin {
         let EncryptedObject { data, key_id, source, annotations, source_type } =
             EncryptedObject::decode(stored).map_err(|_| anyhow!("it is not a KMS v2 object"))?;
         let encrypted = EncryptResponse { ciphertext: source, key_id, annotations };
-        validate(&encrypted)?;
-        let source = self.seed(&encrypted).await.map_err(|error| self.describe(&error))?;
+        validate_encrypted_seed(&encrypted)?;
+        let source = self.decrypt_seed(&encrypted).await.map_err(|error| self.provider_error(&error))?;
         let value = match source_type {
             SOURCE_IS_KEY => Algorithm::AesGcm.decrypt(&source, context, &data),
-            SOURCE_IS_SEED => data
-                .split_at_checked(SEED_BYTES)
-                .and_then(|(info, data)| Algorithm::AesGcm.decrypt(&derive(&source, info)?, context, data)),
+            SOURCE_IS_SEED => data.split_at_checked(SEED_BYTES).and_then(|(info, data)| {
+                Algorithm::AesGcm.decrypt(&derive_key(&source, info)?, context, data)
+            }),
             other => bail!("unknown encryptedDEKSourceType: {other}"),
         };
         let is_current =
@@ -208,12 +209,12 @@ impl Plugin {
         Ok(Decrypted { value, is_stale: !is_current || source_type != SOURCE_IS_SEED })
     }
 
-    async fn seed(&self, encrypted: &EncryptResponse) -> Result<Seed, CallError> {
-        if let Some(known) = self.known(encrypted) {
+    async fn decrypt_seed(&self, encrypted: &EncryptResponse) -> Result<Seed, CallError> {
+        if let Some(known) = self.cached_seed(encrypted) {
             return known;
         }
         let _only_call = self.decrypting.lock().await;
-        if let Some(known) = self.known(encrypted) {
+        if let Some(known) = self.cached_seed(encrypted) {
             return known;
         }
         let EncryptResponse { ciphertext, key_id, annotations } = encrypted.clone();
@@ -227,12 +228,12 @@ impl Plugin {
             state.failure = Some(error.to_string());
             self.failed.notify_one();
         }
-        state.remember(encrypted.clone(), seed.clone());
+        state.cache_seed(encrypted.clone(), seed.clone());
         seed
     }
 
     /// The outcome of decrypting a seed, if it needs no call.
-    fn known(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, CallError>> {
+    fn cached_seed(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, CallError>> {
         let state = self.state();
         if let Some(writer) = state.writer.as_ref().filter(|writer| writer.encrypted == *encrypted) {
             return Some(Ok(writer.seed.clone()));
@@ -246,13 +247,13 @@ impl Plugin {
         }
     }
 
-    fn describe(&self, error: &dyn std::fmt::Display) -> anyhow::Error {
+    fn provider_error(&self, error: &dyn std::fmt::Display) -> anyhow::Error {
         anyhow!("KMS provider {:?} failed: {error}", self.config.name)
     }
 }
 
 impl State {
-    fn remember(&mut self, encrypted: EncryptResponse, seed: Result<Seed, CallError>) {
+    fn cache_seed(&mut self, encrypted: EncryptResponse, seed: Result<Seed, CallError>) {
         if self.seeds.len() >= MAX_CACHED_SEEDS {
             self.seeds.pop_first();
         }
@@ -262,12 +263,12 @@ impl State {
 }
 
 /// A plugin's text as one line of bounded length.
-fn shortened(text: &str) -> String {
+fn sanitize_message(text: &str) -> String {
     text.chars().take(300).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
 /// Applies upstream's limits, so that the stock API server can read what is written.
-fn validate(encrypted: &EncryptResponse) -> Result<()> {
+fn validate_encrypted_seed(encrypted: &EncryptResponse) -> Result<()> {
     for (name, length) in [("key ID", encrypted.key_id.len()), ("encrypted seed", encrypted.ciphertext.len())]
     {
         if !(1..=MAX_FIELD_BYTES).contains(&length) {
@@ -290,7 +291,7 @@ fn validate(encrypted: &EncryptResponse) -> Result<()> {
 }
 
 /// HKDF-Expand with SHA-256.
-fn derive(seed: &[u8], info: &[u8]) -> Option<[u8; SEED_BYTES]> {
+fn derive_key(seed: &[u8], info: &[u8]) -> Option<[u8; SEED_BYTES]> {
     if seed.len() < SEED_BYTES {
         return None;
     }

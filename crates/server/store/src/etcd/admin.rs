@@ -195,7 +195,7 @@ impl EtcdAdmin {
 
     /// Succeeds if the member votes, has a quorum and has applied all that was committed.
     pub async fn check(&self) -> Result<(), StoreError> {
-        self.call(RANGE, txn::get(txn::TXN_ID_KEY)).await
+        self.call(RANGE, txn::get_request(txn::TXN_ID_KEY)).await
     }
 
     /// The current members. Fails without a quorum.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use transport::retry::Backoff;
 
 use super::failure::Failure;
-use super::messages::{HasHeader, RangeRequest, RangeResponse, ResponseHeader, revision};
+use super::messages::{HasHeader, RangeRequest, RangeResponse, ResponseHeader, from_etcd_revision};
 use super::options::EtcdOptions;
 use super::transport::{Member, RANGE};
 use crate::error::StoreError;
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Resolves once calls have left this member because it does not respond. That is sooner than its connection times out.
-    pub(crate) async fn abandoned(&self, member: &Member) {
+    pub(crate) async fn wait_until_abandoned(&self, member: &Member) {
         loop {
             self.became_unresponsive.notified().await;
             tokio::time::sleep(MAX_OVERDUE_AFTER).await;
@@ -186,7 +186,11 @@ impl Cluster {
     }
 
     /// Records a response, and rejects one from another etcd cluster than the first.
-    pub(crate) fn note(&self, member: &Member, header: Option<ResponseHeader>) -> Result<(), Failure> {
+    pub(crate) fn record_header(
+        &self,
+        member: &Member,
+        header: Option<ResponseHeader>,
+    ) -> Result<(), Failure> {
         let Some(header) = header else { return Ok(()) };
         let pinned = self.id.compare_exchange(0, header.cluster_id, Ordering::AcqRel, Ordering::Acquire);
         if let Err(pinned) = pinned
@@ -197,7 +201,7 @@ impl Cluster {
                 member.address, header.cluster_id
             )));
         }
-        self.revision.fetch_max(revision(header.revision), Ordering::AcqRel);
+        self.revision.fetch_max(from_etcd_revision(header.revision), Ordering::AcqRel);
         Ok(())
     }
 
@@ -214,7 +218,7 @@ impl Cluster {
     {
         let sent = Instant::now();
         let response: A = member.unary(path, request).await?;
-        self.note(member, response.header())?;
+        self.record_header(member, response.header())?;
         self.down.store(false, Ordering::Release);
         let sample = u64::try_from(sent.elapsed().min(CALL_TIMEOUT).as_micros()).unwrap_or_default();
         self.latency.store((3 * self.latency.load(Ordering::Relaxed) + sample) / 4, Ordering::Relaxed);
@@ -222,7 +226,7 @@ impl Cluster {
     }
 
     /// Sends a request that may be repeated until a member responds.
-    pub(crate) async fn read<Q, A>(
+    pub(crate) async fn call_with_failover<Q, A>(
         &self,
         limit: Duration,
         path: &'static str,
@@ -237,7 +241,7 @@ impl Cluster {
         let mut pending = FuturesUnordered::new();
         let mut waited_for = Vec::new();
         // At least once, also with no time left, so that the error names a member.
-        while attempts.errors.is_empty() || !attempts.left().is_zero() {
+        while attempts.errors.is_empty() || !attempts.time_left().is_zero() {
             let member = self.preferred();
             // A small request may have been lost with a leader. A large one is more likely still being served.
             if cost == Cost::Low || !waited_for.contains(&&member.address) {
@@ -254,7 +258,7 @@ impl Cluster {
                     }
                     return response;
                 };
-                attempts.failed(from, &failure);
+                attempts.record_failure(from, &failure);
                 waited_for.retain(|address| **address != from.address);
                 if from.address == member.address {
                     until = until.min(attempts.retry_at());
@@ -262,7 +266,7 @@ impl Cluster {
                 }
             }
             if !has_failed {
-                attempts.overdue(member);
+                attempts.record_overdue(member);
             } else if until > Instant::now() {
                 sleep_until(until).await;
             }
@@ -294,12 +298,12 @@ impl<'a> Attempts<'a> {
     }
 
     /// The member for the next attempt, after any pause; `None` when the call has timed out.
-    pub(crate) async fn next(&mut self) -> Option<&'a Member> {
+    pub(crate) async fn next_member(&mut self) -> Option<&'a Member> {
         let at = self.retry_at();
         if at > Instant::now() {
             sleep_until(at).await;
         }
-        (!self.left().is_zero()).then(|| self.cluster.preferred())
+        (!self.time_left().is_zero()).then(|| self.cluster.preferred())
     }
 
     /// When to retry: at once, unless all members have failed in turn.
@@ -325,12 +329,12 @@ impl<'a> Attempts<'a> {
         self.deadline
     }
 
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Records that a member has not responded yet.
-    pub(crate) fn overdue(&mut self, member: &Member) {
+    pub(crate) fn record_overdue(&mut self, member: &Member) {
         tracing::debug!(member = %member.address, "an etcd response is overdue");
         self.cluster.avoid(member, false);
         // An earlier failure's reason is more useful than a timeout.
@@ -340,7 +344,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    pub(crate) fn failed(&mut self, member: &Member, failure: &Failure) {
+    pub(crate) fn record_failure(&mut self, member: &Member, failure: &Failure) {
         tracing::debug!(member = %member.address, failure = failure.message(), "etcd request failed");
         self.failures += 1;
         self.cluster.avoid(member, matches!(failure, Failure::Refused(_)));
@@ -368,8 +372,12 @@ mod tests {
         let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
         let options = EtcdOptions::new(vec![endpoint.clone()], "test");
         let cluster = Cluster::new(&options, RangeRequest::default()).expect("a member");
-        let read =
-            cluster.read::<_, RangeResponse>(Duration::ZERO, RANGE, RangeRequest::default(), Cost::Low);
+        let read = cluster.call_with_failover::<_, RangeResponse>(
+            Duration::ZERO,
+            RANGE,
+            RangeRequest::default(),
+            Cost::Low,
+        );
         let Err(failure) = read.await else { panic!("the member is silent") };
         assert!(failure.message().contains(&endpoint), "{}", failure.message());
     }

@@ -15,9 +15,9 @@ use tokio::time::timeout_at;
 
 use super::cluster::{Attempts, CALL_TIMEOUT, Cost};
 use super::failure::Failure;
-use super::messages::{KeyValue, Request, TxnRequest, TxnResponse, header_revision, revision};
+use super::messages::{KeyValue, Request, TxnRequest, TxnResponse, from_etcd_revision, header_revision};
 use super::transport::Member;
-use super::{Inner, TXN, txn, watch};
+use super::{EtcdClient, TXN, txn, watch};
 use crate::api::{Op, Outcome, Txn};
 use crate::error::StoreError;
 use crate::revision::Revision;
@@ -35,7 +35,7 @@ enum Attempt {
 }
 
 /// What identifies an attempt in etcd's history.
-struct Mark<'a> {
+struct CommitMark<'a> {
     /// A key, and the value that only this transaction writes to it.
     key: &'a str,
     value: Bytes,
@@ -44,7 +44,7 @@ struct Mark<'a> {
     base: Revision,
 }
 
-impl Inner {
+impl EtcdClient {
     /// Commits a transaction. Only [`StoreError::OutcomeUnknown`] leaves open whether it took effect.
     pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome, StoreError> {
         let mut id = [0; 16];
@@ -52,17 +52,19 @@ impl Inner {
         let fence = format!("/skiff/fence/{}", id[0] % FENCES);
         let id = Bytes::copy_from_slice(&id);
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
-        while let Some(member) = attempts.next().await {
+        while let Some(member) = attempts.next_member().await {
             let (mut request, mark) = self.marked_request(txn, &id, &fence)?;
             request.compare.push(txn::unchanged_since(&fence, mark.base));
-            match self.attempt(member, self.keyspace.txn(request), &mark, &mut attempts).await {
+            match self.attempt_commit(member, self.keyspace.map_txn(request), &mark, &mut attempts).await {
                 Ok(Attempt::Committed(revision)) => {
                     self.is_full.store(false, Ordering::Relaxed);
                     return Ok(Outcome::Committed { revision });
                 }
                 Ok(Attempt::Rejected(response)) => {
                     // Without a conflict only the fence has failed, and the transaction is sent again.
-                    if let Some(conflict) = txn::conflict(txn, self.compared(response), &self.codec) {
+                    if let Some(conflict) =
+                        txn::find_conflict(txn, self.compared_values(response), &self.codec)
+                    {
                         return Ok(conflict);
                     }
                 }
@@ -82,29 +84,29 @@ impl Inner {
         txn: &'a Txn,
         id: &Bytes,
         fence: &'a str,
-    ) -> Result<(TxnRequest, Mark<'a>), StoreError> {
-        let mark = |key, value| Mark { key, value, fence, base: self.cluster.revision() };
+    ) -> Result<(TxnRequest, CommitMark<'a>), StoreError> {
+        let mark = |key, value| CommitMark { key, value, fence, base: self.cluster.revision() };
         // A server that sees only its own keys learns its newest revision from the ID key.
         if let Some(key) = txn.unique.as_deref().filter(|_| self.sees_all_keys) {
-            let request = txn::without_id(txn, &self.codec.cipher)?;
-            if let Some(value) = txn::written(&request, key) {
+            let request = txn::request_without_id(txn, &self.codec.cipher)?;
+            if let Some(value) = txn::written_value(&request, key) {
                 return Ok((request, mark(key, value)));
             }
         }
-        let request = txn::request(txn, &self.codec.cipher, id)?;
+        let request = txn::request_with_id(txn, &self.codec.cipher, id)?;
         Ok((request, mark(txn::TXN_ID_KEY, id.clone())))
     }
 
     /// The values that a rejected transaction read, under the store's keys.
-    pub(super) fn compared(&self, response: TxnResponse) -> Vec<Option<KeyValue>> {
-        txn::read(response).into_iter().map(|found| self.logical(found?)).collect()
+    pub(super) fn compared_values(&self, response: TxnResponse) -> Vec<Option<KeyValue>> {
+        txn::read_values(response).into_iter().map(|found| self.with_store_key(found?)).collect()
     }
 
-    async fn attempt(
+    async fn attempt_commit(
         &self,
         member: &Member,
         request: TxnRequest,
-        mark: &Mark<'_>,
+        mark: &CommitMark<'_>,
         attempts: &mut Attempts<'_>,
     ) -> Result<Attempt, StoreError> {
         let mut sent = pin!(self.cluster.call::<_, TxnResponse>(member, TXN, request));
@@ -112,9 +114,9 @@ impl Inner {
             Ok(response) => response,
             // etcd may only be slow, so the response is still awaited.
             Err(_) => {
-                attempts.overdue(member);
+                attempts.record_overdue(member);
                 let deadline = attempts.deadline();
-                let mut resolving = Box::pin(self.resolve(mark, attempts));
+                let mut resolving = Box::pin(self.fence_and_resolve(mark, attempts));
                 tokio::select! {
                     biased;
                     response = &mut sent => match response {
@@ -132,61 +134,73 @@ impl Inner {
             Ok(response) if response.succeeded => Ok(Attempt::Committed(header_revision(response.header))),
             Ok(response) => Ok(Attempt::Rejected(response)),
             Err(failure @ Failure::Refused(_)) => {
-                attempts.failed(member, &failure);
+                attempts.record_failure(member, &failure);
                 Ok(Attempt::Lost)
             }
             Err(failure @ Failure::Unknown(_)) => {
-                attempts.failed(member, &failure);
-                Box::pin(self.resolve(mark, attempts)).await
+                attempts.record_failure(member, &failure);
+                Box::pin(self.fence_and_resolve(mark, attempts)).await
             }
             // etcd applies the transaction that crosses its quota, and returns this error for it all the same.
             Err(Failure::Final(full @ StoreError::DiskFull(_))) => {
                 self.is_full.store(true, Ordering::Relaxed);
                 let found = async {
-                    let mut read = self.range(txn::get(mark.key)).await?;
-                    self.find(mark, read.kvs.pop(), header_revision(read.header), attempts).await
+                    let mut read = self.range(txn::get_request(mark.key)).await?;
+                    self.find_commit_revision(mark, read.kvs.pop(), header_revision(read.header), attempts)
+                        .await
                 };
-                match Box::pin(found).await.map_err(unknown)? {
+                match Box::pin(found).await.map_err(outcome_unknown_error)? {
                     Some(revision) => Ok(Attempt::Committed(revision)),
                     None => Err(full),
                 }
             }
-            Err(failure) => Err(Box::pin(self.failed(failure, mark.base)).await),
+            Err(failure) => Err(Box::pin(self.to_store_error(failure, mark.base)).await),
         }
     }
 
     /// Writes the fence, and finds out whether the attempt committed before it.
-    async fn resolve(&self, mark: &Mark<'_>, attempts: &Attempts<'_>) -> Result<Attempt, StoreError> {
-        let success = vec![Request::Range(txn::get(mark.key)).into(), txn::put(mark.fence, Bytes::new())];
-        let request = self.keyspace.txn(TxnRequest { success, ..TxnRequest::default() });
-        let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, Cost::Low).await;
-        let response = response.map_err(unknown)?;
+    async fn fence_and_resolve(
+        &self,
+        mark: &CommitMark<'_>,
+        attempts: &Attempts<'_>,
+    ) -> Result<Attempt, StoreError> {
+        let success =
+            vec![Request::Range(txn::get_request(mark.key)).into(), txn::put_op(mark.fence, Bytes::new())];
+        let request = self.keyspace.map_txn(TxnRequest { success, ..TxnRequest::default() });
+        let response = self
+            .cluster
+            .call_with_failover::<_, TxnResponse>(attempts.time_left(), TXN, request, Cost::Low)
+            .await;
+        let response = response.map_err(outcome_unknown_error)?;
         let fenced_at = header_revision(response.header);
-        let last = txn::read(response).into_iter().next().flatten();
-        let found = self.find(mark, last, fenced_at, attempts).await.map_err(unknown)?;
+        let last = txn::read_values(response).into_iter().next().flatten();
+        let found = self
+            .find_commit_revision(mark, last, fenced_at, attempts)
+            .await
+            .map_err(outcome_unknown_error)?;
         Ok(found.map_or(Attempt::Lost, Attempt::Committed))
     }
 
     /// The revision at which the attempt committed. `last` is the value of the mark's key at revision `now`.
-    async fn find(
+    async fn find_commit_revision(
         &self,
-        mark: &Mark<'_>,
+        mark: &CommitMark<'_>,
         last: Option<KeyValue>,
         now: Revision,
         attempts: &Attempts<'_>,
     ) -> Result<Option<Revision>, Failure> {
         let is_id = mark.key == txn::TXN_ID_KEY;
         let search = match last {
-            Some(last) if revision(last.mod_revision) <= mark.base => return Ok(None),
+            Some(last) if from_etcd_revision(last.mod_revision) <= mark.base => return Ok(None),
             Some(last) if last.value == mark.value && (is_id || last.version == 1) => {
-                return Ok(Some(revision(last.mod_revision)));
+                return Ok(Some(from_etcd_revision(last.mod_revision)));
             }
-            Some(last) => watch::Search::Key(revision(last.mod_revision)),
+            Some(last) => watch::Search::Key(from_etcd_revision(last.mod_revision)),
             None if is_id || now <= mark.base => return Ok(None),
             // The object may have been created and deleted.
             None => watch::Search::All(now),
         };
-        watch::find(self, mark.key, &mark.value, mark.base, search, attempts.deadline()).await
+        watch::find_write(self, mark.key, &mark.value, mark.base, search, attempts.deadline()).await
     }
 }
 
@@ -194,7 +208,7 @@ fn only_deletes(txn: &Txn) -> bool {
     !txn.ops.is_empty() && txn.ops.iter().all(|op| matches!(op, Op::Delete(_)))
 }
 
-fn unknown(failure: Failure) -> StoreError {
+fn outcome_unknown_error(failure: Failure) -> StoreError {
     StoreError::OutcomeUnknown(match failure {
         Failure::Final(StoreError::Unavailable(why)) => why,
         other => other.message(),

@@ -7,9 +7,9 @@ use super::cluster::{CALL_TIMEOUT, Cost};
 use super::failure::Failure;
 use super::messages::{
     self, CompactionRequest, CompactionResponse, CompareResult, CompareTarget, PutRequest, RangeResponse,
-    Request, Target, TxnRequest, TxnResponse, revision, signed,
+    Request, Target, TxnRequest, TxnResponse, from_etcd_revision, to_etcd_revision,
 };
-use super::{Inner, RANGE, TXN, txn};
+use super::{EtcdClient, RANGE, TXN, txn};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
@@ -22,25 +22,29 @@ const COMPACT: &str = "/etcdserverpb.KV/Compact";
 #[derive(Debug, Default)]
 pub(crate) struct Compaction(AtomicI64);
 
-impl Inner {
+impl EtcdClient {
     /// Compacts, unless another server has done so since the last check.
     pub(crate) async fn compact(&self, until: Revision) -> Result<(), StoreError> {
         let current = self.newest.get(self, CALL_TIMEOUT).await?;
         if until > current {
             return Err(StoreError::Future { requested: until, current });
         }
-        if !self.our_turn(until).await? {
+        if !self.claim_compaction(until).await? {
             return Ok(());
         }
-        let request = CompactionRequest { revision: signed(until) };
-        match self.cluster.read::<_, CompactionResponse>(CALL_TIMEOUT, COMPACT, request, Cost::High).await {
+        let request = CompactionRequest { revision: to_etcd_revision(until) };
+        match self
+            .cluster
+            .call_with_failover::<_, CompactionResponse>(CALL_TIMEOUT, COMPACT, request, Cost::High)
+            .await
+        {
             Ok(_) | Err(Failure::Compacted) => Ok(()),
-            Err(failure) => Err(self.failed(failure, until).await),
+            Err(failure) => Err(self.to_store_error(failure, until).await),
         }
     }
 
     /// Advances the logical clock, unless another server has.
-    async fn our_turn(&self, until: Revision) -> Result<bool, StoreError> {
+    async fn claim_compaction(&self, until: Revision) -> Result<bool, StoreError> {
         let known = self.compaction.0.load(Ordering::Acquire);
         let put = PutRequest { key: COMPACTION_KEY.into(), value: until.to_string().into(), lease: 0 };
         let request = TxnRequest {
@@ -51,32 +55,42 @@ impl Inner {
                 target_union: Some(Target::Version(known)),
             }],
             success: vec![Request::Put(put).into()],
-            failure: vec![Request::Range(txn::get(COMPACTION_KEY)).into()],
+            failure: vec![Request::Range(txn::get_request(COMPACTION_KEY)).into()],
         };
         // A retry after a lost response conflicts with the first attempt. This round is then skipped, which is
         // harmless.
-        let response = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, Cost::Low).await
+        let response = match self
+            .cluster
+            .call_with_failover::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, Cost::Low)
+            .await
         {
             Ok(response) => response,
             // A full etcd needs compaction most. A role that is limited to a prefix does not cover the key.
             Err(Failure::Final(StoreError::DiskFull(_)) | Failure::Denied(_)) => return Ok(true),
-            Err(failure) => return Err(self.failed(failure, until).await),
+            Err(failure) => return Err(self.to_store_error(failure, until).await),
         };
         if response.succeeded {
             self.compaction.0.store(known + 1, Ordering::Release);
             return Ok(true);
         }
-        let found = txn::read(response).into_iter().next().flatten();
+        let found = txn::read_values(response).into_iter().next().flatten();
         self.compaction.0.store(found.map_or(0, |found| found.version), Ordering::Release);
         Ok(false)
     }
 
     /// The last known compaction revision; 0 if it is unknown.
     pub(crate) async fn compacted_revision(&self) -> Revision {
-        let response =
-            self.cluster.read(self.cluster.read_timeout(), RANGE, txn::get(COMPACTION_KEY), Cost::Low).await;
+        let response = self
+            .cluster
+            .call_with_failover(
+                self.cluster.read_timeout(),
+                RANGE,
+                txn::get_request(COMPACTION_KEY),
+                Cost::Low,
+            )
+            .await;
         let found = response.ok().and_then(|mut response: RangeResponse| response.kvs.pop());
         let text = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
-        text.and_then(|text| text.parse().ok()).map_or(0, revision)
+        text.and_then(|text| text.parse().ok()).map_or(0, from_etcd_revision)
     }
 }

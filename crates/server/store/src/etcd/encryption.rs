@@ -2,9 +2,9 @@
 
 use super::cluster::CALL_TIMEOUT;
 use super::failure::Failure;
-use super::messages::{self, KeyValue, RangeRequest, revision, signed};
+use super::messages::{self, KeyValue, RangeRequest, from_etcd_revision, to_etcd_revision};
 use super::open::{CANARY_KEY, CANARY_TEXT};
-use super::{Inner, txn};
+use super::{EtcdClient, txn};
 use crate::api::{Compare, Txn};
 use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
@@ -14,11 +14,11 @@ const PAGE_KEYS: i64 = 50;
 /// Bounds the passes over all values, and the attempts to compact.
 const MAX_ROUNDS: usize = 5;
 
-impl Inner {
+impl EtcdClient {
     async fn read_raw(&self, request: RangeRequest) -> Result<Vec<KeyValue>, StoreError> {
         match self.range(request).await {
             Ok(response) => Ok(response.kvs),
-            Err(failure) => Err(self.failed(failure, 0).await),
+            Err(failure) => Err(self.to_store_error(failure, 0).await),
         }
     }
 
@@ -34,7 +34,7 @@ impl Inner {
         if !cipher.covers(key) || !cipher.has_old_keys() {
             return Ok(false);
         }
-        Ok(self.read_raw(txn::get(key)).await?.iter().any(|found| cipher.is_stale(&found.value)))
+        Ok(self.read_raw(txn::get_request(key)).await?.iter().any(|found| cipher.is_stale(&found.value)))
     }
 
     /// Rewrites values until none has an old key, and then discards the history that still has.
@@ -59,7 +59,7 @@ impl Inner {
     async fn rewrite_stale(&self, prefix: &str) -> Result<bool, StoreError> {
         let cipher = &self.codec.cipher;
         let range_end = messages::prefix_end(prefix.as_bytes());
-        let mut request = RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get(prefix) };
+        let mut request = RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get_request(prefix) };
         let mut found = false;
         loop {
             let page = self.read_raw(request.clone()).await?;
@@ -67,9 +67,9 @@ impl Inner {
             request.key = [&last.key[..], &[0]].concat();
             for stored in page.into_iter().filter(|stored| cipher.is_stale(&stored.value)) {
                 // No key makes a damaged value readable.
-                let Some(key) = txn::text(stored.key) else { continue };
+                let Some(key) = txn::decode_key(stored.key) else { continue };
                 let Ok(value) = cipher.open(&key, &stored.value) else { continue };
-                let unchanged = Compare::ModRevision(revision(stored.mod_revision));
+                let unchanged = Compare::ModRevision(from_etcd_revision(stored.mod_revision));
                 self.commit(&Txn::new().when(key.clone(), unchanged).put(key, value)).await?;
                 found = true;
             }
@@ -81,9 +81,15 @@ impl Inner {
         for _ in 0..MAX_ROUNDS {
             // Does nothing if it was another server's turn.
             self.compact(newest).await?;
-            match self.range(RangeRequest { revision: signed(newest - 1), ..txn::get(CANARY_KEY) }).await {
+            match self
+                .range(RangeRequest {
+                    revision: to_etcd_revision(newest - 1),
+                    ..txn::get_request(CANARY_KEY)
+                })
+                .await
+            {
                 Err(Failure::Compacted) => return Ok(()),
-                Err(failure) => return Err(self.failed(failure, newest).await),
+                Err(failure) => return Err(self.to_store_error(failure, newest).await),
                 Ok(_) => {}
             }
         }

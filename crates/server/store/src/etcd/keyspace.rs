@@ -19,7 +19,7 @@ const MAX_PREFIX_BYTES: usize = 256;
 /// # Errors
 /// The prefix is invalid.
 pub fn etcd_key(prefix: &str, key: &str) -> Result<String, StoreError> {
-    Ok(String::from_utf8_lossy(&Keyspace::new(prefix)?.physical(key.into())).into_owned())
+    Ok(String::from_utf8_lossy(&Keyspace::new(prefix)?.to_etcd_key(key.into())).into_owned())
 }
 
 /// The part of an etcd that one cluster uses.
@@ -60,7 +60,7 @@ impl Keyspace {
     }
 
     /// A key, or a bound of a range, as etcd has it.
-    pub(crate) fn physical(&self, key: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn to_etcd_key(&self, key: Vec<u8>) -> Vec<u8> {
         let Some(prefix) = self.prefix.as_deref().map(str::as_bytes) else { return key };
         match key.strip_prefix(REGISTRY.as_bytes()) {
             Some([]) => [prefix, &[BEFORE + 1]].concat(),
@@ -70,7 +70,7 @@ impl Keyspace {
     }
 
     /// The store's name of a key in etcd; `None` if it belongs to another cluster.
-    pub(crate) fn logical(&self, key: Vec<u8>) -> Option<Vec<u8>> {
+    pub(crate) fn to_store_key(&self, key: Vec<u8>) -> Option<Vec<u8>> {
         let Some(prefix) = &self.prefix else { return Some(key) };
         Some(match key.strip_prefix(prefix.as_bytes())? {
             [BEFORE | AFTER, other @ ..] => other.to_vec(),
@@ -79,18 +79,18 @@ impl Keyspace {
     }
 
     /// Maps a read.
-    pub(crate) fn range(&self, request: &mut RangeRequest) {
+    pub(crate) fn map_range(&self, request: &mut RangeRequest) {
         let Some(prefix) = &self.prefix else { return };
-        request.key = self.physical(std::mem::take(&mut request.key));
+        request.key = self.to_etcd_key(std::mem::take(&mut request.key));
         request.range_end = match std::mem::take(&mut request.range_end) {
             end if end.is_empty() => end,
             end if end == [0] => prefix_end(prefix.as_bytes()),
-            end => self.physical(end),
+            end => self.to_etcd_key(end),
         };
     }
 
     /// Maps a transaction.
-    pub(crate) fn txn(&self, mut request: TxnRequest) -> TxnRequest {
+    pub(crate) fn map_txn(&self, mut request: TxnRequest) -> TxnRequest {
         let operations = request.success.iter_mut().chain(&mut request.failure);
         let keys =
             operations.filter_map(|operation| operation.request.as_mut()).map(|request| match request {
@@ -99,7 +99,7 @@ impl Keyspace {
                 Request::DeleteRange(delete) => &mut delete.key,
             });
         for key in keys.chain(request.compare.iter_mut().map(|compare| &mut compare.key)) {
-            *key = self.physical(std::mem::take(key));
+            *key = self.to_etcd_key(std::mem::take(key));
         }
         request
     }
@@ -132,11 +132,11 @@ mod tests {
         let keyspace = Keyspace::new("/one").expect("valid");
         let keys =
             ["\0", "/", "/history/a", "/registry/0.example/a", "/registry/z", "/registry0", "/skiff/a"];
-        let mapped = keys.map(|key| keyspace.physical(key.into()));
+        let mapped = keys.map(|key| keyspace.to_etcd_key(key.into()));
         assert!(mapped.is_sorted() && mapped.iter().all(|key| key.starts_with(b"/one/")));
-        assert_eq!(mapped.clone().map(|key| keyspace.logical(key)), keys.map(|key| Some(key.into())));
-        let first_object = keyspace.physical(REGISTRY.into());
+        assert_eq!(mapped.clone().map(|key| keyspace.to_store_key(key)), keys.map(|key| Some(key.into())));
+        let first_object = keyspace.to_etcd_key(REGISTRY.into());
         assert!(mapped[2] < first_object && first_object < mapped[3]);
-        assert_eq!(keyspace.logical("/one-more/pods/a/b".into()), None);
+        assert_eq!(keyspace.to_store_key("/one-more/pods/a/b".into()), None);
     }
 }

@@ -273,15 +273,15 @@ impl_has_header!(
     StatusResponse
 );
 
-pub(crate) fn revision(of: i64) -> Revision {
+pub(crate) fn from_etcd_revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)
 }
 
 pub(crate) fn header_revision(header: Option<ResponseHeader>) -> Revision {
-    header.map_or(0, |header| revision(header.revision))
+    header.map_or(0, |header| from_etcd_revision(header.revision))
 }
 
-pub(crate) fn signed(of: Revision) -> i64 {
+pub(crate) fn to_etcd_revision(of: Revision) -> i64 {
     i64::try_from(of).unwrap_or(i64::MAX)
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use instrumentation::{API_SERVER, Counter, Gauge, Histogram, Lifetime};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Inner;
+use super::EtcdClient;
 use super::cluster::CALL_TIMEOUT;
 use super::keyspace::REGISTRY;
 use super::messages::{StatusRequest, StatusResponse};
@@ -68,7 +68,7 @@ fn resource_of<'a>(names: &'a ResourceNames, key: &'a str) -> (&'a str, &'a str)
 }
 
 /// Upstream's name for what a transaction does to its first key, and that key.
-pub(super) fn operation(txn: &Txn) -> (&'static str, &str) {
+pub(super) fn operation_and_key(txn: &Txn) -> (&'static str, &str) {
     match (txn.ops.first(), txn.compares.first()) {
         (Some(Op::Delete(key)), _) => ("delete", key),
         (Some(Op::Put(key, _)), Some((_, Compare::Absent))) => ("create", key),
@@ -76,9 +76,9 @@ pub(super) fn operation(txn: &Txn) -> (&'static str, &str) {
     }
 }
 
-impl Inner {
+impl EtcdClient {
     /// Records a request that has finished.
-    pub(super) fn record(&self, operation: &str, key: &str, began: Instant, failed: bool) {
+    pub(super) fn record_request(&self, operation: &str, key: &str, began: Instant, failed: bool) {
         let (group, resource) = resource_of(&self.resource_names, key);
         let labels = [group, operation, resource];
         let is_built_in = resource.is_empty() || built_in_resource(&self.resource_names, key).is_some();
@@ -92,7 +92,7 @@ impl Inner {
 }
 
 /// Follows the size and the NOSPACE alarm until the store is dropped.
-pub(super) async fn poll_status(store: Weak<Inner>) {
+pub(super) async fn poll_status(store: Weak<EtcdClient>) {
     loop {
         let Some(member) = store.upgrade().map(|inner| inner.cluster.preferred().clone()) else { return };
         let status = timeout(CALL_TIMEOUT, member.unary::<_, StatusResponse>(STATUS, StatusRequest {})).await;

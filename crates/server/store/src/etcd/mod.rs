@@ -39,7 +39,7 @@ use self::cluster::{Cluster, Cost};
 use self::compaction::Compaction;
 use self::failure::{Failure, NOSPACE_ADVICE};
 use self::keyspace::Keyspace;
-use self::messages::{KeyValue, RangeRequest, RangeResponse, revision, signed};
+use self::messages::{KeyValue, RangeRequest, RangeResponse, from_etcd_revision, to_etcd_revision};
 use self::metrics::ResourceNames;
 use self::newest::{HealthCheck, RevisionReader};
 use self::transport::{RANGE, TXN};
@@ -52,9 +52,9 @@ use crate::revision::Revision;
 
 /// A store in etcd. Dropping it closes all connections.
 #[derive(Debug)]
-pub struct EtcdStore(Arc<Inner>);
+pub struct EtcdStore(Arc<EtcdClient>);
 
-struct Inner {
+struct EtcdClient {
     cluster: Cluster,
     keyspace: Keyspace,
     /// Whether the etcd user may read all keys, including those of other clusters.
@@ -77,7 +77,7 @@ struct Inner {
     compaction: Compaction,
 }
 
-impl std::fmt::Debug for Inner {
+impl std::fmt::Debug for EtcdClient {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Inner").field("cluster", &self.cluster).finish_non_exhaustive()
     }
@@ -89,7 +89,7 @@ impl EtcdStore {
     /// # Errors
     /// No member responds, or etcd is too old, damaged, or holds objects that may not be adopted.
     pub async fn owner(options: &EtcdOptions) -> Result<Option<String>, StoreError> {
-        open::owner(&Inner::new(options)?, options).await
+        open::read_owner(&EtcdClient::new(options)?, options).await
     }
 
     /// A store that reads what one member holds, which may be behind its cluster. It is for snapshots without a quorum, so it
@@ -98,7 +98,7 @@ impl EtcdStore {
     /// # Errors
     /// The options are invalid.
     pub fn member_copy(options: &EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let mut inner = Inner { reads_locally: true, ..Inner::new(options)? };
+        let mut inner = EtcdClient { reads_locally: true, ..EtcdClient::new(options)? };
         inner.cluster.allow_missing_quorum();
         Ok(EtcdStore(Arc::new(inner)))
     }
@@ -108,7 +108,7 @@ impl EtcdStore {
     /// # Errors
     /// No member responds, or etcd is too old, damaged, another cluster's, or encrypted with other keys.
     pub async fn open(options: EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let mut inner = Inner::new(&options)?;
+        let mut inner = EtcdClient::new(&options)?;
         inner.sees_all_keys = open::check(&inner, &options).await?;
         if !inner.sees_all_keys {
             inner.newest.get(&inner, cluster::CALL_TIMEOUT).await?;
@@ -126,12 +126,12 @@ impl EtcdStore {
     }
 }
 
-impl Inner {
-    fn new(options: &EtcdOptions) -> Result<Inner, StoreError> {
+impl EtcdClient {
+    fn new(options: &EtcdOptions) -> Result<EtcdClient, StoreError> {
         let keyspace = Keyspace::new(&options.prefix)?;
-        let mut probe = txn::get(txn::TXN_ID_KEY);
-        keyspace.range(&mut probe);
-        Ok(Inner {
+        let mut probe = txn::get_request(txn::TXN_ID_KEY);
+        keyspace.map_range(&mut probe);
+        Ok(EtcdClient {
             cluster: Cluster::new(options, probe)?,
             keyspace,
             sees_all_keys: true,
@@ -157,21 +157,21 @@ impl Inner {
         let is_single_key = request.limit == 1 || request.range_end.is_empty();
         let cost = if is_single_key { Cost::Low } else { Cost::High };
         request.serializable = self.reads_locally;
-        self.keyspace.range(&mut request);
+        self.keyspace.map_range(&mut request);
         if !self.sees_all_keys && request.range_end == [0] {
             let (first, end) = self.visible_keys();
             request.key = first.max(std::mem::take(&mut request.key));
             request.range_end = end;
         }
         let mut response: RangeResponse =
-            self.cluster.read(self.cluster.read_timeout(), RANGE, request, cost).await?;
-        response.kvs = response.kvs.into_iter().filter_map(|found| self.logical(found)).collect();
+            self.cluster.call_with_failover(self.cluster.read_timeout(), RANGE, request, cost).await?;
+        response.kvs = response.kvs.into_iter().filter_map(|found| self.with_store_key(found)).collect();
         Ok(response)
     }
 
     /// A value from etcd under the store's key; `None` if it belongs to another cluster.
-    fn logical(&self, found: KeyValue) -> Option<KeyValue> {
-        Some(KeyValue { key: self.keyspace.logical(found.key)?, ..found })
+    fn with_store_key(&self, found: KeyValue) -> Option<KeyValue> {
+        Some(KeyValue { key: self.keyspace.to_store_key(found.key)?, ..found })
     }
 
     /// The range of etcd's keys that this server may read.
@@ -181,7 +181,7 @@ impl Inner {
     }
 
     /// Records a revision that the watch reaches.
-    fn observe(&self, revision: Revision) {
+    fn observe_revision(&self, revision: Revision) {
         self.own_revision.fetch_max(revision, Ordering::AcqRel);
     }
 
@@ -189,7 +189,7 @@ impl Inner {
         if self.sees_all_keys { self.cluster.revision() } else { self.own_revision.load(Ordering::Acquire) }
     }
 
-    fn denied(&self, why: &str) -> StoreError {
+    fn permission_error(&self, why: &str) -> StoreError {
         StoreError::Unsuitable(format!(
             "etcd refuses this server's credentials: {why}; its etcd user needs the permission readwrite on the prefix {}",
             self.keyspace.root()
@@ -197,14 +197,14 @@ impl Inner {
     }
 
     /// Converts a failed read of the requested revision to a store error.
-    async fn failed(&self, failure: Failure, requested: Revision) -> StoreError {
+    async fn to_store_error(&self, failure: Failure, requested: Revision) -> StoreError {
         match failure {
             Failure::Compacted => {
                 StoreError::Compacted { requested, oldest: self.compacted_revision().await }
             }
             Failure::Future => StoreError::Future { requested, current: self.cluster.revision() },
             Failure::Final(error) => error,
-            Failure::Denied(why) => self.denied(&why),
+            Failure::Denied(why) => self.permission_error(&why),
             Failure::Refused(message) | Failure::Unknown(message) => StoreError::Unavailable(message),
         }
     }
@@ -214,13 +214,13 @@ impl Inner {
 impl Store for EtcdStore {
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
         let began = Instant::now();
-        let response = self.0.range(txn::get(key)).await;
-        self.0.record("get", key, began, response.is_err());
+        let response = self.0.range(txn::get_request(key)).await;
+        self.0.record_request("get", key, began, response.is_err());
         match response {
             Ok(response) => {
-                Ok(response.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.codec)))
+                Ok(response.kvs.into_iter().next().and_then(|found| txn::decode_item(found, &self.0.codec)))
             }
-            Err(failure) => Err(self.0.failed(failure, 0).await),
+            Err(failure) => Err(self.0.to_store_error(failure, 0).await),
         }
     }
 
@@ -236,54 +236,59 @@ impl Store for EtcdStore {
             key: begin,
             range_end: messages::prefix_end(prefix.as_bytes()),
             limit: i64::try_from(options.limit).unwrap_or(0),
-            revision: signed(options.at.unwrap_or(0)),
+            revision: to_etcd_revision(options.at.unwrap_or(0)),
             ..RangeRequest::default()
         };
         let mut at = options.at;
         loop {
             let began = Instant::now();
             let response = self.0.range(request.clone()).await;
-            self.0.record("list", prefix, began, response.is_err());
+            self.0.record_request("list", prefix, began, response.is_err());
             let response = match response {
                 Ok(response) => response,
-                Err(failure) => return Err(self.0.failed(failure, at.unwrap_or(0)).await),
+                Err(failure) => return Err(self.0.to_store_error(failure, at.unwrap_or(0)).await),
             };
-            let listed_at = *at.get_or_insert(response.header.map_or(0, |header| revision(header.revision)));
+            let listed_at =
+                *at.get_or_insert(response.header.map_or(0, |header| from_etcd_revision(header.revision)));
             let found = u64::try_from(response.kvs.len()).unwrap_or(u64::MAX);
             let next = response.kvs.last().map(|last| [&last.key[..], &[0]].concat());
             let items: Vec<_> =
-                response.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.codec)).collect();
+                response.kvs.into_iter().filter_map(|kv| txn::decode_item(kv, &self.0.codec)).collect();
             // Callers continue after the last item, so a page of ignored keys is skipped here.
             let Some(next) = next.filter(|_| items.is_empty() && response.more) else {
-                let remaining = revision(response.count).saturating_sub(found);
+                let remaining = from_etcd_revision(response.count).saturating_sub(found);
                 return Ok(Listing { revision: listed_at, items, more: response.more, remaining });
             };
             request.key = next;
-            request.revision = signed(listed_at);
+            request.revision = to_etcd_revision(listed_at);
         }
     }
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
-        group::check(&txn)?;
+        group::validate_txn(&txn)?;
         let began = Instant::now();
-        let (operation, key) = metrics::operation(&txn);
+        let (operation, key) = metrics::operation_and_key(&txn);
         let encrypts = txn.ops.iter().any(|op| self.0.codec.cipher.covers(op.key()));
         let _encrypting = if encrypts { Some(self.0.encrypting.read().await) } else { None };
         let outcome = self.0.commit(&txn).await;
-        self.0.record(operation, key, began, outcome.is_err());
+        self.0.record_request(operation, key, began, outcome.is_err());
         if let Ok(Outcome::Committed { revision }) = outcome {
-            self.0.observe(revision);
+            self.0.observe_revision(revision);
         }
         outcome
     }
 
     async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
         // etcd silently accepts a watch from a compacted or future revision.
-        let probe = RangeRequest { revision: signed(after), keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
+        let probe = RangeRequest {
+            revision: to_etcd_revision(after),
+            keys_only: true,
+            ..txn::get_request(txn::TXN_ID_KEY)
+        };
         if let Err(failure) = self.0.range(probe).await {
-            return Err(self.0.failed(failure, after).await);
+            return Err(self.0.to_store_error(failure, after).await);
         }
-        Ok(watch::follow(self.0.clone(), prefix, after))
+        Ok(watch::start_resuming(self.0.clone(), prefix, after))
     }
 
     async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
@@ -338,7 +343,7 @@ mod tests {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
         let store =
-            EtcdStore(Arc::new(Inner::new(&EtcdOptions::new(vec![endpoint], "test")).expect("valid")));
+            EtcdStore(Arc::new(EtcdClient::new(&EtcdOptions::new(vec![endpoint], "test")).expect("valid")));
         let second = async {
             tokio::time::sleep(Duration::from_millis(500)).await;
             let began = Instant::now();

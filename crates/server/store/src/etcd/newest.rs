@@ -9,8 +9,10 @@ use tokio::time::Instant;
 
 use super::cluster::Cost;
 use super::failure::Failure;
-use super::messages::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, header_revision, revision};
-use super::{Inner, RANGE, TXN, txn};
+use super::messages::{
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse, from_etcd_revision, header_revision,
+};
+use super::{EtcdClient, RANGE, TXN, txn};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
@@ -42,7 +44,7 @@ impl Default for RevisionReader {
 
 impl RevisionReader {
     /// A revision that is not older than anything acknowledged before this call.
-    pub(crate) async fn get(&self, inner: &Inner, timeout: Duration) -> Result<Revision, StoreError> {
+    pub(crate) async fn get(&self, inner: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
         let ticket = self.tickets.fetch_add(1, Ordering::AcqRel);
         let timed_out = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
         let waiting = tokio::time::timeout(timeout, self.last_read.lock());
@@ -63,13 +65,14 @@ pub(crate) struct HealthCheck(Mutex<Option<(Instant, Result<(), StoreError>)>>);
 
 impl HealthCheck {
     /// Succeeds if a quorum serves a read in time.
-    pub(crate) async fn run(&self, inner: &Inner) -> Result<(), StoreError> {
+    pub(crate) async fn run(&self, inner: &EtcdClient) -> Result<(), StoreError> {
         let arrived = Instant::now();
         let mut last = self.0.lock().await;
         if let Some((_, result)) = last.as_ref().filter(|(finished, _)| *finished > arrived) {
             return result.clone();
         }
-        let result = read(inner, HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed())).await.map(drop);
+        let result =
+            read_txn_id_key(inner, HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed())).await.map(drop);
         *last = Some((Instant::now(), result.clone()));
         result
     }
@@ -77,35 +80,39 @@ impl HealthCheck {
 
 /// The newest revision that a watch will reach. One that sees only this cluster's keys does not learn of other clusters'
 /// revisions, so after those a key is written.
-async fn watchable_revision(inner: &Inner, timeout: Duration) -> Result<Revision, StoreError> {
-    let mut response = read(inner, timeout).await?;
+async fn watchable_revision(inner: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
+    let mut response = read_txn_id_key(inner, timeout).await?;
     let newest = header_revision(response.header);
     if inner.sees_all_keys {
         return Ok(newest);
     }
-    inner.observe(response.kvs.pop().map_or(0, |last| revision(last.mod_revision)));
+    inner.observe_revision(response.kvs.pop().map_or(0, |last| from_etcd_revision(last.mod_revision)));
     if inner.current_revision() < newest {
         let request =
-            TxnRequest { success: vec![txn::put(txn::TXN_ID_KEY, Bytes::new())], ..TxnRequest::default() };
-        match inner.cluster.read::<_, TxnResponse>(timeout, TXN, inner.keyspace.txn(request), Cost::Low).await
+            TxnRequest { success: vec![txn::put_op(txn::TXN_ID_KEY, Bytes::new())], ..TxnRequest::default() };
+        match inner
+            .cluster
+            .call_with_failover::<_, TxnResponse>(timeout, TXN, inner.keyspace.map_txn(request), Cost::Low)
+            .await
         {
-            Ok(response) => inner.observe(header_revision(response.header)),
+            Ok(response) => inner.observe_revision(header_revision(response.header)),
             // Reads must work in a full etcd. Other servers' deletes may then show a moment late.
             Err(Failure::Final(StoreError::DiskFull(_))) => {}
-            Err(failure) => return Err(inner.failed(failure, 0).await),
+            Err(failure) => return Err(inner.to_store_error(failure, 0).await),
         }
     }
     Ok(inner.current_revision())
 }
 
-async fn read(inner: &Inner, timeout: Duration) -> Result<RangeResponse, StoreError> {
+async fn read_txn_id_key(inner: &EtcdClient, timeout: Duration) -> Result<RangeResponse, StoreError> {
     let known = inner.cluster.revision();
-    let mut request = RangeRequest { keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
-    inner.keyspace.range(&mut request);
-    let response: RangeResponse = match inner.cluster.read(timeout, RANGE, request, Cost::Low).await {
-        Ok(response) => response,
-        Err(failure) => return Err(Box::pin(inner.failed(failure, 0)).await),
-    };
+    let mut request = RangeRequest { keys_only: true, ..txn::get_request(txn::TXN_ID_KEY) };
+    inner.keyspace.map_range(&mut request);
+    let response: RangeResponse =
+        match inner.cluster.call_with_failover(timeout, RANGE, request, Cost::Low).await {
+            Ok(response) => response,
+            Err(failure) => return Err(Box::pin(inner.to_store_error(failure, 0)).await),
+        };
     let newest = header_revision(response.header);
     if newest < known {
         return Err(StoreError::Unsuitable(format!(

@@ -7,23 +7,25 @@ use tokio::time::timeout_at;
 use super::cluster::{Attempts, CALL_TIMEOUT};
 use super::failure::Failure;
 use super::messages::{DeleteRangeRequest, DeleteRangeResponse, HasHeader, TxnResponse, header_revision};
-use super::{Inner, TXN, txn};
+use super::{EtcdClient, TXN, txn};
 use crate::api::{Compare, Outcome, Txn};
 use crate::error::StoreError;
 
 const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 
-impl Inner {
+impl EtcdClient {
     /// Commits a transaction that only deletes.
     pub(super) async fn delete_without_space(&self, txn: &Txn) -> Result<Outcome, StoreError> {
-        let request = self.keyspace.txn(txn::without_id(txn, &self.codec.cipher)?);
+        let request = self.keyspace.map_txn(txn::request_without_id(txn, &self.codec.cipher)?);
         match self.send_once::<_, TxnResponse>(TXN, request).await {
             Ok(response) if response.succeeded => {
                 Ok(Outcome::Committed { revision: header_revision(response.header) })
             }
-            Ok(response) => txn::conflict(txn, self.compared(response), &self.codec).ok_or_else(|| {
-                StoreError::Unsuitable("etcd rejected a transaction whose conditions hold".to_owned())
-            }),
+            Ok(response) => {
+                txn::find_conflict(txn, self.compared_values(response), &self.codec).ok_or_else(|| {
+                    StoreError::Unsuitable("etcd rejected a transaction whose conditions hold".to_owned())
+                })
+            }
             Err(StoreError::DiskFull(_)) => self.delete_singly(txn).await,
             Err(error) => Err(error),
         }
@@ -34,17 +36,17 @@ impl Inner {
     async fn delete_singly(&self, txn: &Txn) -> Result<Outcome, StoreError> {
         let mut compared = Vec::new();
         for (key, _) in &txn.compares {
-            match self.range(txn::get(key)).await {
+            match self.range(txn::get_request(key)).await {
                 Ok(mut response) => compared.push(response.kvs.pop()),
-                Err(failure) => return Err(self.failed(failure, 0).await),
+                Err(failure) => return Err(self.to_store_error(failure, 0).await),
             }
         }
-        if let Some(conflict) = txn::conflict(txn, compared, &self.codec) {
+        if let Some(conflict) = txn::find_conflict(txn, compared, &self.codec) {
             return Ok(conflict);
         }
         let mut revision = None;
         for key in txn.ops.iter().map(|op| op.key()) {
-            let request = DeleteRangeRequest { key: self.keyspace.physical(key.as_bytes().into()) };
+            let request = DeleteRangeRequest { key: self.keyspace.to_etcd_key(key.as_bytes().into()) };
             let response: DeleteRangeResponse = match self.send_once(DELETE_RANGE, request).await {
                 Err(error) if revision.is_some() => {
                     return Err(StoreError::OutcomeUnknown(error.to_string()));
@@ -69,16 +71,16 @@ impl Inner {
         A: prost::Message + HasHeader + Default + 'static,
     {
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
-        while let Some(member) = attempts.next().await {
+        while let Some(member) = attempts.next_member().await {
             match timeout_at(attempts.deadline(), self.cluster.call(member, path, request.clone())).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(failure @ Failure::Refused(_))) => {
-                    attempts.failed(member, &failure);
+                    attempts.record_failure(member, &failure);
                     continue;
                 }
-                Ok(Err(failure @ Failure::Unknown(_))) => attempts.failed(member, &failure),
-                Ok(Err(failure)) => return Err(self.failed(failure, 0).await),
-                Err(_) => attempts.overdue(member),
+                Ok(Err(failure @ Failure::Unknown(_))) => attempts.record_failure(member, &failure),
+                Ok(Err(failure)) => return Err(self.to_store_error(failure, 0).await),
+                Err(_) => attempts.record_overdue(member),
             }
             return Err(StoreError::OutcomeUnknown(attempts.message()));
         }

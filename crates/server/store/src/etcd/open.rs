@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::cluster::{CALL_TIMEOUT, Cost, RETRY_BACKOFF};
 use super::keyspace::REGISTRY;
 use super::messages::{self, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
-use super::{Inner, RANGE, txn};
+use super::{EtcdClient, RANGE, txn};
 use crate::api::{Compare, Outcome, Txn};
 use crate::cipher::OpenError;
 use crate::error::StoreError;
@@ -32,14 +32,17 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs all checks, and returns whether this server may read all keys in etcd. Waits for an etcd that is starting or
 /// electing a leader.
-pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<bool, StoreError> {
-    when_available(options, || once(inner, options)).await
+pub(crate) async fn check(inner: &EtcdClient, options: &EtcdOptions) -> Result<bool, StoreError> {
+    when_available(options, || check_once(inner, options)).await
 }
 
-pub(crate) async fn owner(inner: &Inner, options: &EtcdOptions) -> Result<Option<String>, StoreError> {
+pub(crate) async fn read_owner(
+    inner: &EtcdClient,
+    options: &EtcdOptions,
+) -> Result<Option<String>, StoreError> {
     when_available(options, || async {
-        members(inner).await?;
-        match value(inner, CLUSTER_ID_KEY).await? {
+        check_members(inner).await?;
+        match read_value(inner, CLUSTER_ID_KEY).await? {
             Some(owner) => Ok(Some(String::from_utf8_lossy(&owner).into_owned())),
             None => refuse_foreign_objects(inner, options).await.map(|()| None),
         }
@@ -70,37 +73,38 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
     }
 }
 
-async fn once(inner: &Inner, options: &EtcdOptions) -> Result<bool, StoreError> {
-    members(inner).await?;
+async fn check_once(inner: &EtcdClient, options: &EtcdOptions) -> Result<bool, StoreError> {
+    check_members(inner).await?;
     let sees_all_keys = may_read(inner, vec![0], vec![0]).await?;
     let root = inner.keyspace.root().as_bytes();
     if !sees_all_keys && !may_read(inner, root.into(), messages::prefix_end(root)).await? {
-        return Err(inner.denied("etcdserver: permission denied"));
+        return Err(inner.permission_error("etcdserver: permission denied"));
     }
-    identity(inner, options).await?;
-    keys(inner, options).await?;
+    claim_for_cluster(inner, options).await?;
+    check_encryption_keys(inner, options).await?;
     Ok(sees_all_keys)
 }
 
 /// Whether the etcd user's roles cover this range of etcd's keys.
-async fn may_read(inner: &Inner, key: Vec<u8>, range_end: Vec<u8>) -> Result<bool, StoreError> {
+async fn may_read(inner: &EtcdClient, key: Vec<u8>, range_end: Vec<u8>) -> Result<bool, StoreError> {
     let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    match inner.cluster.read::<_, RangeResponse>(CALL_TIMEOUT, RANGE, request, Cost::High).await {
+    match inner.cluster.call_with_failover::<_, RangeResponse>(CALL_TIMEOUT, RANGE, request, Cost::High).await
+    {
         Ok(_) => Ok(true),
         Err(Failure::Denied(_)) => Ok(false),
-        Err(failure) => Err(inner.failed(failure, 0).await),
+        Err(failure) => Err(inner.to_store_error(failure, 0).await),
     }
 }
 
 /// Checks all members that respond. At least one must.
-async fn members(inner: &Inner) -> Result<(), StoreError> {
-    match members_within(inner, STATUS_TIMEOUT).await {
-        Err(StoreError::Unavailable(_)) => members_within(inner, CALL_TIMEOUT).await,
+async fn check_members(inner: &EtcdClient) -> Result<(), StoreError> {
+    match check_members_within(inner, STATUS_TIMEOUT).await {
+        Err(StoreError::Unavailable(_)) => check_members_within(inner, CALL_TIMEOUT).await,
         checked => checked,
     }
 }
 
-async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError> {
+async fn check_members_within(inner: &EtcdClient, limit: Duration) -> Result<(), StoreError> {
     let requested = inner.cluster.members().iter().map(|member| async move {
         let status = inner.cluster.call::<_, StatusResponse>(member, STATUS, StatusRequest {});
         let timed_out = |_| Err(Failure::Unknown(format!("no response within {limit:.1?}")));
@@ -111,7 +115,7 @@ async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError
     for (address, response) in futures::future::join_all(requested).await {
         match response {
             Ok(status) => {
-                suitable(address, &status)?;
+                check_member_status(address, &status)?;
                 responding += 1;
             }
             // Newer versions show the status only to the root user.
@@ -129,7 +133,7 @@ async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError
     Ok(())
 }
 
-fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
+fn check_member_status(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
     let mut numbers = status.version.split(['.', '-', '+']).map_while(|part| part.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next()).unwrap_or_default();
     if version < MIN_ETCD_VERSION {
@@ -156,28 +160,28 @@ fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
 
 /// Marks an empty etcd as this cluster's. One with another mark is refused, as is one with objects and no mark unless
 /// it is adopted.
-async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+async fn claim_for_cluster(inner: &EtcdClient, options: &EtcdOptions) -> Result<(), StoreError> {
     let ours = &*options.identity;
     let claim = Txn::new().when(CLUSTER_ID_KEY, Compare::Absent).put(CLUSTER_ID_KEY, ours.to_owned());
-    if let Some(theirs) = value(inner, CLUSTER_ID_KEY).await? {
-        return same(ours, &theirs);
+    if let Some(theirs) = read_value(inner, CLUSTER_ID_KEY).await? {
+        return check_same_cluster(ours, &theirs);
     }
     refuse_foreign_objects(inner, options).await?;
-    if commit(inner, &claim).await? {
+    if try_commit(inner, &claim).await? {
         return Ok(());
     }
-    same(ours, &value(inner, CLUSTER_ID_KEY).await?.unwrap_or_default())
+    check_same_cluster(ours, &read_value(inner, CLUSTER_ID_KEY).await?.unwrap_or_default())
 }
 
-async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+async fn refuse_foreign_objects(inner: &EtcdClient, options: &EtcdOptions) -> Result<(), StoreError> {
     let registry = RangeRequest {
         range_end: messages::prefix_end(REGISTRY.as_bytes()),
         count_only: true,
-        ..txn::get(REGISTRY)
+        ..txn::get_request(REGISTRY)
     };
     let objects = match inner.range(registry).await {
         Ok(response) => response.count,
-        Err(failure) => return Err(inner.failed(failure, 0).await),
+        Err(failure) => return Err(inner.to_store_error(failure, 0).await),
     };
     if objects > 0 && !options.adopt {
         return Err(StoreError::Unsuitable(format!(
@@ -188,7 +192,7 @@ async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<
     Ok(())
 }
 
-fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
+fn check_same_cluster(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
     if theirs == ours.as_bytes() {
         return Ok(());
     }
@@ -201,7 +205,7 @@ fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
 
 /// Checks that this server has the cluster's encryption keys, so that all servers can read each other's writes. The
 /// first server decides whether the cluster encrypts at all.
-async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+async fn check_encryption_keys(inner: &EtcdClient, options: &EtcdOptions) -> Result<(), StoreError> {
     let first = options.encryption.keys.first();
     let new_canary = || -> Result<Vec<u8>, StoreError> {
         if first.is_none() {
@@ -212,14 +216,15 @@ async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
         done.map_err(|error| StoreError::io("encrypting a value", error))?;
         Ok(sealed)
     };
-    if value(inner, CANARY_KEY).await?.is_none() {
-        commit(inner, &Txn::new().when(CANARY_KEY, Compare::Absent).put(CANARY_KEY, new_canary()?)).await?;
+    if read_value(inner, CANARY_KEY).await?.is_none() {
+        try_commit(inner, &Txn::new().when(CANARY_KEY, Compare::Absent).put(CANARY_KEY, new_canary()?))
+            .await?;
     }
-    let found = read(inner, CANARY_KEY).await?;
+    let found = read_with_revision(inner, CANARY_KEY).await?;
     let (sealed, revision) =
         found.ok_or_else(|| StoreError::Unavailable(format!("{CANARY_KEY} has gone")))?;
     let Some(first) = first else {
-        return if sealed == UNENCRYPTED_CANARY { Ok(()) } else { Err(stranger("keys")) };
+        return if sealed == UNENCRYPTED_CANARY { Ok(()) } else { Err(missing_key_error("keys")) };
     };
     if sealed == UNENCRYPTED_CANARY {
         let why =
@@ -228,40 +233,43 @@ async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     }
     match inner.codec.cipher.open(CANARY_KEY, &sealed) {
         Ok(text) if text == CANARY_TEXT => {}
-        Err(OpenError::UnknownKey(id)) => return Err(stranger(&format!("key {id}"))),
-        Ok(_) | Err(OpenError::Damaged) => return Err(stranger("a different key with the same ID")),
+        Err(OpenError::UnknownKey(id)) => return Err(missing_key_error(&format!("key {id}"))),
+        Ok(_) | Err(OpenError::Damaged) => return Err(missing_key_error("a different key with the same ID")),
     }
     // After a key rotation, the canary must not keep the old key in use.
     if !sealed.starts_with(&first.id.to_le_bytes()) {
         let rewrite =
             Txn::new().when(CANARY_KEY, Compare::ModRevision(revision)).put(CANARY_KEY, new_canary()?);
-        commit(inner, &rewrite).await?;
+        try_commit(inner, &rewrite).await?;
     }
     Ok(())
 }
 
-fn stranger(which: &str) -> StoreError {
+fn missing_key_error(which: &str) -> StoreError {
     StoreError::InvalidOptions(format!(
         "this cluster's data in etcd is encrypted with {which}, which this server does not have; copy the encryption keys from another server of the cluster"
     ))
 }
 
-async fn value(inner: &Inner, key: &str) -> Result<Option<bytes::Bytes>, StoreError> {
-    Ok(read(inner, key).await?.map(|(value, _)| value))
+async fn read_value(inner: &EtcdClient, key: &str) -> Result<Option<bytes::Bytes>, StoreError> {
+    Ok(read_with_revision(inner, key).await?.map(|(value, _)| value))
 }
 
-async fn read(inner: &Inner, key: &str) -> Result<Option<(bytes::Bytes, Revision)>, StoreError> {
-    match inner.range(txn::get(key)).await {
+async fn read_with_revision(
+    inner: &EtcdClient,
+    key: &str,
+) -> Result<Option<(bytes::Bytes, Revision)>, StoreError> {
+    match inner.range(txn::get_request(key)).await {
         Ok(response) => {
             let found = response.kvs.into_iter().next();
-            Ok(found.map(|found| (found.value, messages::revision(found.mod_revision))))
+            Ok(found.map(|found| (found.value, messages::from_etcd_revision(found.mod_revision))))
         }
-        Err(failure) => Err(inner.failed(failure, 0).await),
+        Err(failure) => Err(inner.to_store_error(failure, 0).await),
     }
 }
 
 /// Whether the conditions held.
-async fn commit(inner: &Inner, txn: &Txn) -> Result<bool, StoreError> {
+async fn try_commit(inner: &EtcdClient, txn: &Txn) -> Result<bool, StoreError> {
     Ok(matches!(inner.commit(txn).await?, Outcome::Committed { .. }))
 }
 
@@ -277,7 +285,7 @@ mod tests {
     #[test]
     fn old_or_damaged_members_are_rejected() {
         let check_status = |version: &str, errors: &[&str]| {
-            suitable("https://a:2379", &status(version, errors)).map_err(|error| error.to_string())
+            check_member_status("https://a:2379", &status(version, errors)).map_err(|error| error.to_string())
         };
         for good in ["3.4.23", "3.5.0", "3.6.0-rc.1", "4.0.0", "3.4.0+git"] {
             assert_eq!(check_status(good, &[]), Ok(()), "{good}");

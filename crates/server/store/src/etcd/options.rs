@@ -91,7 +91,7 @@ impl EtcdTls {
             StoreError::InvalidOptions(format!("etcd's {what}: {error}"))
         };
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(ca).map_err(|error| bad("CA file", &error))? {
+        for certificate in parse_certificates(ca).map_err(|error| bad("CA file", &error))? {
             roots.add(certificate).map_err(|error| bad("CA file", &error))?;
         }
         if roots.is_empty() {
@@ -105,8 +105,8 @@ impl EtcdTls {
         let mut config = match own {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
-                let chain =
-                    certificates(certificate).map_err(|error| bad("client certificate file", &error))?;
+                let chain = parse_certificates(certificate)
+                    .map_err(|error| bad("client certificate file", &error))?;
                 let key =
                     PrivateKeyDer::from_pem_slice(key).map_err(|error| bad("client key file", &error))?;
                 config.with_client_auth_cert(chain, key).map_err(|error| bad("client certificate", &error))?
@@ -130,7 +130,7 @@ impl EtcdTls {
     }
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
     CertificateDer::pem_slice_iter(pem).collect()
 }
 

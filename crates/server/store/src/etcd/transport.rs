@@ -123,7 +123,7 @@ impl Member {
         }
     }
 
-    fn failure(&self, status: &Status, token: &Token) -> Failure {
+    fn handle_error_status(&self, status: &Status, token: &Token) -> Failure {
         match &self.session {
             Some(session) if needs_new_token(status) => {
                 session.discard(token);
@@ -152,7 +152,9 @@ impl Member {
         A: prost::Message + Default + 'static,
     {
         let token = self.token().await?;
-        self.send(path, request, token.clone()).await.map_err(|status| self.failure(&status, &token))
+        self.send(path, request, token.clone())
+            .await
+            .map_err(|status| self.handle_error_status(&status, &token))
     }
 
     /// A watch; the member closes it when it loses its leader.
@@ -162,7 +164,7 @@ impl Member {
     ) -> Result<tonic::Streaming<WatchResponse>, Failure> {
         use futures::StreamExt;
         let token = self.token().await?;
-        let failure = |status: Status| self.failure(&status, &token);
+        let failure = |status: Status| self.handle_error_status(&status, &token);
         let mut grpc = self.ready().await.map_err(failure)?;
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         // The request stream must stay open for the duration of the watch.

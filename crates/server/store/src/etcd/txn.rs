@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::messages::{self, CompareResult, CompareTarget, KeyValue, Request, Target, revision, signed};
+use super::messages::{
+    self, CompareResult, CompareTarget, KeyValue, Request, Target, from_etcd_revision, to_etcd_revision,
+};
 use super::options::Translate;
 use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::{Cipher, OpenError, PROVIDER_PREFIX};
@@ -21,48 +23,54 @@ pub(crate) struct ValueCodec {
 /// The key to which a transaction writes its ID, unless one of its own values identifies it.
 pub(crate) const TXN_ID_KEY: &str = "/skiff/outcome";
 
-pub(crate) fn get(key: &str) -> messages::RangeRequest {
+pub(crate) fn get_request(key: &str) -> messages::RangeRequest {
     messages::RangeRequest { key: key.into(), ..Default::default() }
 }
 
 /// The request for a transaction with this ID. On failure it reads the compared keys.
-pub(crate) fn request(txn: &Txn, cipher: &Cipher, id: &Bytes) -> Result<messages::TxnRequest, StoreError> {
-    let mut request = without_id(txn, cipher)?;
-    request.success.push(put(TXN_ID_KEY, id.clone()));
+pub(crate) fn request_with_id(
+    txn: &Txn,
+    cipher: &Cipher,
+    id: &Bytes,
+) -> Result<messages::TxnRequest, StoreError> {
+    let mut request = request_without_id(txn, cipher)?;
+    request.success.push(put_op(TXN_ID_KEY, id.clone()));
     Ok(request)
 }
 
-/// Like [`request`], but with no changes besides the transaction's own.
-pub(crate) fn without_id(txn: &Txn, cipher: &Cipher) -> Result<messages::TxnRequest, StoreError> {
+/// Like [`request_with_id`], but with no changes besides the transaction's own.
+pub(crate) fn request_without_id(txn: &Txn, cipher: &Cipher) -> Result<messages::TxnRequest, StoreError> {
     let compare = txn.compares.iter().map(|(key, compare)| condition(key, *compare)).collect();
     let mut success = Vec::with_capacity(txn.ops.len() + 1);
     for op in &txn.ops {
         success.push(match op {
-            Op::Put(key, value) => put(key, sealed(key, value, cipher)?),
+            Op::Put(key, value) => put_op(key, encode_value(key, value, cipher)?),
             Op::Delete(key) => {
                 Request::DeleteRange(messages::DeleteRangeRequest { key: key.as_bytes().into() }).into()
             }
         });
     }
-    let failure = txn.compares.iter().map(|(key, _)| Request::Range(get(key)).into()).collect();
+    let failure = txn.compares.iter().map(|(key, _)| Request::Range(get_request(key)).into()).collect();
     Ok(messages::TxnRequest { compare, success, failure })
 }
 
 /// The value that a request writes to a key.
-pub(crate) fn written(request: &messages::TxnRequest, key: &str) -> Option<Bytes> {
+pub(crate) fn written_value(request: &messages::TxnRequest, key: &str) -> Option<Bytes> {
     request.success.iter().find_map(|op| match &op.request {
         Some(Request::Put(put)) if put.key == key.as_bytes() => Some(put.value.clone()),
         _ => None,
     })
 }
 
-pub(crate) fn put(key: &str, value: Bytes) -> messages::RequestOp {
+pub(crate) fn put_op(key: &str, value: Bytes) -> messages::RequestOp {
     Request::Put(messages::PutRequest { key: key.into(), value, lease: 0 }).into()
 }
 
 fn condition(key: &str, compare: Compare) -> messages::Compare {
     let (target, union) = match compare {
-        Compare::ModRevision(revision) => (CompareTarget::Mod, Target::ModRevision(signed(revision))),
+        Compare::ModRevision(revision) => {
+            (CompareTarget::Mod, Target::ModRevision(to_etcd_revision(revision)))
+        }
         Compare::Absent => (CompareTarget::Version, Target::Version(0)),
     };
     messages::Compare {
@@ -79,21 +87,21 @@ pub(crate) fn unchanged_since(key: &str, base: Revision) -> messages::Compare {
 }
 
 /// The values that a transaction read.
-pub(crate) fn read(response: messages::TxnResponse) -> Vec<Option<KeyValue>> {
+pub(crate) fn read_values(response: messages::TxnResponse) -> Vec<Option<KeyValue>> {
     let ranges = response.responses.into_iter().map(|response| response.range.unwrap_or_default());
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
 /// The first condition that does not hold for the values that were read.
-pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, codec: &ValueCodec) -> Option<Outcome> {
+pub(crate) fn find_conflict(txn: &Txn, read: Vec<Option<KeyValue>>, codec: &ValueCodec) -> Option<Outcome> {
     for ((key, compare), found) in txn.compares.iter().zip(read) {
         let holds = match (compare, &found) {
             (Compare::Absent, found) => found.is_none(),
-            (Compare::ModRevision(wanted), Some(found)) => revision(found.mod_revision) == *wanted,
+            (Compare::ModRevision(wanted), Some(found)) => from_etcd_revision(found.mod_revision) == *wanted,
             (Compare::ModRevision(_), None) => false,
         };
         if !holds {
-            let current = found.and_then(|found| item(found, codec));
+            let current = found.and_then(|found| decode_item(found, codec));
             return Some(Outcome::Conflict { key: key.clone(), current });
         }
     }
@@ -101,7 +109,7 @@ pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, codec: &ValueCode
 }
 
 /// The value to store in etcd, encrypted if its key requires that.
-fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError> {
+fn encode_value(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError> {
     // A provider's values are stored as a stock API server expects them.
     if !cipher.covers(key) || value.starts_with(PROVIDER_PREFIX) {
         return Ok(value.clone());
@@ -112,7 +120,7 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
 }
 
 /// The plaintext of a stored value, or an [`unreadable`] marker.
-pub(crate) fn opened(key: &str, value: Bytes, codec: &ValueCodec) -> Bytes {
+pub(crate) fn decode_value(key: &str, value: Bytes, codec: &ValueCodec) -> Bytes {
     // The value is a slice of a whole response, which a cached object would otherwise keep in memory.
     let value = Bytes::copy_from_slice(&value);
     let opened = match &codec.translate {
@@ -131,15 +139,15 @@ pub(crate) fn opened(key: &str, value: Bytes, codec: &ValueCodec) -> Bytes {
 }
 
 /// A key and its value; `None` if the key is not text.
-pub(crate) fn item(found: KeyValue, codec: &ValueCodec) -> Option<Item> {
-    let mod_revision = revision(found.mod_revision);
-    let key = text(found.key)?;
-    let value = opened(&key, found.value, codec);
+pub(crate) fn decode_item(found: KeyValue, codec: &ValueCodec) -> Option<Item> {
+    let mod_revision = from_etcd_revision(found.mod_revision);
+    let key = decode_key(found.key)?;
+    let value = decode_value(&key, found.value, codec);
     Some(Item { key, value, mod_revision })
 }
 
 /// A key as text, which Skiff's keys always are. Any other key names no object and is logged.
-pub(crate) fn text(key: Vec<u8>) -> Option<Arc<str>> {
+pub(crate) fn decode_key(key: Vec<u8>) -> Option<Arc<str>> {
     let key = String::from_utf8(key).inspect_err(|error| {
         tracing::error!(key = %error.as_bytes().escape_ascii(), "ignoring an etcd key that is not UTF-8");
     });
@@ -160,7 +168,7 @@ mod tests {
         let cipher = Cipher::new(&encryption, system_random()).expect("valid");
         let txn = Txn::new().put("/s/a", "hunter2").put("/p/a", "open");
         let codec = ValueCodec { cipher, translate: None };
-        let sent = request(&txn, &codec.cipher, &Bytes::from_static(b"n")).expect("encrypted");
+        let sent = request_with_id(&txn, &codec.cipher, &Bytes::from_static(b"n")).expect("encrypted");
         let values: Vec<Bytes> = sent
             .success
             .iter()
@@ -172,9 +180,9 @@ mod tests {
         assert!(!String::from_utf8_lossy(&values[0]).contains("hunter2"));
         assert_eq!(values[1..], ["open", "n"]);
         let kept = KeyValue { key: "/s/a".into(), value: values[0].clone(), mod_revision: 7, version: 1 };
-        assert_eq!(item(kept.clone(), &codec).expect("opened").value, "hunter2");
+        assert_eq!(decode_item(kept.clone(), &codec).expect("opened").value, "hunter2");
         let moved = KeyValue { key: "/s/b".into(), ..kept };
-        let moved = item(moved, &codec).expect("a text key").value;
+        let moved = decode_item(moved, &codec).expect("a text key").value;
         assert_eq!(unreadable::reason(&moved), Some("it does not decrypt"), "values cannot be swapped");
     }
 
@@ -186,10 +194,10 @@ mod tests {
             Some(KeyValue { key: key.into(), value: "v".into(), mod_revision, version: 1 })
         };
         let txn = Txn::new().when("/a", Compare::ModRevision(3)).when("/b", Compare::Absent);
-        let reported = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &codec);
+        let reported = find_conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &codec);
         let current = Some(Item { key: "/b".into(), value: "v".into(), mod_revision: 9 });
         assert_eq!(reported, Some(Outcome::Conflict { key: "/b".into(), current }));
-        let reported = conflict(&txn, vec![None, None, None], &codec);
+        let reported = find_conflict(&txn, vec![None, None, None], &codec);
         assert_eq!(reported, Some(Outcome::Conflict { key: "/a".into(), current: None }));
     }
 }

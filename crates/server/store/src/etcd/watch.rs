@@ -10,10 +10,12 @@ use futures::stream;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use super::Inner;
+use super::EtcdClient;
 use super::cluster::CALL_TIMEOUT;
 use super::failure::{Failure, classify};
-use super::messages::{self, EventType, WatchCreateRequest, WatchResponse, revision, signed};
+use super::messages::{
+    self, EventType, WatchCreateRequest, WatchResponse, from_etcd_revision, to_etcd_revision,
+};
 use super::transport::Member;
 use super::txn;
 use crate::api::{Batch, Event, Watch};
@@ -26,7 +28,7 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// A watch that begins after a revision which is known to be readable.
-pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch {
+pub(crate) fn start_resuming(inner: Arc<EtcdClient>, prefix: &str, after: Revision) -> Watch {
     let watch = ResumingWatch {
         inner,
         prefix: prefix.into(),
@@ -46,7 +48,7 @@ pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch 
 }
 
 struct ResumingWatch {
-    inner: Arc<Inner>,
+    inner: Arc<EtcdClient>,
     prefix: Box<str>,
     /// Events up to this revision were delivered.
     after: Revision,
@@ -67,33 +69,33 @@ impl ResumingWatch {
             let received = tokio::select! {
                 biased;
                 received = stream.message() => received,
-                () = self.inner.cluster.abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
+                () = self.inner.cluster.wait_until_abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
             };
             let response = match received {
                 Ok(Some(response)) => response,
                 Ok(None) => {
-                    self.lost("the member closed the watch").await;
+                    self.handle_interruption("the member closed the watch").await;
                     continue;
                 }
                 Err(status) => {
-                    self.lost(&classify(&status).message()).await;
+                    self.handle_interruption(&classify(&status).message()).await;
                     continue;
                 }
             };
-            if let Err(failure) = self.inner.cluster.note(&member.clone(), response.header) {
-                self.lost(&failure.message()).await;
+            if let Err(failure) = self.inner.cluster.record_header(&member.clone(), response.header) {
+                self.handle_interruption(&failure.message()).await;
                 continue;
             }
             if response.compact_revision > 0 {
-                let oldest = revision(response.compact_revision);
+                let oldest = from_etcd_revision(response.compact_revision);
                 return Err(StoreError::Compacted { requested: self.after, oldest });
             }
             if response.canceled {
                 member.discard_token();
-                self.lost(&response.cancel_reason).await;
+                self.handle_interruption(&response.cancel_reason).await;
                 continue;
             }
-            if let Some(batch) = self.take(response.events, response.fragment) {
+            if let Some(batch) = self.take_complete_txns(response.events, response.fragment) {
                 return Ok(batch);
             }
         }
@@ -122,7 +124,7 @@ impl ResumingWatch {
         self.backoff.wait().await;
     }
 
-    async fn lost(&mut self, why: &str) {
+    async fn handle_interruption(&mut self, why: &str) {
         if let Some((member, _)) = self.stream.take() {
             tracing::info!(member = %member.address, after = self.after, why, "the etcd watch was interrupted; resuming on another member");
             self.inner.cluster.avoid(&member, true);
@@ -131,10 +133,10 @@ impl ResumingWatch {
     }
 
     /// Returns the complete transactions. In a fragment, the last one may be incomplete.
-    fn take(&mut self, events: Vec<messages::Event>, fragment: bool) -> Option<Batch> {
+    fn take_complete_txns(&mut self, events: Vec<messages::Event>, fragment: bool) -> Option<Batch> {
         self.incomplete.extend(events);
         let revision_of =
-            |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| revision(kv.mod_revision));
+            |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| from_etcd_revision(kv.mod_revision));
         let last = self.incomplete.last().map(revision_of)?;
         let complete_events = if fragment {
             self.incomplete.iter().position(|event| revision_of(event) == last).unwrap_or(0)
@@ -144,30 +146,31 @@ impl ResumingWatch {
         let reached = revision_of(&self.incomplete[complete_events.checked_sub(1)?]);
         let mut reported = Vec::new();
         for event in self.incomplete.drain(..complete_events) {
-            reported.extend(translate(event, &self.prefix, &self.inner));
+            reported.extend(convert_event(event, &self.prefix, &self.inner));
         }
         self.after = reached;
-        self.inner.observe(reached);
+        self.inner.observe_revision(reached);
         Some(Batch { events: reported, revision: reached })
     }
 }
 
-fn everything_after(inner: &Inner, after: Revision) -> messages::WatchRequest {
+fn everything_after(inner: &EtcdClient, after: Revision) -> messages::WatchRequest {
     let (key, range_end) = inner.visible_keys();
-    let create = WatchCreateRequest { key, range_end, start_revision: signed(after + 1), fragment: true };
+    let create =
+        WatchCreateRequest { key, range_end, start_revision: to_etcd_revision(after + 1), fragment: true };
     messages::WatchRequest { create: Some(create) }
 }
 
 /// Converts an event; `None` if it is outside the prefix.
-fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Event> {
+fn convert_event(event: messages::Event, prefix: &str, inner: &EtcdClient) -> Option<Event> {
     let deleted = event.r#type == i32::from(EventType::Delete);
-    let kv = inner.logical(event.kv?)?;
+    let kv = inner.with_store_key(event.kv?)?;
     if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::TXN_ID_KEY.as_bytes() {
         return None;
     }
-    let at = revision(kv.mod_revision);
-    let key = txn::text(kv.key)?;
-    let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.codec)) };
+    let at = from_etcd_revision(kv.mod_revision);
+    let key = txn::decode_key(kv.key)?;
+    let value = if deleted { None } else { Some(txn::decode_value(&key, kv.value, &inner.codec)) };
     Some(Event { revision: at, key, value })
 }
 
@@ -181,21 +184,22 @@ pub(crate) enum Search {
 }
 
 /// The first revision after `base` that wrote this value to this key.
-pub(crate) async fn find(
-    inner: &Inner,
+pub(crate) async fn find_write(
+    inner: &EtcdClient,
     key: &str,
     value: &[u8],
     base: Revision,
     search: Search,
     deadline: Instant,
 ) -> Result<Option<Revision>, Failure> {
-    let wanted = inner.keyspace.physical(key.into());
+    let wanted = inner.keyspace.to_etcd_key(key.into());
     let ((key, range_end), last) = match search {
         Search::Key(last) => ((wanted.clone(), Vec::new()), last),
         Search::All(last) => (inner.visible_keys(), last),
     };
     // Without fragments, a response has whole revisions.
-    let create = WatchCreateRequest { key, range_end, start_revision: signed(base + 1), fragment: false };
+    let create =
+        WatchCreateRequest { key, range_end, start_revision: to_etcd_revision(base + 1), fragment: false };
     let search = async {
         let member = inner.cluster.preferred().clone();
         let request = messages::WatchRequest { create: Some(create) };
@@ -204,16 +208,16 @@ pub(crate) async fn find(
             let response = stream.message().await.map_err(|status| classify(&status))?;
             let response =
                 response.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
-            inner.cluster.note(&member, response.header)?;
+            inner.cluster.record_header(&member, response.header)?;
             if response.canceled {
                 member.discard_token();
                 return Err(Failure::Unknown(response.cancel_reason));
             }
             let changes = || response.events.iter().filter_map(|event| event.kv.as_ref());
             if let Some(found) = changes().find(|kv| kv.key == wanted && kv.value == value) {
-                return Ok(Some(revision(found.mod_revision)));
+                return Ok(Some(from_etcd_revision(found.mod_revision)));
             }
-            if changes().any(|kv| revision(kv.mod_revision) >= last) {
+            if changes().any(|kv| from_etcd_revision(kv.mod_revision) >= last) {
                 return Ok(None);
             }
         }

@@ -134,7 +134,7 @@ impl Packed {
     }
 
     /// Whether this is the value.
-    pub fn is(&self, value: &[u8]) -> bool {
+    pub fn equals(&self, value: &[u8]) -> bool {
         self.size() == value.len() && self.starts_with(value)
     }
 
@@ -295,7 +295,7 @@ pub(crate) mod tests {
         for (number, app) in (0..5).flat_map(|number| (0..20).map(move |app| (number, app))) {
             let value = replica(app, number);
             let packed = packer.pack(&format!("/registry/pods/a/app-{app}-{number}"), value.clone(), None);
-            assert!(packed.bytes() == value && packed.size() == value.len() && packed.is(&value));
+            assert!(packed.bytes() == value && packed.size() == value.len() && packed.equals(&value));
             all.push(packed);
         }
         assert_eq!(all.iter().filter(|packed| packed.as_whole().is_some()).count(), 20);
@@ -319,7 +319,7 @@ pub(crate) mod tests {
             packed.append_except(&mut rest, &[0..at, at + 3..at + 9, at + 9..value.len() - at]);
             assert!(rest == [&value[at..at + 3], &value[value.len() - at..]].concat(), "{at}");
         }
-        assert!(!packed.is(&replica(1, 1)) && !packed.is(&value[..100]));
+        assert!(!packed.equals(&replica(1, 1)) && !packed.equals(&value[..100]));
         assert!(!packed.starts_with(&[&value[..], b"}"].concat()));
     }
 

@@ -27,7 +27,7 @@ async fn assert_state(store: &EmbeddedStore, first: u64, round: u64) {
         let page = store.list("/registry/", options).await.expect("listed");
         for item in &page.items {
             assert_eq!((&*item.key, &item.value), (&*key(next), &value(next, round)));
-            assert!(store.packed(&item.key, revision).expect("in memory").is(&item.value));
+            assert!(store.packed(&item.key, revision).expect("in memory").equals(&item.value));
             next += 1;
         }
         assert_eq!((page.remaining, page.more), (KEYS - next, next < KEYS));

@@ -107,7 +107,7 @@ impl Connector {
             Either::Right(proxied) => proxied.get_ref().0,
         };
         let handle = Arc::new(std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?));
-        failover.connected(target, &handle);
+        failover.record_connection(target, &handle);
         Ok((stream, Some(handle)))
     }
 }

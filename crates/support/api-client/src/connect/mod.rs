@@ -93,8 +93,10 @@ pub fn for_component(
         for field in ignored {
             tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
         }
-        let sender =
-            sender(&Endpoint { failover: failover.clone(), component, ..endpoint.clone() }, credentials);
+        let sender = build_sender(
+            &Endpoint { failover: failover.clone(), component, ..endpoint.clone() },
+            credentials,
+        );
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
     let sender = if path.is_file() {
@@ -102,7 +104,7 @@ pub fn for_component(
     } else {
         Reloading::fixed(build(&read()?)?)
     };
-    Ok(client(move |request| sender.get()(request)))
+    Ok(client_from_fn(move |request| sender.get()(request)))
 }
 
 /// What a reload compares: a kubeconfig, with the certificates and keys that it names.
@@ -118,19 +120,19 @@ pub fn from_parsed(config: &Kubeconfig) -> Result<kube::Client, ConnectError> {
     for field in &config.ignored {
         tracing::warn!(field, "ignoring unsupported kubeconfig field");
     }
-    let sender = sender(&config.endpoint, &config.credentials()?)?;
-    Ok(client(move |request| sender(request)))
+    let sender = build_sender(&config.endpoint, &config.credentials()?)?;
+    Ok(client_from_fn(move |request| sender(request)))
 }
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
 /// Authenticates and sends a request.
 type Sender = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
-fn client(send: impl Fn(Request<Body>) -> ResponseFuture + Send + 'static) -> kube::Client {
+fn client_from_fn(send: impl Fn(Request<Body>) -> ResponseFuture + Send + 'static) -> kube::Client {
     kube::Client::new(tower::service_fn(send), "default")
 }
 
-fn sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, ConnectError> {
+fn build_sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, ConnectError> {
     Ok(match credentials {
         Credentials::Token(token) => {
             let header = HeaderValue::try_from(format!("Bearer {token}"));
@@ -148,18 +150,18 @@ fn sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, Conn
         Credentials::Certificate { certificate, key } => {
             let key = PrivateKeyDer::from_pem_slice(key);
             let key = key.map_err(|error| ConnectError::Invalid("client-key", error.to_string()))?;
-            let chain = certificates("client-certificate", certificate)?;
+            let chain = parse_certificates("client-certificate", certificate)?;
             let pool = ConnectionPool::new(
                 endpoint,
-                verifying(&endpoint.authority)?.with_client_auth_cert(chain, key)?,
+                verifying_tls_builder(&endpoint.authority)?.with_client_auth_cert(chain, key)?,
             )?;
             Arc::new(move |request| pool.send(request))
         }
         Credentials::Exec(exec) => {
             // Reports invalid connection settings now, and not at the first request.
             ConnectionPool::anonymous(endpoint)?;
-            let mut config = kube::Config::new(url(&endpoint.server)?);
-            let roots = certificates("certificate-authority", &endpoint.authority)?;
+            let mut config = kube::Config::new(parse_server_url(&endpoint.server)?);
+            let roots = parse_certificates("certificate-authority", &endpoint.authority)?;
             config.root_cert = Some(roots.iter().map(|root| root.to_vec()).collect());
             config.auth_info.exec = Some((*exec.0).clone());
             let plugin =
@@ -187,7 +189,7 @@ struct ExecSession {
 
 impl ExecPlugin {
     /// Runs the plugin. Blocks.
-    fn log_in(&self) -> Result<ExecSession, BoxError> {
+    fn authenticate(&self) -> Result<ExecSession, BoxError> {
         let token = self.config.auth_layer()?;
         let pool = match token {
             Some(_) => ConnectionPool::anonymous(&self.endpoint)?,
@@ -201,7 +203,7 @@ impl ExecPlugin {
             Some(session) => session.clone(),
             missing => {
                 let plugin = self.clone();
-                let session = small_code::spawn_blocking(move || plugin.log_in()).await??;
+                let session = small_code::spawn_blocking(move || plugin.authenticate()).await??;
                 missing.insert(Arc::new(session)).clone()
             }
         };
@@ -257,12 +259,12 @@ pub fn endpoint_with_identity(
     let endpoint = endpoint.clone();
     let resolver = identity.clone();
     let connect = move || {
-        let tls = verifying(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
+        let tls = verifying_tls_builder(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
         ConnectionPool::new(&endpoint, tls.with_client_cert_resolver(resolver.clone()))
     };
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
-    Ok(client(move |request| {
+    Ok(client_from_fn(move |request| {
         let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
         let version = identity.version();
         if current.0 != version
@@ -276,20 +278,20 @@ pub fn endpoint_with_identity(
 
 /// A client that authenticates with a bearer token.
 pub fn with_token(server: &str, authority: &[u8], token: &str) -> Result<kube::Client, ConnectError> {
-    let sender = sender(&Endpoint::new(server, authority), &Credentials::Token(token.to_owned()))?;
-    Ok(client(move |request| sender(request)))
+    let sender = build_sender(&Endpoint::new(server, authority), &Credentials::Token(token.to_owned()))?;
+    Ok(client_from_fn(move |request| sender(request)))
 }
 
 /// A client without credentials.
 pub fn anonymous(endpoint: &Endpoint) -> Result<kube::Client, ConnectError> {
     let pool = ConnectionPool::anonymous(endpoint)?;
-    Ok(client(move |request| pool.send(request)))
+    Ok(client_from_fn(move |request| pool.send(request)))
 }
 
 /// A client that does not verify the server, for discovery. It must send no secret, and its responses must be verified.
 pub fn unverified(server: &str) -> Result<kube::Client, ConnectError> {
     let pool = ConnectionPool::new(&Endpoint::new(server, &[]), any_certificate()?)?;
-    Ok(client(move |request| pool.send(request)))
+    Ok(client_from_fn(move |request| pool.send(request)))
 }
 
 /// A TLS configuration that accepts any certificate, for peers identified by their address alone, such as a probed pod.
@@ -304,9 +306,9 @@ pub async fn dedicated(
     authority: &[u8],
     identity: &Arc<Identity>,
 ) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
-    let uri = url(server)?;
+    let uri = parse_server_url(server)?;
     let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
-    let tls = verifying(identity.authority().as_deref().unwrap_or(authority))?;
+    let tls = verifying_tls_builder(identity.authority().as_deref().unwrap_or(authority))?;
     let mut config = tls.with_client_cert_resolver(identity.clone());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let connecting = async {
@@ -332,11 +334,11 @@ pub(crate) struct ConnectionPool {
 impl ConnectionPool {
     /// Connections without a client certificate.
     pub(crate) fn anonymous(endpoint: &Endpoint) -> Result<Self, ConnectError> {
-        Self::new(endpoint, verifying(&endpoint.authority)?.with_no_client_auth())
+        Self::new(endpoint, verifying_tls_builder(&endpoint.authority)?.with_no_client_auth())
     }
 
     fn new(endpoint: &Endpoint, mut tls: ClientConfig) -> Result<Self, ConnectError> {
-        let server = url(&endpoint.server)?;
+        let server = parse_server_url(&endpoint.server)?;
         let name = match &endpoint.tls_server_name {
             Some(name) => ServerName::try_from(name.clone())
                 .map_err(|error| ConnectError::Invalid("tls-server-name", error.to_string()))?,
@@ -393,7 +395,7 @@ impl ConnectionPool {
         F: Future<Output = kube::Result<HeaderValue>> + Send + 'static,
     {
         let sender = self.clone().authorized_by(authorization);
-        client(move |request| sender(request))
+        client_from_fn(move |request| sender(request))
     }
 
     fn authorized_by<F>(self, authorization: impl Fn() -> F + Send + Sync + 'static) -> Sender
@@ -412,12 +414,12 @@ impl ConnectionPool {
     }
 }
 
-fn url(server: &str) -> Result<Uri, ConnectError> {
+fn parse_server_url(server: &str) -> Result<Uri, ConnectError> {
     let valid = |uri: &Uri| uri.scheme() == Some(&Scheme::HTTPS) && uri.host().is_some();
     server.parse().ok().filter(valid).ok_or_else(|| ConnectError::Server(server.to_owned()))
 }
 
-fn certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+fn parse_certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
     match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(ConnectError::Invalid(field, "no PEM certificate found".to_owned())),
@@ -426,9 +428,13 @@ fn certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'s
 }
 
 /// A TLS configuration that verifies servers against the CA bundle `authority`.
-fn verifying(authority: &[u8]) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ConnectError> {
+fn verifying_tls_builder(
+    authority: &[u8],
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ConnectError> {
     let mut roots = rustls::RootCertStore::empty();
-    certificates("certificate-authority", authority)?.into_iter().try_for_each(|root| roots.add(root))?;
+    parse_certificates("certificate-authority", authority)?
+        .into_iter()
+        .try_for_each(|root| roots.add(root))?;
     Ok(tls_builder()?.with_root_certificates(roots))
 }
 

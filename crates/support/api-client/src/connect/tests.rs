@@ -36,7 +36,8 @@ impl Fixture {
         std::fs::write(directory.path().join("ca.pem"), signed.cert.pem()).expect("written");
         std::fs::write(directory.path().join("key.pem"), signed.signing_key.serialize_pem())
             .expect("written");
-        let clients = crate::clients::Clients::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
+        let clients =
+            crate::clients::ClientAuthenticator::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
         let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
         let config = rustls::ServerConfig::builder().with_client_cert_verifier(clients.verifier());
         let config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");

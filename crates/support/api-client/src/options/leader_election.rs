@@ -43,7 +43,7 @@ impl LeaderElection {
             renew_deadline: self.leader_elect_renew_deadline,
             retry: self.leader_elect_retry_period,
         };
-        timing.checked().context("leader election")
+        timing.validate().context("leader election")
     }
 
     /// The candidate for the Lease, which is called `name` unless a flag overrides it.

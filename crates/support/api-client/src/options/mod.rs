@@ -14,4 +14,4 @@ pub use embedded::{Embedded, parse_args};
 pub use leader_election::{LeaderElection, run_as_leader};
 pub use log_filter::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
 pub use secure_serving::SecureServing;
-pub use values::{interval, optional_duration, read, read_text, read_yaml, refuse_url_credentials};
+pub use values::{optional_duration, parse_interval, read, read_text, read_yaml, refuse_url_credentials};

@@ -12,8 +12,8 @@ use transport::tls::TlsOptions;
 
 use super::values::read;
 use crate::Context;
-use crate::clients::Clients;
-use crate::health::{HEALTH_PATHS, Metrics, Secured, Server, Tls};
+use crate::clients::ClientAuthenticator;
+use crate::health::{HEALTH_PATHS, Metrics, Server, ServingTls, Tls};
 use crate::reload::Reloading;
 
 /// The secure serving flags, except `--secure-port`, whose default differs by component.
@@ -107,16 +107,16 @@ impl SecureServing {
             component.page(api_machinery::VERSION).text()
                 + &leader_metrics(name, leading.load(Ordering::Relaxed))
         });
-        server.start(&self.reviewer(context)?, Some(metrics));
+        server.start(&self.review_context(context)?, Some(metrics));
         Ok(())
     }
 
-    pub(super) fn tls(&self, name: &str) -> Result<Secured> {
+    pub(super) fn tls(&self, name: &str) -> Result<ServingTls> {
         let (chain, key) = match (&self.tls_cert_file, &self.tls_private_key_file) {
             (Some(chain), Some(key)) => {
                 (read("--tls-cert-file", chain)?, read("--tls-private-key-file", key)?)
             }
-            _ => own_certificate(name)?,
+            _ => self_signed_certificate(name)?,
         };
         let options =
             TlsOptions::new(self.tls_min_version.as_deref().unwrap_or_default(), &self.tls_cipher_suites);
@@ -127,17 +127,17 @@ impl SecureServing {
             .build_with(&options, self.disable_http2_serving)?)
     }
 
-    fn clients(&self) -> Result<Clients> {
+    fn clients(&self) -> Result<ClientAuthenticator> {
         let read =
             |flag: &str, path: &Option<PathBuf>| path.as_deref().map(|path| read(flag, path)).transpose();
         let users = read("--client-ca-file", &self.client_ca_file)?;
         let front_proxies = read("--requestheader-client-ca-file", &self.requestheader_client_ca_file)?;
-        let clients = Clients::new(users.as_deref(), front_proxies.as_deref());
+        let clients = ClientAuthenticator::new(users.as_deref(), front_proxies.as_deref());
         clients.context("--client-ca-file, --requestheader-client-ca-file")
     }
 
     /// The context for TokenReviews and SubjectAccessReviews.
-    fn reviewer(&self, context: &Context) -> Result<Context> {
+    fn review_context(&self, context: &Context) -> Result<Context> {
         let Some(file) = &self.authentication_kubeconfig else { return Ok(context.clone()) };
         if self.authorization_kubeconfig.as_ref() != Some(file) {
             bail!("--authentication-kubeconfig and --authorization-kubeconfig must be the same file");
@@ -148,7 +148,7 @@ impl SecureServing {
 }
 
 /// A self-signed certificate and its key, in PEM.
-fn own_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+fn self_signed_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let made = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
         .context("cannot generate a self-signed serving certificate")?;
     Ok((made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes()))

@@ -24,7 +24,7 @@ pub fn read_yaml(flag: &str, path: &Path) -> Result<String> {
 }
 
 /// Parses the period of a loop, which would spin at zero.
-pub fn interval(text: &str) -> Result<Duration, String> {
+pub fn parse_interval(text: &str) -> Result<Duration, String> {
     Some(parse_setting(text)?)
         .filter(|period| !period.is_zero())
         .ok_or_else(|| "must be greater than 0".to_owned())

@@ -76,7 +76,7 @@ async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upg
     let exchange = async {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(OpenError::Refused(refusal(response).await));
+            return Err(OpenError::Refused(rejection_message(response).await));
         }
         Ok(hyper::upgrade::on(response).await?)
     };
@@ -89,7 +89,7 @@ async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upg
 }
 
 /// The message of a `Status` response, or a fallback.
-async fn refusal(response: Response<Incoming>) -> String {
+async fn rejection_message(response: Response<Incoming>) -> String {
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
@@ -112,7 +112,7 @@ pub async fn serve(
         let targets = targets.clone();
         let tasks = tasks.clone();
         let ended = ended.clone();
-        async move { Ok::<_, Infallible>(reply(request, &targets, &tasks, ended).await) }
+        async move { Ok::<_, Infallible>(handle_connect(request, &targets, &tasks, ended).await) }
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -128,29 +128,32 @@ pub async fn serve(
 }
 
 /// Handles one CONNECT request.
-async fn reply(
+async fn handle_connect(
     mut request: Request<Incoming>,
     targets: &Targets,
     tasks: &TaskTracker,
     ended: CancellationToken,
 ) -> Response<Full<Bytes>> {
     if request.method() != Method::CONNECT {
-        return no(StatusCode::METHOD_NOT_ALLOWED, "only CONNECT requests are supported".to_owned());
+        return error_response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "only CONNECT requests are supported".to_owned(),
+        );
     }
     let target = request.uri().authority().map_or("", |authority| authority.as_str());
     let address = match targets.check(target) {
         Ok(address) => address,
-        Err(refused) => return no(StatusCode::FORBIDDEN, refused.to_string()),
+        Err(refused) => return error_response(StatusCode::FORBIDDEN, refused.to_string()),
     };
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
-        return no(StatusCode::BAD_REQUEST, "the stream cannot be upgraded".to_owned());
+        return error_response(StatusCode::BAD_REQUEST, "the stream cannot be upgraded".to_owned());
     };
     let stream = match tokio::time::timeout(DIAL_TIMEOUT, dial(address)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return no(StatusCode::BAD_GATEWAY, dial_error(&error)),
-        Err(_) => return no(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
+        Ok(Err(error)) => return error_response(StatusCode::BAD_GATEWAY, dial_error(&error)),
+        Err(_) => return error_response(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
     };
-    tasks.spawn_boxed(ended.run_until_cancelled_owned(carry(upgrade, stream, address)));
+    tasks.spawn_boxed(ended.run_until_cancelled_owned(relay_stream(upgrade, stream, address)));
     Response::new(Full::default())
 }
 
@@ -161,7 +164,7 @@ async fn dial(address: SocketAddr) -> std::io::Result<TcpStream> {
 }
 
 /// Copies bytes in both directions until both are closed.
-async fn carry(upgrade: OnUpgrade, mut stream: TcpStream, address: SocketAddr) {
+async fn relay_stream(upgrade: OnUpgrade, mut stream: TcpStream, address: SocketAddr) {
     let upgraded = match upgrade.await {
         Ok(upgraded) => upgraded,
         Err(error) => return tracing::debug!(%error, %address, "a tunnel stream closed early"),
@@ -172,7 +175,7 @@ async fn carry(upgrade: OnUpgrade, mut stream: TcpStream, address: SocketAddr) {
     }
 }
 
-fn no(code: StatusCode, why: String) -> Response<Full<Bytes>> {
+fn error_response(code: StatusCode, why: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(why)));
     *response.status_mut() = code;
     response

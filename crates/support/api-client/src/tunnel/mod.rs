@@ -40,7 +40,11 @@ pub struct Config {
 }
 
 /// Keeps a tunnel to every server, such as `https://192.0.2.1:6443`, until shutdown.
-pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver<BTreeSet<String>>) {
+pub async fn maintain_tunnels(
+    context: Context,
+    config: Config,
+    mut servers: watch::Receiver<BTreeSet<String>>,
+) {
     let mut open: BTreeMap<String, DropGuard> = BTreeMap::new();
     loop {
         let wanted: BTreeSet<String> =
@@ -49,7 +53,7 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
         for server in wanted {
             open.entry(server.clone()).or_insert_with(|| {
                 let shutdown = context.shutdown.child_token();
-                let tunnel = to(context.clone(), config.clone(), server, shutdown.clone());
+                let tunnel = maintain_tunnel(context.clone(), config.clone(), server, shutdown.clone());
                 context.tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(tunnel));
                 shutdown.drop_guard()
             });
@@ -65,7 +69,7 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
 }
 
 /// Keeps a tunnel to one server, until `shutdown` is cancelled.
-async fn to(context: Context, config: Config, server: String, shutdown: CancellationToken) {
+async fn maintain_tunnel(context: Context, config: Config, server: String, shutdown: CancellationToken) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut reported = String::new();
     loop {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{PoisonError, RwLock};
 
 use api_machinery::range::Range;
-use api_machinery::tunnel::is_ordinary;
+use api_machinery::tunnel::is_dialable;
 
 /// Why a target is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,7 @@ impl Targets {
     pub fn check(&self, target: &str) -> Result<SocketAddr, Refused> {
         let address: SocketAddr = target.parse().map_err(|_| Refused::Malformed(target.to_owned()))?;
         let of_a_pod = || self.in_ranges(address.ip()) || self.on_host_network(&address);
-        if self.kubelet.contains(&address) || (is_ordinary(address.ip()) && of_a_pod()) {
+        if self.kubelet.contains(&address) || (is_dialable(address.ip()) && of_a_pod()) {
             return Ok(address);
         }
         Err(Refused::Forbidden(address))

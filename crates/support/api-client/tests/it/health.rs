@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api_client::clients::Clients;
+use api_client::clients::ClientAuthenticator;
 use api_client::health::{HealthError, Metrics, Server, Tls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -77,7 +77,7 @@ async fn health_is_open_and_metrics_are_not() {
 async fn invalid_settings_fail_the_start() {
     let any = "127.0.0.1:0".parse().expect("an address");
     assert!(matches!(
-        Tls { chain: b"", key: b"", clients: &Clients::default() }.build(),
+        Tls { chain: b"", key: b"", clients: &ClientAuthenticator::default() }.build(),
         Err(HealthError::Tls(_))
     ));
     let first = Server::bind(any, None).await.expect("it listens");

@@ -3,7 +3,7 @@
 use api_client::api::{Decode, Pack};
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
-use pod_rules::quota::{Kind, Quota};
+use pod_rules::quota::{Evaluator, Quota};
 use pod_rules::{ports, resource_claims, resources, volumes};
 use serde_json::{Value, json};
 
@@ -90,7 +90,7 @@ fn rules_agree_on_the_full_and_the_partial_pod() {
     assert_eq!(partial, decode(&kept()));
     assert_eq!(resources::requests(&partial), resources::requests(&full));
     assert_eq!(ports::host_ports(&partial), ports::host_ports(&full));
-    assert_eq!(volumes::uses(&partial), volumes::uses(&full));
+    assert_eq!(volumes::pvcs_of(&partial), volumes::pvcs_of(&full));
     assert!(resource_claims::names(&partial).eq(["p-r"]));
 }
 
@@ -101,7 +101,7 @@ fn quota_usage_is_that_of_the_full_pod() {
         "hard": {"pods": "9", "cpu": "9", "memory": "9", "limits.cpu": "9"},
         "scopes": ["Terminating", "BestEffort"], "scopeSelector": {"matchExpressions": [class]},
     }}));
-    let usage = |pod: Value| quota.count(&Kind::Pod, [pod].iter(), jiff::Timestamp::UNIX_EPOCH);
+    let usage = |pod: Value| quota.total_usage(&Evaluator::Pod, [pod].iter(), jiff::Timestamp::UNIX_EPOCH);
     assert!(usage(kept()).values().all(|amount| !amount.is_zero()));
     assert_eq!(usage(encode(&decode(&kept()))), usage(kept()));
 }

@@ -39,7 +39,7 @@ pub enum Driver {
 impl Driver {
     /// The path of a cgroup. A slice's name includes its ancestors, separated by dashes.
     #[must_use]
-    pub fn place(self, group: &str) -> String {
+    pub fn cgroup_path(self, group: &str) -> String {
         if self == Self::Cgroupfs {
             return group.to_owned();
         }
@@ -57,7 +57,7 @@ impl Driver {
 
     /// The path of containerd's cgroup for a container under `path`. Other runtimes use other names.
     #[must_use]
-    pub fn container(self, path: &str, id: &str) -> String {
+    pub fn container_path(self, path: &str, id: &str) -> String {
         match self {
             Self::Cgroupfs => format!("{path}/{id}"),
             Self::Systemd => format!("{path}/cri-containerd-{id}.scope"),
@@ -85,16 +85,16 @@ impl Groups {
         if self.driver == Driver::Cgroupfs {
             return self.hierarchy.apply(path, limits);
         }
-        let name = slice(path)?;
+        let name = slice_name(path)?;
         let unified = matches!(self.hierarchy, Hierarchy::V2(_));
         let mut systemd = Systemd::connect(&self.systemd).await?;
         if !systemd.start(name, unified, limits).await? {
-            let properties = Value::Structures("sv", properties(unified, limits));
+            let properties = Value::Structures("sv", limit_properties(unified, limits));
             let call = vec![Value::Text(name.to_owned()), Value::Bool(true), properties];
             systemd.0.call(MANAGER, "SetUnitProperties", call).await?;
         }
         // systemd applies limits asynchronously, and a container may start before that.
-        self.hierarchy.limit(path, limits)
+        self.hierarchy.set_limits(path, limits)
     }
 
     /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
@@ -104,7 +104,7 @@ impl Groups {
                 // systemd would kill them asynchronously.
                 return Err(io::ErrorKind::ResourceBusy.into());
             }
-            Systemd::connect(&self.systemd).await?.stop(slice(path)?).await?;
+            Systemd::connect(&self.systemd).await?.stop(slice_name(path)?).await?;
         }
         // The runtime creates cgroups under controllers that systemd does not manage.
         self.hierarchy.remove(path)
@@ -116,7 +116,7 @@ impl Groups {
     }
 }
 
-fn slice(path: &str) -> io::Result<&str> {
+fn slice_name(path: &str) -> io::Result<&str> {
     let name = path.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));
     name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {path}")))
 }
@@ -126,36 +126,36 @@ struct Systemd(Bus);
 
 impl Systemd {
     async fn connect(socket: &Path) -> io::Result<Self> {
-        let connected = Bus::direct(socket).await;
+        let connected = Bus::connect_to_peer(socket).await;
         connected.map(Self).map_err(|error| io::Error::new(error.kind(), format!("systemd: {error}")))
     }
 
     /// Starts a slice and returns whether it is new.
     async fn start(&mut self, name: &str, unified: bool, limits: &Limits) -> io::Result<bool> {
-        let mut wanted = properties(unified, limits);
+        let mut wanted = limit_properties(unified, limits);
         wanted.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
         wanted.push(property("DefaultDependencies", Value::Bool(false)));
         let arguments = [name, "fail"].map(|word| Value::Text(word.to_owned()));
         let lists = [Value::Structures("sv", wanted), Value::Structures("sa(sv)", Vec::new())];
-        self.job("StartTransientUnit", arguments.into_iter().chain(lists).collect(), "UnitExists").await
+        self.run_job("StartTransientUnit", arguments.into_iter().chain(lists).collect(), "UnitExists").await
     }
 
     /// Stops a slice, if it exists.
     async fn stop(&mut self, name: &str) -> io::Result<()> {
         let arguments = [name, "replace"].map(|word| Value::Text(word.to_owned()));
-        self.job("StopUnit", arguments.into(), "NoSuchUnit").await.map(drop)
+        self.run_job("StopUnit", arguments.into(), "NoSuchUnit").await.map(drop)
     }
 
     /// Starts a job and waits for it. Returns false if systemd responds with the error `tolerated_error`.
-    async fn job(&mut self, method: &str, call: Vec<Value>, tolerated_error: &str) -> io::Result<bool> {
+    async fn run_job(&mut self, method: &str, call: Vec<Value>, tolerated_error: &str) -> io::Result<bool> {
         let response = match self.0.call(MANAGER, method, call).await {
-            Err(error) if is_refusal(&error, tolerated_error) => return Ok(false),
+            Err(error) if is_method_error(&error, tolerated_error) => return Ok(false),
             response => response?,
         };
         let done = async {
             loop {
                 // Number, job, unit, result.
-                let ended = self.0.signal("JobRemoved").await?;
+                let ended = self.0.next_signal("JobRemoved").await?;
                 if ended.get(1) == response.values.first() {
                     return Ok::<_, io::Error>(ended.into_iter().nth(3));
                 }
@@ -170,7 +170,7 @@ impl Systemd {
     }
 }
 
-fn is_refusal(error: &io::Error, name: &str) -> bool {
+fn is_method_error(error: &io::Error, name: &str) -> bool {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref::<MethodError>());
     refusal.is_some_and(|refusal| refusal.name.rsplit('.').next() == Some(name))
 }
@@ -180,13 +180,13 @@ fn property(name: &str, value: Value) -> Vec<Value> {
 }
 
 /// Limits as systemd properties; unlimited is the maximum value.
-fn properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
+fn limit_properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
     let mut found: Vec<_> =
         ACCOUNTING[usize::from(!unified)].map(|name| property(name, Value::Bool(true))).into();
     let mut add =
         |[v2, v1]: [&str; 2], value| found.push(property(if unified { v2 } else { v1 }, Value::U64(value)));
     if let Some(shares) = limits.cpu_shares {
-        let value = if unified { super::weight(shares) } else { shares.max(2) };
+        let value = if unified { super::shares_to_weight(shares) } else { shares.max(2) };
         add(["CPUWeight", "CPUShares"], value);
     }
     if let Some(quota) = limits.cpu_quota {
@@ -211,19 +211,19 @@ mod tests {
 
     #[test]
     fn slice_names_include_their_ancestors() {
-        let path = Driver::Systemd.place("/kubepods/burstable/pod1-2");
+        let path = Driver::Systemd.cgroup_path("/kubepods/burstable/pod1-2");
         assert_eq!(path, "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod1_2.slice");
-        assert_eq!(slice(&path).expect("one"), "kubepods-burstable-pod1_2.slice");
-        assert_eq!(Driver::Cgroupfs.place("/kubepods/pod1-2"), "/kubepods/pod1-2");
+        assert_eq!(slice_name(&path).expect("one"), "kubepods-burstable-pod1_2.slice");
+        assert_eq!(Driver::Cgroupfs.cgroup_path("/kubepods/pod1-2"), "/kubepods/pod1-2");
         for none in ["/kubepods", "/", "/a.slice/", ".slice"] {
-            assert!(slice(none).is_err(), "{none}");
+            assert!(slice_name(none).is_err(), "{none}");
         }
     }
 
     #[test]
     fn limits_become_systemd_properties() {
         let rendered = |unified, limits| {
-            let mut rendered = properties(unified, &limits).split_off(ACCOUNTING[0].len());
+            let mut rendered = limit_properties(unified, &limits).split_off(ACCOUNTING[0].len());
             rendered.iter_mut().for_each(|property| assert_eq!(property.len(), 2));
             rendered.into_iter().map(|property| format!("{property:?}")).collect::<Vec<_>>().join("\n")
         };

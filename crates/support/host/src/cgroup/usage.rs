@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use small_code::CollectBTree;
 
-use super::{Hierarchy, inside};
+use super::{Hierarchy, cgroup_directory};
 
 /// In cgroup v1, a limit at or above this means unlimited.
 const UNLIMITED: u64 = 1 << 62;
@@ -71,7 +71,7 @@ impl Memory {
 
     /// Unreclaimable memory: usage minus disk-backed page cache.
     #[must_use]
-    pub fn held(&self) -> u64 {
+    pub fn unreclaimable(&self) -> u64 {
         self.usage.saturating_sub(self.file.saturating_sub(self.shared))
     }
 }
@@ -92,19 +92,19 @@ pub struct Io {
 impl Io {
     fn version_1(bytes: &str, operations: &str) -> Io {
         Io {
-            read_bytes: of_devices(bytes, "Read"),
-            written_bytes: of_devices(bytes, "Write"),
-            reads: of_devices(operations, "Read"),
-            writes: of_devices(operations, "Write"),
+            read_bytes: sum_v1_io(bytes, "Read"),
+            written_bytes: sum_v1_io(bytes, "Write"),
+            reads: sum_v1_io(operations, "Read"),
+            writes: sum_v1_io(operations, "Write"),
         }
     }
 
     fn version_2(stat: &str) -> Io {
         Io {
-            read_bytes: assigned(stat, "rbytes="),
-            written_bytes: assigned(stat, "wbytes="),
-            reads: assigned(stat, "rios="),
-            writes: assigned(stat, "wios="),
+            read_bytes: sum_v2_io(stat, "rbytes="),
+            written_bytes: sum_v2_io(stat, "wbytes="),
+            reads: sum_v2_io(stat, "rios="),
+            writes: sum_v2_io(stat, "wios="),
         }
     }
 }
@@ -115,7 +115,7 @@ impl Hierarchy {
         let files = Files { hierarchy: self, group };
         let Some(accounted) = files.read("cpuacct", ["cpuacct.usage", "cpu.stat"])? else { return Ok(None) };
         Ok(Some(match self {
-            Self::V1(_) => files.version_1(number(&accounted))?,
+            Self::V1(_) => files.version_1(parse_counter(&accounted))?,
             Self::V2(_) => files.version_2(&accounted)?,
         }))
     }
@@ -125,7 +125,7 @@ impl Hierarchy {
         let files = Files { hierarchy: self, group };
         let (bytes, operations) = match self {
             Self::V1(_) => files.blkio()?,
-            Self::V2(_) => (files.text("io", "io.stat")?, String::new()),
+            Self::V2(_) => (files.read_or_empty("io", "io.stat")?, String::new()),
         };
         let devices =
             bytes.lines().filter_map(|line| line.split(' ').next()).filter(|word| word.contains(':'));
@@ -175,96 +175,99 @@ impl Files<'_> {
     }
 
     /// Reads a file; empty if it does not exist.
-    fn text(&self, controller: &str, file: &str) -> io::Result<String> {
+    fn read_or_empty(&self, controller: &str, file: &str) -> io::Result<String> {
         Ok(self.read(controller, [file, file])?.unwrap_or_default())
     }
 
     /// The v1 files with bytes and with operations.
     fn blkio(&self) -> io::Result<(String, String)> {
         Ok((
-            self.text("blkio", "blkio.throttle.io_service_bytes")?,
-            self.text("blkio", "blkio.throttle.io_serviced")?,
+            self.read_or_empty("blkio", "blkio.throttle.io_service_bytes")?,
+            self.read_or_empty("blkio", "blkio.throttle.io_serviced")?,
         ))
     }
 
     fn version_1(&self, cpu: u64) -> io::Result<Usage> {
-        let throttling = self.text("cpu", "cpu.stat")?;
-        let memory = self.text("memory", "memory.stat")?;
-        let limit = number(&self.text("memory", "memory.limit_in_bytes")?);
+        let throttling = self.read_or_empty("cpu", "cpu.stat")?;
+        let memory = self.read_or_empty("memory", "memory.stat")?;
+        let limit = parse_counter(&self.read_or_empty("memory", "memory.limit_in_bytes")?);
         let (bytes, operations) = self.blkio()?;
         Ok(Usage {
             cpu: Cpu {
                 total: cpu,
-                periods: field(&throttling, "nr_periods"),
-                throttled_periods: field(&throttling, "nr_throttled"),
-                throttled: field(&throttling, "throttled_time"),
+                periods: stat_field(&throttling, "nr_periods"),
+                throttled_periods: stat_field(&throttling, "nr_throttled"),
+                throttled: stat_field(&throttling, "throttled_time"),
             },
             memory: Memory {
-                usage: number(&self.text("memory", "memory.usage_in_bytes")?),
-                inactive_file: field(&memory, "total_inactive_file"),
-                anonymous: field(&memory, "total_rss"),
-                file: field(&memory, "total_cache"),
-                shared: field(&memory, "total_shmem"),
-                swap: field(&memory, "total_swap"),
-                faults: field(&memory, "total_pgfault"),
-                major_faults: field(&memory, "total_pgmajfault"),
+                usage: parse_counter(&self.read_or_empty("memory", "memory.usage_in_bytes")?),
+                inactive_file: stat_field(&memory, "total_inactive_file"),
+                anonymous: stat_field(&memory, "total_rss"),
+                file: stat_field(&memory, "total_cache"),
+                shared: stat_field(&memory, "total_shmem"),
+                swap: stat_field(&memory, "total_swap"),
+                faults: stat_field(&memory, "total_pgfault"),
+                major_faults: stat_field(&memory, "total_pgmajfault"),
                 limit: Some(limit).filter(|limit| (1..UNLIMITED).contains(limit)),
             },
             io: Io::version_1(&bytes, &operations),
-            processes: number(&self.text("pids", "pids.current")?),
+            processes: parse_counter(&self.read_or_empty("pids", "pids.current")?),
         })
     }
 
     fn version_2(&self, cpu: &str) -> io::Result<Usage> {
-        let memory = self.text("memory", "memory.stat")?;
-        let io = self.text("io", "io.stat")?;
+        let memory = self.read_or_empty("memory", "memory.stat")?;
+        let io = self.read_or_empty("io", "io.stat")?;
         Ok(Usage {
             cpu: Cpu {
-                total: field(cpu, "usage_usec") * 1000,
-                periods: field(cpu, "nr_periods"),
-                throttled_periods: field(cpu, "nr_throttled"),
-                throttled: field(cpu, "throttled_usec") * 1000,
+                total: stat_field(cpu, "usage_usec") * 1000,
+                periods: stat_field(cpu, "nr_periods"),
+                throttled_periods: stat_field(cpu, "nr_throttled"),
+                throttled: stat_field(cpu, "throttled_usec") * 1000,
             },
             memory: Memory {
-                usage: number(&self.text("memory", "memory.current")?),
-                inactive_file: field(&memory, "inactive_file"),
-                anonymous: field(&memory, "anon"),
-                file: field(&memory, "file"),
-                shared: field(&memory, "shmem"),
-                swap: number(&self.text("memory", "memory.swap.current")?),
-                faults: field(&memory, "pgfault"),
-                major_faults: field(&memory, "pgmajfault"),
-                limit: self.text("memory", "memory.max")?.trim().parse().ok(),
+                usage: parse_counter(&self.read_or_empty("memory", "memory.current")?),
+                inactive_file: stat_field(&memory, "inactive_file"),
+                anonymous: stat_field(&memory, "anon"),
+                file: stat_field(&memory, "file"),
+                shared: stat_field(&memory, "shmem"),
+                swap: parse_counter(&self.read_or_empty("memory", "memory.swap.current")?),
+                faults: stat_field(&memory, "pgfault"),
+                major_faults: stat_field(&memory, "pgmajfault"),
+                limit: self.read_or_empty("memory", "memory.max")?.trim().parse().ok(),
             },
             io: Io::version_2(&io),
-            processes: number(&self.text("pids", "pids.current")?),
+            processes: parse_counter(&self.read_or_empty("pids", "pids.current")?),
         })
     }
 }
 
 fn directory(root: &Path, group: &str) -> io::Result<PathBuf> {
-    if group == "/" { Ok(root.to_owned()) } else { inside(root, group) }
+    if group == "/" { Ok(root.to_owned()) } else { cgroup_directory(root, group) }
 }
 
-fn number(text: &str) -> u64 {
+fn parse_counter(text: &str) -> u64 {
     text.trim().parse().unwrap_or(0)
 }
 
 /// The value in the line `name value`.
-fn field(text: &str, name: &str) -> u64 {
+fn stat_field(text: &str, name: &str) -> u64 {
     let mut pairs = text.lines().filter_map(|line| line.split_once(' '));
-    pairs.find(|(key, _)| *key == name).map_or(0, |(_, value)| number(value))
+    pairs.find(|(key, _)| *key == name).map_or(0, |(_, value)| parse_counter(value))
 }
 
 /// The sum over lines such as `8:0 Read 4096`.
-fn of_devices(text: &str, what: &str) -> u64 {
+fn sum_v1_io(text: &str, what: &str) -> u64 {
     let fields = text.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    fields.filter(|fields| fields.len() == 3 && fields[1] == what).map(|fields| number(fields[2])).sum()
+    fields
+        .filter(|fields| fields.len() == 3 && fields[1] == what)
+        .map(|fields| parse_counter(fields[2]))
+        .sum()
 }
 
 /// The sum over lines such as `8:0 rbytes=4096 wbytes=0`.
-fn assigned(text: &str, name: &str) -> u64 {
-    text.split_ascii_whitespace().filter_map(|word| word.strip_prefix(name)).map(number).sum()
+fn sum_v2_io(text: &str, name: &str) -> u64 {
+    text.split_ascii_whitespace().filter_map(|word| word.strip_prefix(name)).map(parse_counter).sum()
 }
 
 #[cfg(test)]
@@ -330,7 +333,7 @@ mod tests {
         let [v1, v2] = [&v1.1, &v2.1].map(|found| found.usage("/p").expect("readable").expect("there"));
         assert_eq!(v1, v2);
         assert_eq!((v1.cpu.total, v1.cpu.throttled, v1.memory.working_set()), (5000, 3000, 800));
-        assert_eq!(v1.memory.held(), 350);
+        assert_eq!(v1.memory.unreclaimable(), 350);
         assert_eq!((v1.io.read_bytes, v1.io.writes, v1.processes, v1.memory.limit), (11, 3, 3, None));
     }
 

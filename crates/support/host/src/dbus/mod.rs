@@ -77,13 +77,13 @@ pub struct Bus {
 impl Bus {
     /// Connects to a bus and authenticates as this process's user.
     pub async fn connect(socket: &Path) -> io::Result<Self> {
-        let mut bus = Self::direct(socket).await?;
+        let mut bus = Self::connect_to_peer(socket).await?;
         bus.call(BUS, "Hello", Vec::new()).await?;
         Ok(bus)
     }
 
     /// Connects to a peer without a bus. Its signals arrive without a subscription.
-    pub async fn direct(socket: &Path) -> io::Result<Self> {
+    pub async fn connect_to_peer(socket: &Path) -> io::Result<Self> {
         let connect = async {
             let stream = UnixStream::connect(socket).await?;
             let mut bus = Self {
@@ -163,7 +163,7 @@ impl Bus {
     }
 
     /// Subscribes to signals.
-    pub async fn listen(&mut self, source: Target<'_>, signal: &str) -> io::Result<()> {
+    pub async fn subscribe(&mut self, source: Target<'_>, signal: &str) -> io::Result<()> {
         let Target { name, path, interface } = source;
         let rule =
             format!("type='signal',sender='{name}',path='{path}',interface='{interface}',member='{signal}'");
@@ -171,7 +171,7 @@ impl Bus {
     }
 
     /// Waits for the next signal of this name and returns its arguments. Cancel safe.
-    pub async fn signal(&mut self, name: &str) -> io::Result<Vec<Value>> {
+    pub async fn next_signal(&mut self, name: &str) -> io::Result<Vec<Value>> {
         loop {
             let message = match self.signals.pop_front() {
                 Some(message) => message,
@@ -189,7 +189,7 @@ impl Bus {
 
     async fn receive(&mut self) -> io::Result<Message> {
         loop {
-            if let Some((mut message, size)) = Message::first(&self.read)? {
+            if let Some((mut message, size)) = Message::decode_first(&self.read)? {
                 self.read.drain(..size);
                 let count = message.promised_descriptors().min(self.descriptors.len());
                 message.descriptors = self.descriptors.drain(..count).collect();

@@ -94,8 +94,8 @@ pub struct Message {
 
 impl Message {
     /// Decodes the first message and returns it with its length; `None` until it is complete.
-    pub fn first(bytes: &[u8]) -> io::Result<Option<(Self, usize)>> {
-        match size(bytes)?.and_then(|size| Some((bytes.get(..size)?, size))) {
+    pub fn decode_first(bytes: &[u8]) -> io::Result<Option<(Self, usize)>> {
+        match first_message_size(bytes)?.and_then(|size| Some((bytes.get(..size)?, size))) {
             Some((whole, size)) => Ok(Some((Self::decode(whole)?, size))),
             None => Ok(None),
         }
@@ -117,25 +117,25 @@ impl Message {
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         for value in &self.body {
-            put(&mut body, value);
+            put_value(&mut body, value);
         }
         let mut fields = self.fields.clone();
         if !self.body.is_empty() {
             fields.insert(SIGNATURE, Value::Signature(self.body.iter().map(Value::code).collect()));
         }
         if !self.descriptors.is_empty() {
-            fields.insert(DESCRIPTORS, Value::U32(length(self.descriptors.len())));
+            fields.insert(DESCRIPTORS, Value::U32(length_as_u32(self.descriptors.len())));
         }
         let mut bytes = vec![b'l', self.kind as u8, 0, 1];
-        bytes.extend(length(body.len()).to_le_bytes());
+        bytes.extend(length_as_u32(body.len()).to_le_bytes());
         bytes.extend(self.serial.to_le_bytes());
         bytes.extend([0; 4]);
         for (field, value) in fields {
             align(&mut bytes, 8);
             bytes.push(field);
-            put(&mut bytes, &Value::Variant(Box::new(value)));
+            put_value(&mut bytes, &Value::Variant(Box::new(value)));
         }
-        let listed = length(bytes.len() - FIXED_HEADER_BYTES).to_le_bytes();
+        let listed = length_as_u32(bytes.len() - FIXED_HEADER_BYTES).to_le_bytes();
         bytes[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&listed);
         align(&mut bytes, 8);
         bytes.extend(body);
@@ -148,12 +148,12 @@ impl Message {
             Some(2) => Kind::Return,
             Some(3) => Kind::Error,
             Some(4) => Kind::Signal,
-            _ => return Err(broken("unknown message type")),
+            _ => return Err(invalid_message("unknown message type")),
         };
         let mut reader = Reader { bytes, at: 4 };
-        let body = reader.number()? as usize;
-        let serial = reader.number()?;
-        let end = FIXED_HEADER_BYTES + reader.number()? as usize;
+        let body = reader.read_u32()? as usize;
+        let serial = reader.read_u32()?;
+        let end = FIXED_HEADER_BYTES + reader.read_u32()? as usize;
         let mut fields = BTreeMap::new();
         while reader.at < end {
             reader.align(8)?;
@@ -162,7 +162,8 @@ impl Message {
         }
         reader.align(8)?;
         let start = reader.at;
-        let mut reader = Reader { bytes: bytes.get(start..start + body).ok_or_else(cut)?, at: 0 };
+        let mut reader =
+            Reader { bytes: bytes.get(start..start + body).ok_or_else(truncated_message)?, at: 0 };
         let signature = match fields.get(&SIGNATURE) {
             Some(Value::Signature(signature)) => signature.clone(),
             _ => String::new(),
@@ -184,45 +185,45 @@ impl Message {
 }
 
 /// The length of the first message, once its header is complete.
-fn size(bytes: &[u8]) -> io::Result<Option<usize>> {
+fn first_message_size(bytes: &[u8]) -> io::Result<Option<usize>> {
     if bytes.len() < FIXED_HEADER_BYTES {
         return Ok(None);
     }
     if bytes[0] != b'l' || bytes[3] != 1 {
-        return Err(broken("unsupported byte order or version"));
+        return Err(invalid_message("unsupported byte order or version"));
     }
     let mut reader = Reader { bytes, at: 4 };
-    let body = reader.number()? as usize;
+    let body = reader.read_u32()? as usize;
     reader.at = FIXED_HEADER_BYTES - 4;
-    let fields = reader.number()? as usize;
+    let fields = reader.read_u32()? as usize;
     let size = body.saturating_add(FIXED_HEADER_BYTES + fields.saturating_add(7) / 8 * 8);
-    if size > MAX_MESSAGE_BYTES { Err(broken("too long")) } else { Ok(Some(size)) }
+    if size > MAX_MESSAGE_BYTES { Err(invalid_message("too long")) } else { Ok(Some(size)) }
 }
 
-fn length(length: usize) -> u32 {
+fn length_as_u32(length: usize) -> u32 {
     u32::try_from(length).expect("messages of ours are short")
 }
 
-fn broken(reason: &str) -> io::Error {
+fn invalid_message(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("invalid D-Bus message: {reason}"))
 }
 
-fn cut() -> io::Error {
-    broken("truncated")
+fn truncated_message() -> io::Error {
+    invalid_message("truncated")
 }
 
 fn align(bytes: &mut Vec<u8>, to: usize) {
     bytes.resize(bytes.len().next_multiple_of(to), 0);
 }
 
-fn put(bytes: &mut Vec<u8>, value: &Value) {
+fn put_value(bytes: &mut Vec<u8>, value: &Value) {
     let number = |bytes: &mut Vec<u8>, number: [u8; 4]| {
         align(bytes, 4);
         bytes.extend(number);
     };
     match value {
         Value::Text(text) | Value::Path(text) => {
-            number(bytes, length(text.len()).to_le_bytes());
+            number(bytes, length_as_u32(text.len()).to_le_bytes());
             bytes.extend(text.bytes().chain([0]));
         }
         Value::Signature(text) => {
@@ -237,8 +238,8 @@ fn put(bytes: &mut Vec<u8>, value: &Value) {
             bytes.extend(value.to_le_bytes());
         }
         Value::Variant(value) => {
-            put(bytes, &Value::Signature(value.code().into_owned()));
-            put(bytes, value);
+            put_value(bytes, &Value::Signature(value.code().into_owned()));
+            put_value(bytes, value);
         }
         Value::Structures(_, structures) => {
             number(bytes, [0; 4]);
@@ -248,10 +249,10 @@ fn put(bytes: &mut Vec<u8>, value: &Value) {
             for structure in structures {
                 align(bytes, 8);
                 for value in structure {
-                    put(bytes, value);
+                    put_value(bytes, value);
                 }
             }
-            let listed = length(bytes.len() - start).to_le_bytes();
+            let listed = length_as_u32(bytes.len() - start).to_le_bytes();
             bytes[before - 4..before].copy_from_slice(&listed);
         }
     }
@@ -264,8 +265,8 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> io::Result<&'a [u8]> {
-        let end = self.at.checked_add(count).ok_or_else(cut)?;
-        let taken = self.bytes.get(self.at..end).ok_or_else(cut)?;
+        let end = self.at.checked_add(count).ok_or_else(truncated_message)?;
+        let taken = self.bytes.get(self.at..end).ok_or_else(truncated_message)?;
         self.at = end;
         Ok(taken)
     }
@@ -274,20 +275,21 @@ impl<'a> Reader<'a> {
         self.take(self.at.next_multiple_of(to) - self.at).map(drop)
     }
 
-    fn number(&mut self) -> io::Result<u32> {
+    fn read_u32(&mut self) -> io::Result<u32> {
         self.align(4)?;
-        self.take(4)?.try_into().map(u32::from_le_bytes).map_err(|_| cut())
+        self.take(4)?.try_into().map(u32::from_le_bytes).map_err(|_| truncated_message())
     }
 
-    fn text(&mut self, length: usize) -> io::Result<String> {
-        let text = std::str::from_utf8(self.take(length)?).map_err(|_| broken("malformed string"))?;
+    fn read_string(&mut self, length: usize) -> io::Result<String> {
+        let text =
+            std::str::from_utf8(self.take(length)?).map_err(|_| invalid_message("malformed string"))?;
         self.take(1)?;
         Ok(text.to_owned())
     }
 
     fn signature(&mut self) -> io::Result<String> {
         let length = self.take(1)?[0];
-        self.text(usize::from(length))
+        self.read_string(usize::from(length))
     }
 
     fn variant(&mut self) -> io::Result<Value> {
@@ -296,28 +298,28 @@ impl<'a> Reader<'a> {
         match (codes.next(), codes.next()) {
             // Nested variants are never sent here, and would allow unbounded recursion.
             (Some(code), None) if code != 'v' => self.value(code),
-            _ => Err(broken("unsupported value type")),
+            _ => Err(invalid_message("unsupported value type")),
         }
     }
 
     fn value(&mut self, code: char) -> io::Result<Value> {
         Ok(match code {
             's' | 'o' => {
-                let length = self.number()? as usize;
-                let text = self.text(length)?;
+                let length = self.read_u32()? as usize;
+                let text = self.read_string(length)?;
                 if code == 's' { Value::Text(text) } else { Value::Path(text) }
             }
             'g' => Value::Signature(self.signature()?),
-            'b' => Value::Bool(self.number()? != 0),
-            'i' => Value::I32(self.number()?.cast_signed()),
-            'u' => Value::U32(self.number()?),
-            'h' => Value::Descriptor(self.number()?),
+            'b' => Value::Bool(self.read_u32()? != 0),
+            'i' => Value::I32(self.read_u32()?.cast_signed()),
+            'u' => Value::U32(self.read_u32()?),
+            'h' => Value::Descriptor(self.read_u32()?),
             't' => {
                 self.align(8)?;
-                Value::U64(self.take(8)?.try_into().map(u64::from_le_bytes).map_err(|_| cut())?)
+                Value::U64(self.take(8)?.try_into().map(u64::from_le_bytes).map_err(|_| truncated_message())?)
             }
             'v' => Value::Variant(Box::new(self.variant()?)),
-            _ => return Err(broken("unsupported value type")),
+            _ => return Err(invalid_message("unsupported value type")),
         })
     }
 }
@@ -345,8 +347,8 @@ mod tests {
     #[test]
     fn a_message_is_read_as_it_was_written() {
         let bytes = message().encode();
-        assert_eq!(size(&bytes).expect("sound"), Some(bytes.len()));
-        assert_eq!(size(&bytes[..15]).expect("sound"), None);
+        assert_eq!(first_message_size(&bytes).expect("sound"), Some(bytes.len()));
+        assert_eq!(first_message_size(&bytes[..15]).expect("sound"), None);
         let read = Message::decode(&bytes).expect("sound");
         assert_eq!((read.kind, read.serial, read.body), (Kind::Signal, 9, message().body));
         let same = Message::decode(&bytes).expect("sound");
@@ -358,7 +360,7 @@ mod tests {
         let list = |items| Value::Structures("sv", items);
         let one = vec![Value::Text("a".to_owned()), Value::Variant(Box::new(Value::Bool(true)))];
         let mut bytes = Vec::new();
-        put(&mut bytes, &list(vec![one.clone(), one]));
+        put_value(&mut bytes, &list(vec![one.clone(), one]));
         // The length leaves out the gap before the first.
         let structure = [1, 0, 0, 0, b'a', 0, 1, b'b', 0, 0, 0, 0, 1, 0, 0, 0];
         let expected = [&[32, 0, 0, 0, 0, 0, 0, 0][..], &structure, &structure].concat();
@@ -381,13 +383,13 @@ mod tests {
                 let mut strange = bytes.clone();
                 strange[at] = byte;
                 // Either result is fine, as long as it neither hangs nor panics.
-                if size(&strange).is_ok() && Message::decode(&strange).is_ok() {
+                if first_message_size(&strange).is_ok() && Message::decode(&strange).is_ok() {
                     continue;
                 }
             }
         }
         let mut long = bytes;
         long[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert!(size(&long).is_err());
+        assert!(first_message_size(&long).is_err());
     }
 }

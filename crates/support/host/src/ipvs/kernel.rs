@@ -55,7 +55,7 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
     what.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, IpvsError> + Send + 'static,
 ) -> Result<T, IpvsError> {
     small_code::spawn_blocking(work).await.map_err(|error| IpvsError::Connection(error.into()))?
@@ -65,7 +65,7 @@ impl IpvsSocket {
     /// `None` if the kernel has no IPVS.
     fn open() -> io::Result<Option<Self>> {
         let socket = Socket::open(Some(GENERIC))?;
-        match socket.dump(&wire::family_request(), |message| wire::family(message.body)) {
+        match socket.dump(&wire::family_request(), |message| wire::decode_family_id(message.body)) {
             Ok(found) => Ok(found.first().map(|&family| Self { socket, family })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -74,12 +74,16 @@ impl IpvsSocket {
 
     fn destinations(&self, of: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
         let request = wire::destinations_request(self.family, of);
-        Ok(self.socket.dump(&request, |message| wire::destination(message.body))?.into_iter().collect_btree())
+        Ok(self
+            .socket
+            .dump(&request, |message| wire::decode_destination(message.body))?
+            .into_iter()
+            .collect_btree())
     }
 
     fn services(&self) -> io::Result<Services> {
         let request = wire::services_request(self.family);
-        let found = stable_dump(|| self.socket.dump(&request, |message| wire::service(message.body)))?;
+        let found = stable_dump(|| self.socket.dump(&request, |message| wire::decode_service(message.body)))?;
         let with = |(service, scheduling)| {
             let destinations = self.destinations(service)?;
             Ok((service, ServiceState { scheduling, destinations }))
@@ -92,11 +96,11 @@ impl IpvsSocket {
             let mut bytes = Vec::new();
             let mut last = 0;
             for (sequence, change) in (0..).zip(batch) {
-                wire::change(&mut bytes, self.family, sequence, change);
+                wire::put_change(&mut bytes, self.family, sequence, change);
                 last = sequence;
             }
             self.socket.send(&bytes).map_err(IpvsError::Connection)?;
-            self.socket.acknowledgements(last).map_err(|netlink::Refused { sequence, source }| {
+            self.socket.read_acknowledgements(last).map_err(|netlink::Refused { sequence, source }| {
                 let change = usize::try_from(sequence).ok().and_then(|place| batch.get(place));
                 match (change, source.kind()) {
                     (
@@ -132,7 +136,7 @@ fn stable_dump<K: Ord, V: PartialEq>(
     Err(netlink::inconsistent_dump())
 }
 
-fn addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
+fn list_addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
     let held = routes.index(LINK)?;
     let services = routes.index(SERVICE_LINK)?;
     let mut found = Addresses::default();
@@ -155,7 +159,7 @@ fn before_5_9(release: &str) -> bool {
     version < (5, 9)
 }
 
-fn release() -> String {
+fn kernel_release() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
@@ -166,7 +170,7 @@ impl Kernel {
     }
 
     /// Opens the socket in the calling thread's network namespace, loading the module if needed.
-    async fn server(&self) -> Result<Arc<Mutex<IpvsSocket>>, IpvsError> {
+    async fn ipvs_socket(&self) -> Result<Arc<Mutex<IpvsSocket>>, IpvsError> {
         if let Some(server) = &*lock(&self.virtual_server) {
             return Ok(server.clone());
         }
@@ -178,11 +182,11 @@ impl Kernel {
             }
             opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         }
-        let server = opened.ok_or_else(|| IpvsError::Absent { release: release(), reason })?;
+        let server = opened.ok_or_else(|| IpvsError::Absent { release: kernel_release(), reason })?;
         Ok(lock(&self.virtual_server).insert(Arc::new(Mutex::new(server))).clone())
     }
 
-    fn routes(&self) -> Result<Arc<Mutex<RouteSocket>>, IpvsError> {
+    fn route_socket(&self) -> Result<Arc<Mutex<RouteSocket>>, IpvsError> {
         let mut routes = lock(&self.routes);
         if let Some(routes) = &*routes {
             return Ok(routes.clone());
@@ -195,9 +199,9 @@ impl Kernel {
 #[async_trait]
 impl Ipvs for Kernel {
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError> {
-        self.server().await?;
+        self.ipvs_socket().await?;
         set_sysctls(&SYSCTLS)?;
-        if before_5_9(&release()) {
+        if before_5_9(&kernel_release()) {
             set_sysctls(&[CONN_REUSE_MODE])?;
         }
         if strict_arp {
@@ -211,16 +215,16 @@ impl Ipvs for Kernel {
     }
 
     async fn services(&self) -> Result<Services, IpvsError> {
-        let server = self.server().await?;
-        blocking(move || lock(&server).services().map_err(IpvsError::Connection)).await
+        let server = self.ipvs_socket().await?;
+        run_blocking(move || lock(&server).services().map_err(IpvsError::Connection)).await
     }
 
     async fn destinations(
         &self,
         of: Vec<VirtualService>,
     ) -> Result<BTreeMap<VirtualService, BTreeMap<Destination, Load>>, IpvsError> {
-        let server = self.server().await?;
-        blocking(move || {
+        let server = self.ipvs_socket().await?;
+        run_blocking(move || {
             let server = lock(&server);
             let found = of.into_iter().map(|service| Ok((service, server.destinations(service)?)));
             found.try_collect_btree().map_err(IpvsError::Connection)
@@ -229,13 +233,13 @@ impl Ipvs for Kernel {
     }
 
     async fn change(&self, changes: Vec<Change>) -> Result<(), IpvsError> {
-        let server = self.server().await?;
-        blocking(move || lock(&server).change(&changes)).await
+        let server = self.ipvs_socket().await?;
+        run_blocking(move || lock(&server).change(&changes)).await
     }
 
     async fn addresses(&self) -> Result<Addresses, IpvsError> {
-        let routes = self.routes()?;
-        blocking(move || addresses(&lock(&routes))).await
+        let routes = self.route_socket()?;
+        run_blocking(move || list_addresses(&lock(&routes))).await
     }
 
     async fn hold(&self, add: Vec<Ipv4Addr>, remove: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
@@ -248,13 +252,14 @@ impl Ipvs for Kernel {
         if changes.is_empty() {
             return Ok(());
         }
-        let routes = self.routes()?;
-        blocking(move || Ok(lock(&routes).apply(&changes)?)).await
+        let routes = self.route_socket()?;
+        run_blocking(move || Ok(lock(&routes).apply(&changes)?)).await
     }
 
     fn monitor(&self) -> Result<mpsc::Receiver<()>, IpvsError> {
-        let own = lock(&*self.routes()?).0.port();
-        let open = || process::watch(netlink::bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
+        let own = lock(&*self.route_socket()?).0.port();
+        let open =
+            || process::register_readable(netlink::open_bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
         let socket = open().map_err(IpvsError::Connection)?;
         let (sender, receiver) = mpsc::channel(1);
         self.tasks.spawn_boxed(async move {
@@ -296,7 +301,7 @@ pub async fn clear() -> Result<bool, IpvsError> {
     }
     if let Some(IpvsSocket { socket, family }) = IpvsSocket::open().map_err(IpvsError::Connection)? {
         socket.send(&wire::flush_request(family)).map_err(IpvsError::Connection)?;
-        socket.acknowledgements(0).map_err(|refused| IpvsError::Connection(refused.source))?;
+        socket.read_acknowledgements(0).map_err(|refused| IpvsError::Connection(refused.source))?;
     }
     links::apply([links::Change::DeleteLink(LINK.to_owned())]).await?;
     Ok(true)
@@ -336,7 +341,10 @@ mod tests {
             Ok(_) => {}
             Err(error @ IpvsError::Absent { .. }) => {
                 let text = error.to_string();
-                assert!(text.contains("module ip_vs is missing") && text.contains(&release()), "{text}");
+                assert!(
+                    text.contains("module ip_vs is missing") && text.contains(&kernel_release()),
+                    "{text}"
+                );
             }
             Err(IpvsError::Connection(error)) => {
                 assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");

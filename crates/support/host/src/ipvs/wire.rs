@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
-use crate::netlink::{ACK, DUMP, NESTED, REQUEST, attribute, attributes, message, text};
+use crate::netlink::{ACK, DUMP, NESTED, REQUEST, attributes, put_attribute, put_message, put_string};
 
 /// The generic netlink family's name; the kernel assigns its ID.
 const NAME: &str = "IPVS";
@@ -60,18 +60,18 @@ const FORWARD_NAT: u32 = 0;
 
 pub(super) fn family_request() -> Vec<u8> {
     let mut out = Vec::new();
-    generic(&mut out, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
-        attribute(out, FAMILY_NAME, |out| text(out, NAME));
+    put_generic_message(&mut out, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
+        put_attribute(out, FAMILY_NAME, |out| put_string(out, NAME));
     });
     out
 }
 
-pub(super) fn family(body: &[u8]) -> Option<u16> {
+pub(super) fn decode_family_id(body: &[u8]) -> Option<u16> {
     let (_, value) = attributes(body.get(4..)?).find(|(kind, _)| *kind == FAMILY_ID)?;
     Some(u16::from_ne_bytes(*value.first_chunk()?))
 }
 
-fn generic(
+fn put_generic_message(
     out: &mut Vec<u8>,
     kind: u16,
     flags: u16,
@@ -79,13 +79,13 @@ fn generic(
     command: u8,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
-    message(out, kind, flags, sequence, |out| {
+    put_message(out, kind, flags, sequence, |out| {
         out.extend([command, 1, 0, 0]);
         body(out);
     });
 }
 
-pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Change) {
+pub(super) fn put_change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Change) {
     let (command, service, scheduling) = match change {
         Change::AddService(service, scheduling) => (NEW_SERVICE, service, Some(scheduling)),
         Change::SetService(service, scheduling) => (SET_SERVICE, service, Some(scheduling)),
@@ -94,14 +94,14 @@ pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Cha
         Change::SetDestination(service, ..) => (SET_DESTINATION, service, None),
         Change::RemoveDestination(service, _) => (DELETE_DESTINATION, service, None),
     };
-    generic(out, family, REQUEST | ACK, sequence, command, |out| {
-        attribute(out, SERVICE | NESTED, |out| service_body(out, *service, scheduling));
+    put_generic_message(out, family, REQUEST | ACK, sequence, command, |out| {
+        put_attribute(out, SERVICE | NESTED, |out| service_body(out, *service, scheduling));
         match change {
             Change::AddDestination(_, to, weight) | Change::SetDestination(_, to, weight) => {
-                attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, Some(*weight)));
+                put_attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, Some(*weight)));
             }
             Change::RemoveDestination(_, to) => {
-                attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, None));
+                put_attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, None));
             }
             _ => {}
         }
@@ -110,45 +110,45 @@ pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Cha
 
 pub(super) fn services_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
-    generic(&mut out, family, REQUEST | DUMP, 0, GET_SERVICE, |_| {});
+    put_generic_message(&mut out, family, REQUEST | DUMP, 0, GET_SERVICE, |_| {});
     out
 }
 
 pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     let mut out = Vec::new();
-    generic(&mut out, family, REQUEST | DUMP, 0, GET_DESTINATION, |out| {
-        attribute(out, SERVICE | NESTED, |out| service_body(out, of, None));
+    put_generic_message(&mut out, family, REQUEST | DUMP, 0, GET_DESTINATION, |out| {
+        put_attribute(out, SERVICE | NESTED, |out| service_body(out, of, None));
     });
     out
 }
 
 pub(super) fn flush_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
-    generic(&mut out, family, REQUEST | ACK, 0, FLUSH, |_| {});
+    put_generic_message(&mut out, family, REQUEST | ACK, 0, FLUSH, |_| {});
     out
 }
 
 fn service_body(out: &mut Vec<u8>, service: VirtualService, scheduling: Option<&Scheduling>) {
-    attribute(out, service::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
-    attribute(out, service::PROTOCOL, |out| out.extend(u16::from(service.protocol).to_ne_bytes()));
-    attribute(out, service::ADDRESS, |out| address_body(out, service.address));
-    attribute(out, service::PORT, |out| out.extend(service.port.to_be_bytes()));
+    put_attribute(out, service::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
+    put_attribute(out, service::PROTOCOL, |out| out.extend(u16::from(service.protocol).to_ne_bytes()));
+    put_attribute(out, service::ADDRESS, |out| address_body(out, service.address));
+    put_attribute(out, service::PORT, |out| out.extend(service.port.to_be_bytes()));
     let Some(Scheduling { scheduler, persistence }) = scheduling else { return };
-    attribute(out, service::SCHEDULER, |out| text(out, scheduler));
-    attribute(out, service::FLAGS, |out| {
+    put_attribute(out, service::SCHEDULER, |out| put_string(out, scheduler));
+    put_attribute(out, service::FLAGS, |out| {
         let flags = if persistence.is_some() { PERSISTENT } else { 0 };
         out.extend(flags.to_ne_bytes());
         out.extend(SETTABLE_FLAGS.to_ne_bytes());
     });
-    attribute(out, service::TIMEOUT, |out| out.extend(persistence.unwrap_or(0).to_ne_bytes()));
+    put_attribute(out, service::TIMEOUT, |out| out.extend(persistence.unwrap_or(0).to_ne_bytes()));
     // Affinity per client address.
-    attribute(out, service::NETMASK, |out| out.extend(u32::MAX.to_ne_bytes()));
+    put_attribute(out, service::NETMASK, |out| out.extend(u32::MAX.to_ne_bytes()));
 }
 
 fn destination_body(out: &mut Vec<u8>, (address, port): Destination, weight: Option<u32>) {
-    attribute(out, destination::ADDRESS, |out| address_body(out, address));
-    attribute(out, destination::PORT, |out| out.extend(port.to_be_bytes()));
-    attribute(out, destination::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
+    put_attribute(out, destination::ADDRESS, |out| address_body(out, address));
+    put_attribute(out, destination::PORT, |out| out.extend(port.to_be_bytes()));
+    put_attribute(out, destination::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
     let Some(weight) = weight else { return };
     // No bounds on connections.
     for (kind, value) in [
@@ -157,7 +157,7 @@ fn destination_body(out: &mut Vec<u8>, (address, port): Destination, weight: Opt
         (destination::UPPER, 0),
         (destination::LOWER, 0),
     ] {
-        attribute(out, kind, |out| out.extend(value.to_ne_bytes()));
+        put_attribute(out, kind, |out| out.extend(value.to_ne_bytes()));
     }
 }
 
@@ -168,24 +168,24 @@ fn address_body(out: &mut Vec<u8>, address: Ipv4Addr) {
 }
 
 /// Decodes a dumped service; `None` for IPv6 and fwmark services, which are not Skiff's.
-pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
+pub(super) fn decode_service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
     let mut protocol = None;
     let mut address = None;
     let mut port = None;
     let mut flags = 0;
     let mut scheduler = String::new();
     let mut timeout = 0;
-    for (kind, value) in inside(body, SERVICE)? {
+    for (kind, value) in nested_attributes(body, SERVICE)? {
         match kind {
-            service::FAMILY if short(value)? != IPV4 => return None,
-            service::PROTOCOL => protocol = Some(short(value)?),
+            service::FAMILY if read_u16(value)? != IPV4 => return None,
+            service::PROTOCOL => protocol = Some(read_u16(value)?),
             service::ADDRESS => address = Some(Ipv4Addr::from(*value.first_chunk::<4>()?)),
             service::PORT => port = Some(u16::from_be_bytes(*value.first_chunk()?)),
             service::SCHEDULER => {
                 scheduler = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned()
             }
-            service::FLAGS => flags = word(value)?,
-            service::TIMEOUT => timeout = word(value)?,
+            service::FLAGS => flags = read_u32(value)?,
+            service::TIMEOUT => timeout = read_u32(value)?,
             _ => {}
         }
     }
@@ -194,35 +194,35 @@ pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
     Some((VirtualService { address: address?, protocol, port: port? }, Scheduling { scheduler, persistence }))
 }
 
-pub(super) fn destination(body: &[u8]) -> Option<(Destination, Load)> {
+pub(super) fn decode_destination(body: &[u8]) -> Option<(Destination, Load)> {
     let mut address = None;
     let mut port = None;
     let mut load = Load::default();
-    for (kind, value) in inside(body, DESTINATION)? {
+    for (kind, value) in nested_attributes(body, DESTINATION)? {
         match kind {
             destination::ADDRESS => address = Some(Ipv4Addr::from(*value.first_chunk::<4>()?)),
             destination::PORT => port = Some(u16::from_be_bytes(*value.first_chunk()?)),
-            destination::WEIGHT => load.weight = word(value)?,
+            destination::WEIGHT => load.weight = read_u32(value)?,
             destination::ACTIVE | destination::INACTIVE => {
-                load.connections = load.connections.saturating_add(word(value)?);
+                load.connections = load.connections.saturating_add(read_u32(value)?);
             }
-            destination::FAMILY if short(value)? != IPV4 => return None,
+            destination::FAMILY if read_u16(value)? != IPV4 => return None,
             _ => {}
         }
     }
     Some(((address?, port?), load))
 }
 
-fn inside(body: &[u8], what: u16) -> Option<impl Iterator<Item = (u16, &[u8])>> {
+fn nested_attributes(body: &[u8], what: u16) -> Option<impl Iterator<Item = (u16, &[u8])>> {
     let (_, inner) = attributes(body.get(4..)?).find(|(kind, _)| *kind == what)?;
     Some(attributes(inner))
 }
 
-fn short(value: &[u8]) -> Option<u16> {
+fn read_u16(value: &[u8]) -> Option<u16> {
     Some(u16::from_ne_bytes(*value.first_chunk()?))
 }
 
-fn word(value: &[u8]) -> Option<u32> {
+fn read_u32(value: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(*value.first_chunk()?))
 }
 
@@ -236,7 +236,7 @@ mod tests {
 
     fn encoded(of: &Change) -> Vec<u8> {
         let mut out = Vec::new();
-        change(&mut out, 0x20, 7, of);
+        put_change(&mut out, 0x20, 7, of);
         out
     }
 
@@ -287,36 +287,36 @@ mod tests {
             let scheduling = Scheduling { scheduler: "wlc".to_owned(), persistence };
             let bytes = encoded(&Change::AddService(WEB, scheduling.clone()));
             let message = messages(&bytes).next().expect("a message");
-            assert_eq!(service(message.body), Some((WEB, scheduling)));
+            assert_eq!(decode_service(message.body), Some((WEB, scheduling)));
             for end in 0..message.body.len() {
-                assert_eq!(service(&message.body[..end]), None, "cut at {end}");
+                assert_eq!(decode_service(&message.body[..end]), None, "cut at {end}");
             }
         }
         let to = (Ipv4Addr::new(10, 42, 0, 1), 8080);
         let mut body = vec![0; 4];
-        attribute(&mut body, DESTINATION | NESTED, |out| {
+        put_attribute(&mut body, DESTINATION | NESTED, |out| {
             destination_body(out, to, Some(1));
-            attribute(out, destination::ACTIVE, |out| out.extend(3_u32.to_ne_bytes()));
-            attribute(out, destination::INACTIVE, |out| out.extend(4_u32.to_ne_bytes()));
+            put_attribute(out, destination::ACTIVE, |out| out.extend(3_u32.to_ne_bytes()));
+            put_attribute(out, destination::INACTIVE, |out| out.extend(4_u32.to_ne_bytes()));
         });
-        assert_eq!(destination(&body), Some((to, Load { weight: 1, connections: 7 })));
-        assert_eq!(destination(&body[..40]), None);
+        assert_eq!(decode_destination(&body), Some((to, Load { weight: 1, connections: 7 })));
+        assert_eq!(decode_destination(&body[..40]), None);
     }
 
     #[test]
     fn services_that_are_not_ours_to_read_are_passed_over() {
         let mut six = vec![0; 4];
-        attribute(&mut six, SERVICE | NESTED, |out| {
-            attribute(out, service::FAMILY, |out| out.extend(10_u16.to_ne_bytes()));
-            attribute(out, service::PROTOCOL, |out| out.extend(6_u16.to_ne_bytes()));
+        put_attribute(&mut six, SERVICE | NESTED, |out| {
+            put_attribute(out, service::FAMILY, |out| out.extend(10_u16.to_ne_bytes()));
+            put_attribute(out, service::PROTOCOL, |out| out.extend(6_u16.to_ne_bytes()));
         });
-        assert_eq!(service(&six), None);
+        assert_eq!(decode_service(&six), None);
         let mut marked = vec![0; 4];
-        attribute(&mut marked, SERVICE | NESTED, |out| {
-            attribute(out, service::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
-            attribute(out, 5, |out| out.extend(77_u32.to_ne_bytes()));
+        put_attribute(&mut marked, SERVICE | NESTED, |out| {
+            put_attribute(out, service::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
+            put_attribute(out, 5, |out| out.extend(77_u32.to_ne_bytes()));
         });
-        assert_eq!(service(&marked), None);
+        assert_eq!(decode_service(&marked), None);
     }
 
     #[test]
@@ -325,9 +325,9 @@ mod tests {
         assert_eq!(bytes[..4], 32_u32.to_le_bytes());
         assert_eq!(bytes[16..], [3, 1, 0, 0, 9, 0, 2, 0, b'I', b'P', b'V', b'S', 0, 0, 0, 0]);
         let mut response = vec![1, 2, 0, 0];
-        attribute(&mut response, FAMILY_NAME, |out| text(out, NAME));
-        attribute(&mut response, FAMILY_ID, |out| out.extend(0x21_u16.to_ne_bytes()));
-        assert_eq!(family(&response), Some(0x21));
-        assert_eq!(family(&response[..16]), None);
+        put_attribute(&mut response, FAMILY_NAME, |out| put_string(out, NAME));
+        put_attribute(&mut response, FAMILY_ID, |out| out.extend(0x21_u16.to_ne_bytes()));
+        assert_eq!(decode_family_id(&response), Some(0x21));
+        assert_eq!(decode_family_id(&response[..16]), None);
     }
 }

@@ -108,7 +108,8 @@ impl Change {
         let replace = |message| (message, NLM_F_CREATE | NLM_F_REPLACE);
         let link = |name: &str| index(name).map(LinkUnspec::new_with_index);
         let via = |Route { destination, gateway, link }: &Route, protocol: u8| -> io::Result<_> {
-            let mut builder = route(*destination).output_interface(index(link)?).protocol(protocol.into());
+            let mut builder =
+                route_builder(*destination).output_interface(index(link)?).protocol(protocol.into());
             builder.get_mut().attributes.push(RouteAttribute::Gateway((*gateway).into()));
             Ok(builder)
         };
@@ -134,30 +135,37 @@ impl Change {
                 set(link(name)?.controller(bridge.as_deref().map_or(Ok(0), &index)?).build())
             }
             Self::DeleteLink(name) => (Message::DelLink(link(name)?.build()), 0),
-            Self::ReplaceAddress(name, net) => replace(Message::NewAddress(address(index(name)?, *net))),
-            Self::DeleteAddress(name, net) => (Message::DelAddress(address(index(name)?, *net)), 0),
+            Self::ReplaceAddress(name, net) => {
+                replace(Message::NewAddress(address_message(index(name)?, *net)))
+            }
+            Self::DeleteAddress(name, net) => (Message::DelAddress(address_message(index(name)?, *net)), 0),
             Self::ReplaceRoute { route, onlink, protocol } => {
                 let route = via(route, *protocol)?;
                 replace(Message::NewRoute(if *onlink { route.onlink() } else { route }.build()))
             }
             Self::DeleteRoute(route, protocol) => delete_route(via(route, *protocol)?),
             Self::ReplaceLinkRoute(name, net) => replace(Message::NewRoute(
-                route(*net).output_interface(index(name)?).scope(RouteScope::Link).build(),
+                route_builder(*net).output_interface(index(name)?).scope(RouteScope::Link).build(),
             )),
             Self::ReplaceLocalRoute(net) => {
-                let local = route(*net).kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
+                let local =
+                    route_builder(*net).kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
                 replace(Message::NewRoute(local.output_interface(index("lo")?).build()))
             }
             Self::ReplaceUnreachableRoute(net) => {
-                replace(Message::NewRoute(route(*net).kind(RouteType::Unreachable).build()))
+                replace(Message::NewRoute(route_builder(*net).kind(RouteType::Unreachable).build()))
             }
-            Self::DeleteUnreachableRoute(net) => delete_route(route(*net).kind(RouteType::Unreachable)),
+            Self::DeleteUnreachableRoute(net) => {
+                delete_route(route_builder(*net).kind(RouteType::Unreachable))
+            }
             Self::ReplaceNeighbour(name, entry) => {
-                replace(Message::NewNeighbour(neighbour(index(name)?, entry)))
+                replace(Message::NewNeighbour(neighbour_message(index(name)?, entry)))
             }
-            Self::DeleteNeighbour(name, entry) => (Message::DelNeighbour(neighbour(index(name)?, entry)), 0),
-            Self::ReplaceFdb(name, entry) => replace(Message::NewNeighbour(fdb(index(name)?, entry))),
-            Self::DeleteFdb(name, entry) => (Message::DelNeighbour(fdb(index(name)?, entry)), 0),
+            Self::DeleteNeighbour(name, entry) => {
+                (Message::DelNeighbour(neighbour_message(index(name)?, entry)), 0)
+            }
+            Self::ReplaceFdb(name, entry) => replace(Message::NewNeighbour(fdb_message(index(name)?, entry))),
+            Self::DeleteFdb(name, entry) => (Message::DelNeighbour(fdb_message(index(name)?, entry)), 0),
         })
     }
 
@@ -183,7 +191,7 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-fn address(link: u32, net: IpNet) -> AddressMessage {
+fn address_message(link: u32, net: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(net.addr());
     message.header.prefix_len = net.prefix_len();
@@ -194,7 +202,7 @@ fn address(link: u32, net: IpNet) -> AddressMessage {
 }
 
 /// A unicast route in the main table.
-fn route(net: IpNet) -> RouteMessageBuilder {
+fn route_builder(net: IpNet) -> RouteMessageBuilder {
     let mut builder = RouteMessageBuilder::<IpAddr>::new().protocol(PROTOCOL_BOOT.into());
     let RouteMessage { header, attributes, .. } = builder.get_mut();
     header.address_family = family(net.addr());
@@ -208,7 +216,7 @@ fn delete_route(route: RouteMessageBuilder) -> (Message, u16) {
     (Message::DelRoute(route.scope(RouteScope::NoWhere).build()), 0)
 }
 
-fn neighbour(link: u32, Neighbour { mac, address }: &Neighbour) -> NeighbourMessage {
+fn neighbour_message(link: u32, Neighbour { mac, address }: &Neighbour) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(*address);
     message.header.ifindex = link;
@@ -220,8 +228,8 @@ fn neighbour(link: u32, Neighbour { mac, address }: &Neighbour) -> NeighbourMess
     message
 }
 
-fn fdb(link: u32, entry: &Neighbour) -> NeighbourMessage {
-    let mut message = neighbour(link, entry);
+fn fdb_message(link: u32, entry: &Neighbour) -> NeighbourMessage {
+    let mut message = neighbour_message(link, entry);
     message.header.family = AddressFamily::Bridge;
     message.header.state = PERMANENT_FDB;
     message.header.flags = NeighbourFlags::Own;

@@ -88,7 +88,7 @@ impl RouteSocket {
         let execute = |change: &Change| {
             let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
             self.0.send(&encode(&message, flags | ACK))?;
-            self.0.acknowledgements(0).map_err(|refused| refused.source)
+            self.0.read_acknowledgements(0).map_err(|refused| refused.source)
         };
         let mut outcome = Ok(());
         for change in changes {
@@ -117,7 +117,12 @@ impl RouteSocket {
     }
 
     pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
-        self.dump("list links", &Message::GetLink(LinkMessage::default()), &[AddressFamily::Unspec], link)
+        self.dump(
+            "list links",
+            &Message::GetLink(LinkMessage::default()),
+            &[AddressFamily::Unspec],
+            decode_link,
+        )
     }
 
     /// The addresses of one link, or of all. A link that was deleted meanwhile has none.
@@ -137,7 +142,7 @@ impl RouteSocket {
         };
         Ok(all
             .iter()
-            .filter_map(address)
+            .filter_map(decode_address)
             .filter(|found| link.is_none_or(|link| link == found.link))
             .collect())
     }
@@ -155,7 +160,7 @@ impl RouteSocket {
             let ours = all.iter().filter(|RouteMessage { header, .. }| {
                 header.table == RouteHeader::RT_TABLE_MAIN && header.protocol == protocol.into()
             });
-            found.extend(ours.filter_map(|message| route(message, links)));
+            found.extend(ours.filter_map(|message| decode_route(message, links)));
         }
         Ok(found)
     }
@@ -167,7 +172,7 @@ impl RouteSocket {
         let request = Message::GetNeighbour(request);
         let all = self.dump("list neighbours", &request, &IP_FAMILIES, NeighbourMessage::parse)?;
         let permanent = all.iter().filter(|entry| entry.header.state == NeighbourState::Permanent);
-        Ok(permanent.filter_map(|entry| neighbour(entry, link)).collect())
+        Ok(permanent.filter_map(|entry| decode_neighbour(entry, link)).collect())
     }
 
     pub(super) fn fdb(&self, link: u32) -> Result<Vec<Neighbour>, LinkError> {
@@ -177,7 +182,7 @@ impl RouteSocket {
         let request = Message::GetNeighbour(request);
         let all =
             self.dump("list FDB entries", &request, &[AddressFamily::Bridge], NeighbourMessage::parse)?;
-        Ok(all.iter().filter_map(|entry| neighbour(entry, link)).collect())
+        Ok(all.iter().filter_map(|entry| decode_neighbour(entry, link)).collect())
     }
 }
 
@@ -185,12 +190,12 @@ fn encode(message: &Message, flags: u16) -> Vec<u8> {
     let mut body = vec![0; message.buffer_len()];
     let mut bytes = Vec::new();
     message.serialize(&mut body);
-    netlink::message(&mut bytes, message.message_type(), REQUEST | flags, 0, |out| out.extend(body));
+    netlink::put_message(&mut bytes, message.message_type(), REQUEST | flags, 0, |out| out.extend(body));
     bytes
 }
 
 /// Decodes attribute by attribute: an unused one that a newer kernel has extended must not hide the link.
-fn link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
+fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
     let header = LinkHeader::parse(body)?;
     let mut link = LinkDetails {
         index: header.index,
@@ -215,7 +220,7 @@ fn link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
     Ok(link)
 }
 
-fn address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option<LinkAddress> {
+fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option<LinkAddress> {
     let mut local = None;
     let mut other = None;
     for attribute in attributes {
@@ -234,7 +239,7 @@ fn address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option
     Some(LinkAddress { link: header.index, net, global: header.scope == AddressScope::Universe, stable })
 }
 
-fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
+fn decode_route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
     let ip = |address: &RouteAddress| match *address {
         RouteAddress::Inet(address) => Some(IpAddr::V4(address)),
         RouteAddress::Inet6(address) => Some(IpAddr::V6(address)),
@@ -256,7 +261,7 @@ fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
     Some(Route { destination: destination.trunc(), gateway: gateway?, link: link?.name.clone() })
 }
 
-fn neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> {
+fn decode_neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> {
     let mut mac = None;
     let mut address = None;
     for attribute in &message.attributes {

@@ -11,7 +11,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::ip_family::IpFamily;
 use crate::netlink::{
-    self, ACK, CREATE, Message, NESTED, REQUEST, Socket, attribute, attributes, messages, text,
+    self, ACK, CREATE, Message, NESTED, REQUEST, Socket, attributes, messages, put_attribute, put_string,
 };
 
 /// A change to an element of a map or set.
@@ -94,17 +94,17 @@ impl Connection {
 
     /// Changes elements of a table in order, in one transaction. Blocks while the kernel works.
     pub fn change(&self, family: IpFamily, table: &str, changes: &[ElementChange]) -> io::Result<()> {
-        let (batch, last) = batch(family, table, changes);
+        let (batch, last) = encode_batch(family, table, changes);
         self.0.send(&batch)?;
-        self.0.acknowledgements(last).map_err(|refused| refused.source)
+        self.0.read_acknowledgements(last).map_err(|refused| refused.source)
     }
 }
 
 /// The messages of a transaction, and the last sequence number that is acknowledged.
-fn batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
+fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut sequence = 0;
-    message(&mut batch, BATCH_BEGIN, REQUEST, sequence, 0, SUBSYSTEM, |_| {});
+    put_nft_message(&mut batch, BATCH_BEGIN, REQUEST, sequence, 0, SUBSYSTEM, |_| {});
     let alike = |one: &ElementChange, other: &ElementChange| {
         one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
     };
@@ -114,35 +114,35 @@ fn batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, 
             _ => (NEW_ELEMENTS, REQUEST | ACK | CREATE),
         };
         sequence += 1;
-        message(&mut batch, kind, flags, sequence, family.select(IPV4, IPV6), 0, |out| {
-            attribute(out, NFTA_SET_ELEM_LIST_TABLE, |out| text(out, table));
-            attribute(out, NFTA_SET_ELEM_LIST_SET, |out| text(out, &group[0].map));
-            attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NESTED, |out| {
+        put_nft_message(&mut batch, kind, flags, sequence, family.select(IPV4, IPV6), 0, |out| {
+            put_attribute(out, NFTA_SET_ELEM_LIST_TABLE, |out| put_string(out, table));
+            put_attribute(out, NFTA_SET_ELEM_LIST_SET, |out| put_string(out, &group[0].map));
+            put_attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NESTED, |out| {
                 for change in group {
-                    element(out, change);
+                    put_element(out, change);
                 }
             });
         });
     }
-    message(&mut batch, BATCH_END, REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
+    put_nft_message(&mut batch, BATCH_END, REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
     (batch, sequence)
 }
 
-fn element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange) {
-    attribute(out, NFTA_LIST_ELEM | NESTED, |out| {
-        attribute(out, NFTA_SET_ELEM_KEY | NESTED, |out| {
-            attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(key))
+fn put_element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange) {
+    put_attribute(out, NFTA_LIST_ELEM | NESTED, |out| {
+        put_attribute(out, NFTA_SET_ELEM_KEY | NESTED, |out| {
+            put_attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(key))
         });
         match change {
             Change::Delete | Change::Member => {}
             Change::Data(data) => {
-                attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
-                    attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(data))
+                put_attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
+                    put_attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(data))
                 });
             }
             Change::Verdict(verdict) => {
-                attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
-                    attribute(out, NFTA_DATA_VERDICT | NESTED, |out| verdict_body(out, verdict))
+                put_attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
+                    put_attribute(out, NFTA_DATA_VERDICT | NESTED, |out| verdict_body(out, verdict))
                 });
             }
         }
@@ -155,13 +155,13 @@ fn verdict_body(out: &mut Vec<u8>, verdict: &Verdict) {
         Verdict::Jump(chain) => (NFT_JUMP, Some(chain)),
         Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
     };
-    attribute(out, NFTA_VERDICT_CODE, |out| out.extend(code.to_be_bytes()));
+    put_attribute(out, NFTA_VERDICT_CODE, |out| out.extend(code.to_be_bytes()));
     if let Some(chain) = chain {
-        attribute(out, NFTA_VERDICT_CHAIN, |out| text(out, chain));
+        put_attribute(out, NFTA_VERDICT_CHAIN, |out| put_string(out, chain));
     }
 }
 
-fn message(
+fn put_nft_message(
     out: &mut Vec<u8>,
     kind: u16,
     flags: u16,
@@ -170,7 +170,7 @@ fn message(
     resource: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
-    netlink::message(out, kind, flags, sequence, |out| {
+    netlink::put_message(out, kind, flags, sequence, |out| {
         out.extend([family, 0]);
         out.extend(resource.to_be_bytes());
         body(out);
@@ -195,8 +195,8 @@ pub struct Monitor {
 impl Monitor {
     /// Starts monitoring.
     pub fn open() -> io::Result<Self> {
-        let socket = netlink::bound(Some(NETFILTER), NFTABLES_GROUP, SocketFlags::NONBLOCK)?;
-        Ok(Self { socket: crate::process::watch(socket)?, buffer: vec![0; 1 << 17] })
+        let socket = netlink::open_bound(Some(NETFILTER), NFTABLES_GROUP, SocketFlags::NONBLOCK)?;
+        Ok(Self { socket: crate::process::register_readable(socket)?, buffer: vec![0; 1 << 17] })
     }
 
     /// The next changes of tables of the `ip`, `ip6` or `inet` family; `None` when some were lost.
@@ -204,7 +204,7 @@ impl Monitor {
         let Self { socket, buffer } = self;
         let mut read = |socket: &OwnedFd| Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::DONTWAIT)?.0);
         match socket.async_io_mut(Interest::READABLE, |socket| read(socket)).await {
-            Ok(length) => Ok(Some(touches(&self.buffer[..length]))),
+            Ok(length) => Ok(Some(parse_table_events(&self.buffer[..length]))),
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => Ok(None),
             Err(error) => Err(error),
         }
@@ -212,7 +212,7 @@ impl Monitor {
 }
 
 /// In every message about a table or what is in it, the table's name is the attribute of kind 1.
-fn touches(bytes: &[u8]) -> Vec<TableEvent> {
+fn parse_table_events(bytes: &[u8]) -> Vec<TableEvent> {
     let parse_event = |message: Message<'_>| {
         let (general, rest) = message.body.split_first_chunk::<4>()?;
         let (kind, name) = attributes(rest).next()?;
@@ -238,11 +238,13 @@ mod tests {
             (NEW_ELEMENTS, 7, "bridge"),
             (SUBSYSTEM << 8 | 15, IPV4, "generation"),
         ] {
-            message(&mut bytes, kind, 0, 7, family, 0, |out| attribute(out, 1, |out| text(out, table)));
+            put_nft_message(&mut bytes, kind, 0, 7, family, 0, |out| {
+                put_attribute(out, 1, |out| put_string(out, table))
+            });
         }
         bytes[12..16].copy_from_slice(&4711_u32.to_ne_bytes());
-        assert_eq!(touches(&bytes), [TableEvent { by: 4711, table: "proxy".to_owned() }]);
-        assert_eq!(touches(&bytes[..9]), [], "cut off");
+        assert_eq!(parse_table_events(&bytes), [TableEvent { by: 4711, table: "proxy".to_owned() }]);
+        assert_eq!(parse_table_events(&bytes[..9]), [], "cut off");
     }
 
     #[test]
@@ -253,7 +255,7 @@ mod tests {
             change: if number < 10 { Change::Delete } else { Change::Verdict(Verdict::Goto("c".repeat(60))) },
         };
         let changes: Vec<_> = (0..800).map(change).collect();
-        let (bytes, last) = batch(IpFamily::V4, "proxy", &changes);
+        let (bytes, last) = encode_batch(IpFamily::V4, "proxy", &changes);
         let kinds: Vec<u16> = messages(&bytes).map(|message| message.kind).collect();
         let new = NEW_ELEMENTS;
         let delete = DELETE_ELEMENTS;

@@ -102,9 +102,9 @@ pub fn quantities(input: &[u8]) -> String {
 /// The input as a Go duration and as a cron schedule. The next run is later, also when daylight saving time ends.
 pub fn schedules(input: &[u8]) -> String {
     let Some(text) = text(input) else { return NO_TEXT.to_owned() };
-    let nanoseconds = duration::nanoseconds(text);
+    let nanoseconds = duration::parse_nanoseconds(text);
     if let Some(nanoseconds) = nanoseconds {
-        assert_eq!(duration::nanoseconds(&format!("{nanoseconds}ns")), Some(nanoseconds));
+        assert_eq!(duration::parse_nanoseconds(&format!("{nanoseconds}ns")), Some(nanoseconds));
     }
     let now: Zoned = "2026-10-25T02:59:30+02:00[Europe/Berlin]".parse().expect("a time");
     let next = Schedule::parse(text).map(|schedule| schedule.next(&now));
@@ -149,7 +149,7 @@ pub fn printer_columns(input: &[u8]) -> String {
     let Some(text) = text(input) else { return NO_TEXT.to_owned() };
     let object = json!({"metadata": {"name": "a", "labels": {"a.b": "c"}}, "spec": {"list": [[1, 2], [3, {"a": [4]}]]},
         "status": {"conditions": [{"type": "Ready", "status": "True"}, {"type": "Done", "status": null}]}});
-    let found: Vec<usize> = text.lines().map(|path| table::find(&object, path).len()).collect();
+    let found: Vec<usize> = text.lines().map(|path| table::evaluate_json_path(&object, path).len()).collect();
     format!("{:?}", found.iter().map(|found| "x".repeat(*found)).collect::<Vec<_>>().join("y"))
         .replace('"', "")
 }
@@ -165,7 +165,7 @@ pub fn addresses(input: &[u8]) -> String {
     }
     let inside = ["10.42.0.1", "::1", "::ffff:10.42.0.1", "fd00::1"].map(|address| {
         let address: IpAddr = address.parse().expect("an address");
-        let ordinary = text.parse().is_ok_and(tunnel::is_ordinary);
+        let ordinary = text.parse().is_ok_and(tunnel::is_dialable);
         range.as_ref().map(|range| range.contains(address) || ordinary).map_err(|_| ordinary)
     });
     format!("{inside:?}")
@@ -251,9 +251,10 @@ pub fn dns_queries(input: &[u8]) -> String {
     ZONE.with(|zone| {
         let mut output = String::new();
         for (transport, most) in [(Transport::Udp, 65507), (Transport::Tcp, 65535)] {
-            for verdict in
-                [answer::answer(zone, input, transport), answer::followed(zone, input, input, transport)]
-            {
+            for verdict in [
+                answer::answer(zone, input, transport),
+                answer::complete_cname_response(zone, input, input, transport),
+            ] {
                 output.push_str(match verdict {
                     Verdict::Answer(bytes) => {
                         assert!(bytes.len() <= most, "{} bytes over {transport:?}", bytes.len());

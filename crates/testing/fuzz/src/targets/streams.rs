@@ -72,13 +72,13 @@ pub fn grpc_authorities(input: &[u8]) -> String {
 
 /// Messages from the system bus.
 pub fn dbus_messages(input: &[u8]) -> String {
-    match Message::first(input) {
+    match Message::decode_first(input) {
         Ok(None) => "not whole".to_owned(),
         Err(error) => error.to_string(),
         Ok(Some((message, size))) => {
             assert!((1..=input.len()).contains(&size));
             let written = message.encode();
-            let (read, _) = Message::first(&written).expect("ours").expect("whole");
+            let (read, _) = Message::decode_first(&written).expect("ours").expect("whole");
             assert_eq!((read.kind, read.serial), (message.kind, message.serial));
             assert_eq!((read.fields, &read.body), (message.fields, &message.body));
             format!("{:?} {:?}", message.kind, message.body)

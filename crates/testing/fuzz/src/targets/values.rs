@@ -1,7 +1,7 @@
 //! JSON and YAML input: objects, patches, server-side apply and managed fields.
 
 use api_catalog::catalog;
-use api_machinery::apply::{Part, Write};
+use api_machinery::apply::{OwnableFields, WriteAttributes};
 use api_machinery::decode::{self, DecodeError, Decoded};
 use api_machinery::field::Errors;
 use api_machinery::normalize;
@@ -147,15 +147,15 @@ pub fn strategic_merge_patches(input: &[u8]) -> String {
     output(done)
 }
 
-fn write<'a>(resource: &'static Resource, versions: &'a [String]) -> Write<'a> {
-    Write {
+fn write<'a>(resource: &'static Resource, versions: &'a [String]) -> WriteAttributes<'a> {
+    WriteAttributes {
         schema: resource.schema.view(),
         manager: "fuzz",
         subresource: "",
         api_version: "apps/v1",
         versions,
         other: None,
-        part: Part::ButStatus,
+        part: OwnableFields::ButStatus,
         now: Timestamp::UNIX_EPOCH,
     }
 }

@@ -81,7 +81,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
         (Some(revision), _) => revert::run(&target, revision, options).await,
         (None, Some(revision)) => {
             let (version, is_confidential) = target.version(revision).await?;
-            let shown = if is_confidential && !flags.show_secrets { diff::hidden(&version) } else { version };
+            let shown = if is_confidential && !flags.show_secrets { diff::redact(&version) } else { version };
             crate::command::print(&(terminal::json(&shown) + "\n"))
         }
         (None, None) => crate::command::print(&list(&target, &flags).await?),
@@ -121,7 +121,7 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
         target.label(),
         start.unwrap_or_default()
     );
-    output.extend(rows.iter().map(text::row));
+    output.extend(rows.iter().map(text::format_row));
     if rows.iter().any(|row| row.fields.iter().any(|field| field.is_hidden)) {
         output.push_str("Values are hidden; --show-secrets shows them.\n");
     }

@@ -125,7 +125,8 @@ async fn restore_object(
     };
     // Every new namespace gets this account, but without the old one's pull secrets and annotations.
     if target.resource.kind == "ServiceAccount" && target.name == "default" && is_blank(&existing) {
-        let written = target.write(Method::PUT, &path, &revert::desired(state, Some(&existing)), false).await;
+        let written =
+            target.write(Method::PUT, &path, &revert::object_to_write(state, Some(&existing)), false).await;
         written.with_context(|| format!("cannot restore {}", target.label()))?;
         return Ok("recreated");
     }

@@ -34,7 +34,7 @@ pub fn changes(before: &Value, after: &Value, hide: bool) -> Vec<FieldChange> {
 }
 
 /// An object without its confidential values.
-pub fn hidden(object: &Value) -> Value {
+pub fn redact(object: &Value) -> Value {
     fn hide(value: &mut Value) {
         match value {
             Value::Object(fields) => fields.values_mut().for_each(hide),
@@ -72,10 +72,10 @@ impl Differ {
         }
         let none = Map::new();
         match (before, after) {
-            (Some(Value::Object(old)), Some(Value::Object(new))) => self.fields(path, old, new),
-            (Some(Value::Object(old)), None) if !old.is_empty() => self.fields(path, old, &none),
-            (None, Some(Value::Object(new))) if !new.is_empty() => self.fields(path, &none, new),
-            (Some(Value::Array(old)), Some(Value::Array(new))) => self.items(path, old, new),
+            (Some(Value::Object(old)), Some(Value::Object(new))) => self.compare_fields(path, old, new),
+            (Some(Value::Object(old)), None) if !old.is_empty() => self.compare_fields(path, old, &none),
+            (None, Some(Value::Object(new))) if !new.is_empty() => self.compare_fields(path, &none, new),
+            (Some(Value::Array(old)), Some(Value::Array(new))) => self.compare_items(path, old, new),
             _ => self.report(path, before, after),
         }
     }
@@ -92,7 +92,7 @@ impl Differ {
         });
     }
 
-    fn fields(&mut self, path: &str, old: &Map<String, Value>, new: &Map<String, Value>) {
+    fn compare_fields(&mut self, path: &str, old: &Map<String, Value>, new: &Map<String, Value>) {
         for key in old.keys().chain(new.keys()).collect_btree::<BTreeSet<_>>() {
             let is_word = !key.is_empty()
                 && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
@@ -106,8 +106,8 @@ impl Differ {
     }
 
     /// Items are matched by name if they have unique ones and kept their order, and else by position.
-    fn items(&mut self, path: &str, old: &[Value], new: &[Value]) {
-        let named = names(old, "name").zip(names(new, "name")).filter(|(old, new)| {
+    fn compare_items(&mut self, path: &str, old: &[Value], new: &[Value]) {
+        let named = unique_names(old, "name").zip(unique_names(new, "name")).filter(|(old, new)| {
             let kept = old.iter().filter(|name| new.contains(name));
             !self.hide && kept.eq(new.iter().filter(|name| old.contains(name)))
         });
@@ -116,19 +116,19 @@ impl Differ {
                 let find = |names: &[&str]| names.iter().position(|other| other == name);
                 let before = find(&old_names).map(|index| &old[index]);
                 let after = find(&new_names).map(|index| &new[index]);
-                self.item(&format!("{path}[name={name}]"), before, after);
+                self.compare_item(&format!("{path}[name={name}]"), before, after);
             }
         } else if old.len() != new.len() && !old.iter().chain(new).any(Value::is_object) {
             self.report(path, Some(&old.into()), Some(&new.into()));
         } else {
             for index in 0..old.len().max(new.len()) {
-                self.item(&format!("{path}[{index}]"), old.get(index), new.get(index));
+                self.compare_item(&format!("{path}[{index}]"), old.get(index), new.get(index));
             }
         }
     }
 
     /// An item that comes or goes is one change.
-    fn item(&mut self, path: &str, before: Option<&Value>, after: Option<&Value>) {
+    fn compare_item(&mut self, path: &str, before: Option<&Value>, after: Option<&Value>) {
         if before.is_some() && after.is_some() {
             self.compare(path, before, after)
         } else {
@@ -138,7 +138,7 @@ impl Differ {
 }
 
 /// The values of a field in a list's items, if each has one of its own.
-pub fn names<'a>(items: &'a [Value], field: &str) -> Option<Vec<&'a str>> {
+pub fn unique_names<'a>(items: &'a [Value], field: &str) -> Option<Vec<&'a str>> {
     let names: Vec<&str> = items.iter().map(|item| item[field].as_str()).collect::<Option<_>>()?;
     (names.iter().collect_btree::<BTreeSet<_>>().len() == names.len()).then_some(names)
 }
@@ -177,6 +177,6 @@ mod tests {
         let after = secret("hunter3");
         let shown = listed(&before, &after, true);
         assert_eq!(shown[0], r#"data.key ["(hidden)","(hidden)"]"#);
-        assert!(shown.len() == 3 && !format!("{shown:?} {}", hidden(&after)).contains("hunter"));
+        assert!(shown.len() == 3 && !format!("{shown:?} {}", redact(&after)).contains("hunter"));
     }
 }

@@ -53,10 +53,10 @@ impl Edit<'_> {
                     before["apiVersion"] == after["apiVersion"],
                     "the change also converted it to another API version; give --revert a revision"
                 );
-                undo::undo(&user_fields(before), &user_fields(after), &desired(current, None))?
+                undo::undo(&user_fields(before), &user_fields(after), &object_to_write(current, None))?
             }
         };
-        Ok(desired(&version, Some(current)))
+        Ok(object_to_write(&version, Some(current)))
     }
 }
 
@@ -136,13 +136,13 @@ async fn update(
         ensure_not_deleting(target, Some(&current))?;
         let wanted = edit.apply(&current).with_context(failed)?;
         // The object that is written lacks what the server maintains, which is no change.
-        let comparable = desired(&current, Some(&current));
+        let comparable = object_to_write(&current, Some(&current));
         let fields = diff::changes(&comparable, &wanted, false);
         match &announced {
             None if fields.is_empty() => return Ok(Outcome::Unchanged),
             None => {
                 let shown = diff::changes(&comparable, &wanted, is_confidential && !options.show_secrets);
-                print(&format!("{heading}:\n{}", text::fields(&shown)))?;
+                print(&format!("{heading}:\n{}", text::format_fields(&shown)))?;
                 announced = Some(fields);
             }
             // A retry may only do what was printed.
@@ -181,7 +181,7 @@ async fn recreate_revision(target: &Target, version: &Value, revision: u64, opti
 pub async fn recreate(target: &Target, version: &Value, options: Options) -> Result<()> {
     let label = target.label();
     let failed = || format!("cannot recreate {label}");
-    let mut object = desired(version, None);
+    let mut object = object_to_write(version, None);
     let mut warnings = bindings::release(&target.client, version, &mut object).await.with_context(failed)?;
     let path = target.path_for(version);
     let collection = path.rsplit_once('/').map_or("", |(collection, _)| collection);
@@ -201,14 +201,14 @@ pub async fn recreate(target: &Target, version: &Value, options: Options) -> Res
 
 /// The part of a state that an undo compares.
 fn user_fields(state: &Value) -> Value {
-    let mut object = desired(state, None);
+    let mut object = object_to_write(state, None);
     bindings::remove_keys(&mut object, "/metadata/annotations", &ROLLOUT_COUNTERS);
     object
 }
 
 /// An old version as it is written over `current`, or as it is created again. A new object has no owners: if they are
 /// gone, the garbage collector would delete it at once.
-pub fn desired(version: &Value, current: Option<&Value>) -> Value {
+pub fn object_to_write(version: &Value, current: Option<&Value>) -> Value {
     let pick = |object: &Value, fields: &[&str]| -> Map<String, Value> {
         fields
             .iter()
@@ -236,13 +236,13 @@ mod tests {
         let version = json!({"spec": {"a": 1}, "status": {"s": 1}, "metadata": {"name": "x", "labels": {"l": "1"}, "uid": "old",
             "deletionTimestamp": "t", "finalizers": ["f"], "ownerReferences": [{"uid": "o"}], "managedFields": [{}]}});
         assert_eq!(
-            desired(&version, None),
+            object_to_write(&version, None),
             json!({"metadata": {"name": "x", "labels": {"l": "1"}}, "spec": {"a": 1}})
         );
         let current = json!({"spec": {"b": 2}, "status": {"s": 2},
             "metadata": {"name": "x", "annotations": {"n": "2"}, "uid": "new", "resourceVersion": "9", "finalizers": ["g"]}});
         let expected = json!({"spec": {"a": 1}, "status": {"s": 2},
             "metadata": {"name": "x", "labels": {"l": "1"}, "uid": "new", "resourceVersion": "9", "finalizers": ["g"]}});
-        assert_eq!(desired(&version, Some(&current)), expected);
+        assert_eq!(object_to_write(&version, Some(&current)), expected);
     }
 }

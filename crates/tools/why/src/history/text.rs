@@ -13,7 +13,7 @@ const CONTEXT_CHARS: usize = 30;
 const MAX_FIELDS: usize = 50;
 
 /// A change with its fields.
-pub fn row(row: &Row<'_>) -> String {
+pub fn format_row(row: &Row<'_>) -> String {
     let revision = row.revision.map_or_else(|| "-".to_owned(), |revision| revision.to_string());
     let heading = match row.entry {
         Some(entry) if entry.manager.is_empty() => {
@@ -22,20 +22,23 @@ pub fn row(row: &Row<'_>) -> String {
         Some(entry) => format!("{}  {} by {} ({})", entry.time, row.action, entry.user, entry.manager),
         None => format!("{:20}  {} (not recorded by this server)", "-", row.action),
     };
-    format!("{revision:<9} {}\n{}", escape(&heading), fields(&row.fields))
+    format!("{revision:<9} {}\n{}", escape(&heading), format_fields(&row.fields))
 }
 
 /// One indented line for each field.
-pub fn fields(changes: &[FieldChange]) -> String {
-    let mut lines: String =
-        changes.iter().take(MAX_FIELDS).map(|change| format!("    {}\n", escape(&field(change)))).collect();
+pub fn format_fields(changes: &[FieldChange]) -> String {
+    let mut lines: String = changes
+        .iter()
+        .take(MAX_FIELDS)
+        .map(|change| format!("    {}\n", escape(&format_field(change))))
+        .collect();
     if changes.len() > MAX_FIELDS {
         lines.push_str(&format!("    and {} more fields; -o json lists all\n", changes.len() - MAX_FIELDS));
     }
     lines
 }
 
-fn field(change: &FieldChange) -> String {
+fn format_field(change: &FieldChange) -> String {
     let text = |value: &Value| if change.is_hidden { HIDDEN.to_owned() } else { value.to_string() };
     let path = &change.path;
     match (change.before.as_ref().map(text), change.after.as_ref().map(text)) {
@@ -83,6 +86,6 @@ mod tests {
             "7         2027-01-15T08:00:07Z  updated by eve\\n7  forged (\\u{{1b}}[2J)\n    \
              ~ data[\"a\\u{{9b}}\"]: ...{context}old\" -> ...{context}\\u{{202e}}\"\n"
         );
-        assert_eq!(row(&rows(&entries, None, false)[0]), expected);
+        assert_eq!(format_row(&rows(&entries, None, false)[0]), expected);
     }
 }

@@ -60,7 +60,7 @@ fn undo_fields(path: &str, states: [Option<&Value>; 3]) -> Result<Map<String, Va
 /// Merges lists whose items have names. A removed item returns to its old position, since order matters in `env`.
 fn undo_items(path: &str, lists: [&[Value]; 3]) -> Result<Vec<Value>, Conflict> {
     let conflict = || Conflict { path: path.to_owned() };
-    let names_by = |key: &'static str| match lists.map(|list| diff::names(list, key)) {
+    let names_by = |key: &'static str| match lists.map(|list| diff::unique_names(list, key)) {
         [Some(before), Some(after), Some(current)] => Some((key, before, after, current)),
         _ => None,
     };

@@ -3,7 +3,7 @@
 use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
-use why::{ObjectQuery, explain_object, troubled};
+use why::{ObjectQuery, explain_object, explain_unhealthy};
 
 /// The webhook that rejects all pods also rejects its own.
 const OBJECTS: &str = r#"
@@ -114,7 +114,7 @@ async fn a_terminating_namespace_is_followed_to_the_finalizer() {
 
 #[tokio::test]
 async fn objects_of_unlisted_owners_and_cluster_scoped_ones_are_listed() {
-    let found = troubled(&api(), None).await.expect("explanations");
+    let found = explain_unhealthy(&api(), None).await.expect("explanations");
     let found: Vec<String> = found.iter().map(|(_, one)| format!("{} {}", one.kind, one.name)).collect();
     assert_eq!(
         found,

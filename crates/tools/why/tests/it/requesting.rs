@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
-use why::troubled;
+use why::explain_unhealthy;
 
 /// An API with one unscheduled pod in each of this many namespaces, and its request counter.
 fn api(namespaces: usize) -> (Client, Arc<AtomicUsize>) {
@@ -37,7 +37,7 @@ async fn all_namespaces_cost_as_many_requests_as_one() {
     let mut costs = Vec::new();
     for namespaces in [1, 300] {
         let (client, requested) = api(namespaces);
-        let found = troubled(&client, None).await.expect("a response");
+        let found = explain_unhealthy(&client, None).await.expect("a response");
         assert_eq!(found.len(), namespaces);
         for (namespace, explanation) in &found {
             let text = explanation.to_string();

@@ -32,13 +32,13 @@ pub(super) fn validate(annotations: &At, spec: &At, errors: &mut Errors) {
     if mirror.is_set() && spec.get("nodeName").is_empty() {
         mirror.invalid(errors, "must set spec.nodeName if mirror pod annotation is set");
     }
-    tolerations(annotations, errors);
-    deletion_cost(annotations, errors);
+    validate_tolerations(annotations, errors);
+    validate_deletion_cost(annotations, errors);
     seccomp_annotations::validate(annotations, errors);
 }
 
 /// The predecessor of `spec.tolerations`. It has no effect, but must be well-formed.
-fn tolerations(annotations: &At, errors: &mut Errors) {
+fn validate_tolerations(annotations: &At, errors: &mut Errors) {
     const FIELDS: &[(&str, &str)] = &[
         ("Key", "string"),
         ("Operator", "core.TolerationOperator"),
@@ -50,14 +50,14 @@ fn tolerations(annotations: &At, errors: &mut Errors) {
     if annotation.is_empty() {
         return;
     }
-    match embedded_json::structs(annotation.text(), "Toleration", FIELDS) {
-        Ok(list) => scheduling::tolerations(&At::named(&annotation.path(), &list), errors),
+    match embedded_json::decode_struct_list(annotation.text(), "Toleration", FIELDS) {
+        Ok(list) => scheduling::validate_tolerations(&At::named(&annotation.path(), &list), errors),
         Err(error) => annotations.invalid_as(errors, TOLERATIONS, error.to_string()),
     }
 }
 
 /// A ReplicaSet deletes the cheapest pod first. Only a negative cost may have leading zeros.
-fn deletion_cost(annotations: &At, errors: &mut Errors) {
+fn validate_deletion_cost(annotations: &At, errors: &mut Errors) {
     let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
     let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
     if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {

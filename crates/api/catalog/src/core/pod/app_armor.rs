@@ -85,7 +85,8 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, error
         };
         let context = container.get("securityContext");
         let of_pod = spec.get("securityContext").get("appArmorProfile").value();
-        let field = context.at("appArmorProfile", context.get("appArmorProfile").value().or(of_pod));
+        let field =
+            context.child_with_value("appArmorProfile", context.get("appArmorProfile").value().or(of_pod));
         if !matches!(field.get("type").text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
             continue;
         }

@@ -6,9 +6,9 @@ use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{column, columns, computed, reading, wide_column};
+use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{get, text};
-use crate::print::{NONE, number, or_none, since};
+use crate::print::{NONE, integer_or_zero, or_none, since};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
@@ -16,16 +16,16 @@ pub(crate) fn table() -> Vec<Column> {
         column("Status", "string", computed(|pod, _| Value::from(Summary::of(pod).reason))),
         column("Restarts", "string", computed(|pod, now| Summary::of(pod).restarts(now))),
         column("Age", "string", Cell::Age),
-        wide_column("IP", "string", computed(ip)),
+        wide_column("IP", "string", computed(ip_cell)),
         wide_column("Node", "string", computed(|pod, _| or_none(text(&pod["spec"], "nodeName")))),
         wide_column(
             "Nominated Node",
             "string",
             computed(|pod, _| or_none(text(&pod["status"], "nominatedNodeName"))),
         ),
-        wide_column("Readiness Gates", "string", computed(readiness_gates)),
+        wide_column("Readiness Gates", "string", computed(readiness_gates_cell)),
     ]);
-    reading(
+    reading_only_fields(
         &[
             "metadata.deletionTimestamp",
             "spec.containers.name",
@@ -50,21 +50,22 @@ pub(crate) fn table() -> Vec<Column> {
     )
 }
 
-fn ip(pod: &Value, _: Timestamp) -> Value {
+fn ip_cell(pod: &Value, _: Timestamp) -> Value {
     let status = &pod["status"];
     or_none(text(&status["podIPs"][0], "ip"))
 }
 
-fn readiness_gates(pod: &Value, _: Timestamp) -> Value {
+fn readiness_gates_cell(pod: &Value, _: Timestamp) -> Value {
     let gates = pod["spec"]["readinessGates"].array_or_empty();
     if gates.is_empty() {
         return Value::from(NONE);
     }
-    let met = gates.iter().filter(|gate| condition(pod, text(gate, "conditionType")).is_some_and(is_true));
+    let met =
+        gates.iter().filter(|gate| find_condition(pod, text(gate, "conditionType")).is_some_and(is_true));
     Value::from(format!("{}/{}", met.count(), gates.len()))
 }
 
-fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
+fn find_condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
     pod["status"]["conditions"].array_or_empty().iter().find(|condition| text(condition, "type") == kind)
 }
 
@@ -88,18 +89,18 @@ impl Summary {
         let mut summary =
             Summary { reason: phase(pod), total: spec.array_field("containers").len(), ..Summary::default() };
         let mut sidecars = Restarts::default();
-        let initializing = summary.init_containers(pod, &mut sidecars);
-        if !initializing || condition(pod, "Initialized").is_some_and(is_true) {
-            summary.containers(pod, sidecars);
+        let initializing = summary.add_init_containers(pod, &mut sidecars);
+        if !initializing || find_condition(pod, "Initialized").is_some_and(is_true) {
+            summary.add_containers(pod, sidecars);
         }
         if get(&pod["metadata"], "deletionTimestamp").is_some() {
-            summary.deleting(pod);
+            summary.mark_deleting(pod);
         }
         summary
     }
 
     /// Adds the init containers to the summary. Returns whether some have not finished.
-    fn init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
+    fn add_init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
         let declared = pod["spec"].array_field("initContainers");
         let is_sidecar = |name: &str| {
             declared.iter().any(|container| {
@@ -118,7 +119,7 @@ impl Summary {
             }
             let state = &container["state"];
             let terminated = get(state, "terminated");
-            if terminated.is_some_and(|terminated| number(&terminated["exitCode"]) == 0) {
+            if terminated.is_some_and(|terminated| integer_or_zero(&terminated["exitCode"]) == 0) {
                 continue;
             }
             if sidecar && container["started"] == true {
@@ -127,18 +128,18 @@ impl Summary {
             }
             let waiting = get(state, "waiting").map(|waiting| text(waiting, "reason")).unwrap_or("");
             self.reason = match terminated {
-                Some(terminated) => format!("Init:{}", ended_reason(terminated)),
+                Some(terminated) => format!("Init:{}", termination_reason(terminated)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
                 None => format!("Init:{index}/{}", declared.len()),
             };
             initializing = true;
             break;
         }
-        self.count(total);
+        self.set_restarts(total);
         initializing
     }
 
-    fn containers(&mut self, pod: &Value, sidecars: Restarts) {
+    fn add_containers(&mut self, pod: &Value, sidecars: Restarts) {
         let mut total = sidecars;
         let mut running = false;
         // In reverse, so that the reason of the first container wins.
@@ -149,20 +150,20 @@ impl Summary {
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
             } else if let Some(terminated) = get(state, "terminated") {
-                self.reason = ended_reason(terminated);
+                self.reason = termination_reason(terminated);
             } else if container["ready"] == true && get(state, "running").is_some() {
                 running = true;
                 self.ready += 1;
             }
         }
-        self.count(total);
+        self.set_restarts(total);
         if self.reason == "Completed" && running {
-            let ready = condition(pod, "Ready").is_some_and(is_true);
+            let ready = find_condition(pod, "Ready").is_some_and(is_true);
             self.reason = if ready { "Running" } else { "NotReady" }.to_owned();
         }
     }
 
-    fn deleting(&mut self, pod: &Value) {
+    fn mark_deleting(&mut self, pod: &Value) {
         let phase = text(&pod["status"], "phase");
         if text(&pod["status"], "reason") == "NodeLost" {
             self.reason = "Unknown".to_owned();
@@ -171,7 +172,7 @@ impl Summary {
         }
     }
 
-    fn count(&mut self, restarts: Restarts) {
+    fn set_restarts(&mut self, restarts: Restarts) {
         self.restarts = restarts.count;
         self.last_restart = restarts.last;
     }
@@ -200,7 +201,7 @@ struct Restarts {
 
 impl Restarts {
     fn add(&mut self, container: &Value) {
-        self.count = self.count.saturating_add(number(&container["restartCount"]));
+        self.count = self.count.saturating_add(integer_or_zero(&container["restartCount"]));
         let terminated = container["lastState"]["terminated"]["finishedAt"].as_str().and_then(clock::parse);
         self.last = self.last.max(terminated);
     }
@@ -208,7 +209,7 @@ impl Restarts {
 
 fn phase(pod: &Value) -> String {
     let reason = text(&pod["status"], "reason");
-    let gated = condition(pod, "PodScheduled")
+    let gated = find_condition(pod, "PodScheduled")
         .is_some_and(|condition| text(condition, "reason") == "SchedulingGated");
     match reason {
         _ if gated => "SchedulingGated",
@@ -218,8 +219,12 @@ fn phase(pod: &Value) -> String {
     .to_owned()
 }
 
-fn ended_reason(terminated: &Value) -> String {
-    match (text(terminated, "reason"), number(&terminated["signal"]), number(&terminated["exitCode"])) {
+fn termination_reason(terminated: &Value) -> String {
+    match (
+        text(terminated, "reason"),
+        integer_or_zero(&terminated["signal"]),
+        integer_or_zero(&terminated["exitCode"]),
+    ) {
         ("", 0, code) => format!("ExitCode:{code}"),
         ("", signal, _) => format!("Signal:{signal}"),
         (reason, _, _) => reason.to_owned(),

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{handlers, security, volumes};
 use crate::at::At;
-use crate::check::table::{LABEL, Rule, Table, follow};
+use crate::check::table::{LABEL, Rule, Table, validate_fields};
 use crate::check::{self, resources};
 
 /// Declarative container rules, split to keep upstream's error order: before and after the mounts.
@@ -16,19 +16,19 @@ const BEFORE_MOUNTS: &Table = &[
     ("name", Rule::RequiredName(LABEL)),
     ("image", Rule::Required),
     ("terminationMessagePolicy", Rule::RequiredOneOf(&["File", "FallbackToLogsOnError"])),
-    ("ports", Rule::Check(ports)),
-    ("env", Rule::Check(environment)),
-    ("envFrom", Rule::Check(environment_from)),
+    ("ports", Rule::Check(validate_ports)),
+    ("env", Rule::Check(validate_env)),
+    ("envFrom", Rule::Check(validate_env_from)),
 ];
 
 const AFTER_MOUNTS: &Table = &[
     ("imagePullPolicy", Rule::RequiredOneOf(&["Always", "IfNotPresent", "Never"])),
-    ("resources", Rule::Check(|at, errors| resources::requirements(at, false, errors))),
+    ("resources", Rule::Check(|at, errors| resources::validate_requirements(at, false, errors))),
 ];
 
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
-pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
+pub(crate) fn validate_all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
     let main = spec.get("containers");
     let init = spec.get("initContainers");
     let ephemeral = spec.get("ephemeralContainers");
@@ -37,49 +37,49 @@ pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
     }
     let mut names = BTreeSet::new();
     for container in main.items() {
-        common(&container, spec, volumes, errors);
-        unique(&container, &mut names, errors);
-        handlers::all(&container, spec, errors);
-        restart_policy(&container, errors);
+        validate_common(&container, spec, volumes, errors);
+        require_unique_name(&container, &mut names, errors);
+        handlers::validate_all(&container, spec, errors);
+        validate_restart_policy(&container, errors);
     }
-    host_ports(&main, main.array().iter().map(Some), errors);
+    validate_host_ports(&main, main.array().iter().map(Some), errors);
     for container in init.items() {
-        common(&container, spec, volumes, errors);
+        validate_common(&container, spec, volumes, errors);
         // Only a regular container makes the empty name taken.
         if names.contains("") || !container.get("name").is_empty() {
-            unique(&container, &mut names, errors);
+            require_unique_name(&container, &mut names, errors);
         }
         // Init containers run one at a time, so each may use the same host port.
-        host_ports(&init, std::iter::once(container.value()), errors);
-        init_container(&container, spec, errors);
+        validate_host_ports(&init, std::iter::once(container.value()), errors);
+        validate_init_container(&container, spec, errors);
     }
     let targets = names.clone();
     for container in ephemeral.items() {
-        common(&container, spec, volumes, errors);
-        trimmed_image(&container, errors);
-        unique(&container, &mut names, errors);
-        ephemeral_container(&container, &targets, errors);
+        validate_common(&container, spec, volumes, errors);
+        validate_trimmed_image(&container, errors);
+        require_unique_name(&container, &mut names, errors);
+        validate_ephemeral_container(&container, &targets, errors);
     }
 }
 
 /// Templates may have an image with spaces around it; pods may not.
-pub(super) fn trimmed_image(container: &At, errors: &mut Errors) {
+pub(super) fn validate_trimmed_image(container: &At, errors: &mut Errors) {
     let image = container.get("image");
     if image.text().trim() != image.text() {
         image.invalid(errors, "must not have leading or trailing whitespace");
     }
 }
 
-fn common(container: &At, spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
-    follow(container, BEFORE_MOUNTS, errors);
-    volumes::mounts(container, volumes, errors);
-    follow(container, AFTER_MOUNTS, errors);
-    resources::known_claims(&container.get("resources"), &spec.get("resourceClaims"), errors);
-    resize_policy(&container.get("resizePolicy"), spec.get("restartPolicy").text(), errors);
-    security::container(&container.get("securityContext"), spec, errors);
+fn validate_common(container: &At, spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
+    validate_fields(container, BEFORE_MOUNTS, errors);
+    volumes::validate_mounts(container, volumes, errors);
+    validate_fields(container, AFTER_MOUNTS, errors);
+    resources::validate_claim_references(&container.get("resources"), &spec.get("resourceClaims"), errors);
+    validate_resize_policy(&container.get("resizePolicy"), spec.get("restartPolicy").text(), errors);
+    security::validate_container(&container.get("securityContext"), spec, errors);
 }
 
-fn unique<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, errors: &mut Errors) {
+fn require_unique_name<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, errors: &mut Errors) {
     let name = container.get("name");
     if !names.insert(name.text()) {
         name.duplicate_as(errors, name.text());
@@ -89,13 +89,13 @@ fn unique<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, errors: &mu
 const HOOKS: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
 /// An init container that restarts is a sidecar, and may have what containers have.
-fn init_container(container: &At, spec: &At, errors: &mut Errors) {
+fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
     let policy = container.get("restartPolicy");
     if policy.is_set() {
-        restart_policy(container, errors);
+        validate_restart_policy(container, errors);
     }
     if policy.text() == "Always" {
-        return handlers::all(container, spec, errors);
+        return handlers::validate_all(container, spec, errors);
     }
     for hook in HOOKS {
         if container.get(hook).is_set() {
@@ -106,7 +106,7 @@ fn init_container(container: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors: &mut Errors) {
+fn validate_ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors: &mut Errors) {
     const FORBIDDEN: [&str; 8] = [
         "lifecycle",
         "livenessProbe",
@@ -139,7 +139,7 @@ fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors: &mut Er
 }
 
 /// A container's own `restartPolicy` and `restartPolicyRules`.
-fn restart_policy(container: &At, errors: &mut Errors) {
+fn validate_restart_policy(container: &At, errors: &mut Errors) {
     const MAX_RULES: usize = 20;
     const MAX_CODES: usize = 255;
     let policy = container.get("restartPolicy");
@@ -167,7 +167,7 @@ fn restart_policy(container: &At, errors: &mut Errors) {
     }
 }
 
-fn ports(ports: &At, errors: &mut Errors) {
+fn validate_ports(ports: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -192,7 +192,7 @@ fn ports(ports: &At, errors: &mut Errors) {
 }
 
 /// Host ports must be unique among these containers. Error indices count from the start of `list`.
-fn host_ports<'v>(
+fn validate_host_ports<'v>(
     list: &At<'_, 'v>,
     containers: impl Iterator<Item = Option<&'v Value>>,
     errors: &mut Errors,
@@ -200,7 +200,9 @@ fn host_ports<'v>(
     let mut taken = BTreeSet::new();
     for (index, container) in containers.enumerate() {
         let place = list.index(index);
-        for port in place.at("ports", container.and_then(|container| container.get("ports"))).items() {
+        for port in
+            place.child_with_value("ports", container.and_then(|container| container.get("ports"))).items()
+        {
             let host = port.get("hostPort");
             let Some(number) = host.int().filter(|n| *n != 0) else { continue };
             let key = format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
@@ -211,12 +213,12 @@ fn host_ports<'v>(
     }
 }
 
-fn environment(variables: &At, errors: &mut Errors) {
+fn validate_env(variables: &At, errors: &mut Errors) {
     for variable in variables.items() {
         check::required_name(&variable.get("name"), names::is_env_var_name, errors);
         let from = variable.get("valueFrom");
         if from.is_set() {
-            value_from(&from, !variable.get("value").is_empty(), errors);
+            validate_value_from(&from, !variable.get("value").is_empty(), errors);
         }
     }
 }
@@ -225,12 +227,12 @@ const FILE_KEY: &Table = &[
     ("key", Rule::RequiredName(names::is_env_var_name)),
     ("volumeName", Rule::RequiredName(LABEL)),
     ("path", Rule::Required),
-    ("path", Rule::Check(volumes::no_backsteps)),
+    ("path", Rule::Check(volumes::validate_no_backsteps)),
 ];
 
 const KEY_REF: &Table = &[("key", Rule::RequiredName(names::is_config_map_key))];
 
-fn value_from(from: &At, has_value: bool, errors: &mut Errors) {
+fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
     let mut sources = 0;
     for source in ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"] {
         let at = from.get(source);
@@ -239,14 +241,14 @@ fn value_from(from: &At, has_value: bool, errors: &mut Errors) {
         }
         sources += 1;
         match source {
-            "fieldRef" => field_ref(&at, ENV_FIELDS, errors),
-            "resourceFieldRef" => resource_ref(&at, false, errors),
+            "fieldRef" => validate_field_ref(&at, ENV_FIELDS, errors),
+            "resourceFieldRef" => validate_resource_ref(&at, false, errors),
             "fileKeyRef" => {
-                follow(&at, FILE_KEY, errors);
+                validate_fields(&at, FILE_KEY, errors);
             }
             _ => {
                 at.get("name").all_invalid(errors, names::is_dns1123_subdomain(at.get("name").text()));
-                follow(&at, KEY_REF, errors);
+                validate_fields(&at, KEY_REF, errors);
             }
         }
     }
@@ -295,7 +297,7 @@ const KNOWN_FIELDS: &[&str] = &[
     "spec.host",
 ];
 
-pub(crate) fn field_ref(at: &At, supported: &[&str], errors: &mut Errors) {
+pub(crate) fn validate_field_ref(at: &At, supported: &[&str], errors: &mut Errors) {
     let version = at.get("apiVersion");
     let path = at.get("fieldPath");
     if !version.must_be_set(errors) || !path.must_be_set(errors) {
@@ -343,13 +345,13 @@ const RESOURCES: &[&str] = &[
     "requests.memory",
 ];
 
-pub(crate) fn resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
+pub(crate) fn validate_resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
     let resource = at.get("resource");
     if in_volume && at.get("containerName").is_empty() {
         at.get("containerName").required(errors, "");
     } else if resource.must_be_set(errors)
         && !RESOURCES.contains(&resource.text())
-        && !is_huge(resource.text())
+        && !is_huge_pages(resource.text())
     {
         resource.not_supported(errors, RESOURCES);
     }
@@ -357,7 +359,7 @@ pub(crate) fn resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
     if resources::is_zero(&divisor) {
         return;
     }
-    let shown = resources::shown(&divisor);
+    let shown = resources::canonical_text(&divisor);
     let (allowed, words): (&[&str], &str) = match resource.text() {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1 are supported with the cpu resource"),
         "limits.memory" | "requests.memory" => (
@@ -368,7 +370,7 @@ pub(crate) fn resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
             BYTES,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the local ephemeral storage resource",
         ),
-        other if is_huge(other) => (
+        other if is_huge_pages(other) => (
             BYTES,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the hugepages resource",
         ),
@@ -381,11 +383,11 @@ pub(crate) fn resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
 
 const BYTES: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-fn is_huge(resource: &str) -> bool {
+fn is_huge_pages(resource: &str) -> bool {
     ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.starts_with(prefix))
 }
 
-fn environment_from(sources: &At, errors: &mut Errors) {
+fn validate_env_from(sources: &At, errors: &mut Errors) {
     for source in sources.items() {
         check::name(&source.get("prefix"), names::is_env_var_name, errors);
         let mut count = 0;
@@ -407,7 +409,7 @@ fn environment_from(sources: &At, errors: &mut Errors) {
 }
 
 /// Upstream names the list of policies but for one that is there twice.
-fn resize_policy(policies: &At, restart_policy: &str, errors: &mut Errors) {
+fn validate_resize_policy(policies: &At, restart_policy: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
         let resource = policy.get("resourceName").text();

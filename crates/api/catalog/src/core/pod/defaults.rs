@@ -25,7 +25,7 @@ pub fn pod(pod: &mut Value) {
         for container in each_mut(spec, list) {
             requests_from_limits(container);
             if host_network {
-                host_ports(container);
+                default_host_ports(container);
             }
         }
     }
@@ -55,7 +55,7 @@ pub fn pod_spec(spec: &mut Value) {
             ("schedulerName", Fill::Text("default-scheduler")),
         ],
     );
-    service_account(spec);
+    sync_service_account_fields(spec);
     round_resources(spec, &["overhead"]);
     round_requirements(spec);
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -69,7 +69,7 @@ pub fn pod_spec(spec: &mut Value) {
 }
 
 /// With `hostNetwork`, `hostPort` defaults to `containerPort`. Pods only, not templates.
-fn host_ports(container: &mut Value) {
+fn default_host_ports(container: &mut Value) {
     for port in each_mut(container, "ports") {
         if port.get("hostPort").and_then(Value::as_i64).unwrap_or(0) == 0
             && let Some(number) = get(port, "containerPort").cloned()
@@ -80,7 +80,7 @@ fn host_ports(container: &mut Value) {
 }
 
 /// `serviceAccount` is the old name of `serviceAccountName`; both are shown.
-fn service_account(spec: &mut Value) {
+fn sync_service_account_fields(spec: &mut Value) {
     let name = match text(spec, "serviceAccountName") {
         "" => text(spec, "serviceAccount").to_owned(),
         name => name.to_owned(),
@@ -96,7 +96,7 @@ fn container_defaults(container: &mut Value) {
         return;
     }
     if text(container, "imagePullPolicy").is_empty() {
-        set(container, "imagePullPolicy", pull_policy(text(container, "image")));
+        set(container, "imagePullPolicy", default_pull_policy(text(container, "image")));
     }
     fill(
         container,
@@ -124,7 +124,7 @@ fn container_defaults(container: &mut Value) {
         if let Some(field) = crate::fill::at_mut(variable, &["valueFrom", "fieldRef"]) {
             fill(field, &[("apiVersion", Fill::Text("v1"))]);
         }
-        resource_divisor(crate::fill::at_mut(variable, &["valueFrom", "resourceFieldRef"]));
+        default_divisor(crate::fill::at_mut(variable, &["valueFrom", "resourceFieldRef"]));
     }
 }
 
@@ -135,14 +135,14 @@ pub(crate) fn round_requirements(holder: &mut Value) {
     }
 }
 
-fn resource_divisor(field: Option<&mut Value>) {
+fn default_divisor(field: Option<&mut Value>) {
     if let Some(field) = field {
         set_if_absent(field, "divisor", "0");
     }
 }
 
 /// Always for `:latest` or no tag; IfNotPresent otherwise.
-fn pull_policy(image: &str) -> &'static str {
+fn default_pull_policy(image: &str) -> &'static str {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
         None => (image, None),
@@ -230,7 +230,7 @@ fn volume_defaults(volume: &mut Value) {
         set_if_absent(source, "type", "");
     }
     if let Some(source) = member::get_mut(volume, "downwardAPI") {
-        downward_items(source);
+        default_downward_api_items(source);
     }
     if let Some(source) = member::get_mut(volume, "iscsi") {
         fill(source, &[("iscsiInterface", Fill::Text("default"))]);
@@ -238,7 +238,7 @@ fn volume_defaults(volume: &mut Value) {
     if let Some(source) = member::get_mut(volume, "image")
         && text(source, "pullPolicy").is_empty()
     {
-        set(source, "pullPolicy", pull_policy(text(source, "reference")));
+        set(source, "pullPolicy", default_pull_policy(text(source, "reference")));
     }
     if let Some(spec) = crate::fill::at_mut(volume, &["ephemeral", "volumeClaimTemplate", "spec"]) {
         set_if_absent(spec, "volumeMode", "Filesystem");
@@ -250,18 +250,18 @@ fn volume_defaults(volume: &mut Value) {
                 fill(token, &[("expirationSeconds", Fill::Int(3600))]);
             }
             if let Some(downward) = crate::fill::at_mut(source, &["downwardAPI"]) {
-                downward_items(downward);
+                default_downward_api_items(downward);
             }
         }
     }
 }
 
-fn downward_items(source: &mut Value) {
+fn default_downward_api_items(source: &mut Value) {
     for item in each_mut(source, "items") {
         if let Some(field) = crate::fill::at_mut(item, &["fieldRef"]) {
             fill(field, &[("apiVersion", Fill::Text("v1"))]);
         }
-        resource_divisor(crate::fill::at_mut(item, &["resourceFieldRef"]));
+        default_divisor(crate::fill::at_mut(item, &["resourceFieldRef"]));
     }
 }
 

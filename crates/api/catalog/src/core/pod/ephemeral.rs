@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
-use api_machinery::resource::Part;
+use api_machinery::resource::PartialUpdate;
 use serde_json::Value;
 use small_code::CollectBTree;
 
@@ -13,14 +13,15 @@ use crate::at::At;
 use crate::check;
 use crate::fill::{keep_old, text};
 
-pub(crate) const PART: Part = Part { name: "ephemeralcontainers", prepare, validate: added };
+pub(crate) const PART: PartialUpdate =
+    PartialUpdate { name: "ephemeralcontainers", prepare, validate: validate_only_additions };
 
 fn prepare(new: &mut Value, old: &Value) {
-    let wanted = super::restored(new, old);
+    let wanted = super::take_spec_and_reset(new, old);
     keep_old(&mut new["spec"], &wanted, "ephemeralContainers");
 }
 
-fn added(new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_only_additions(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
@@ -62,7 +63,11 @@ mod tests {
         let second = json!({"name": "d", "image": "b"});
         let old = json!({"spec": {"ephemeralContainers": [first]}});
         let mut errors = Errors::new();
-        added(&json!({"spec": {"ephemeralContainers": [first, second]}}), &old, &mut errors);
+        validate_only_additions(
+            &json!({"spec": {"ephemeralContainers": [first, second]}}),
+            &old,
+            &mut errors,
+        );
         assert!(errors.iter().any(|error| error.detail.contains("may not be changed")), "{errors:?}");
     }
 }

@@ -5,7 +5,7 @@ use small_code::StableSort;
 
 use crate::at::At;
 use crate::check;
-use crate::check::table::{Rule, Table, follow};
+use crate::check::table::{Rule, Table, validate_fields};
 
 const PROBE: &Table = &[
     ("initialDelaySeconds", Rule::NotNegative),
@@ -15,18 +15,18 @@ const PROBE: &Table = &[
     ("failureThreshold", Rule::NotNegative),
 ];
 
-pub(super) fn all(container: &At, spec: &At, errors: &mut Errors) {
+pub(super) fn validate_all(container: &At, spec: &At, errors: &mut Errors) {
     let grace_period = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
     let hooks = container.get("lifecycle");
-    lifecycle(&hooks, grace_period, errors);
-    stop_signal(&hooks.get("stopSignal"), &spec.get("os"), errors);
-    probes(container, grace_period, errors);
+    validate_lifecycle(&hooks, grace_period, errors);
+    validate_stop_signal(&hooks.get("stopSignal"), &spec.get("os"), errors);
+    validate_probes(container, grace_period, errors);
 }
 
 const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT RTMAX RTMIN SEGV STKFLT \
                        STOP SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
-fn stop_signal(signal: &At, os: &At, errors: &mut Errors) {
+fn validate_stop_signal(signal: &At, os: &At, errors: &mut Errors) {
     match os.get("name").text() {
         _ if !signal.is_set() => {}
         _ if !os.is_set() => {
@@ -44,14 +44,14 @@ fn stop_signal(signal: &At, os: &At, errors: &mut Errors) {
     }
 }
 
-fn probes(container: &At, grace_period: i64, errors: &mut Errors) {
+fn validate_probes(container: &At, grace_period: i64, errors: &mut Errors) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if !probe.is_set() {
             continue;
         }
-        handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], grace_period, errors);
-        follow(&probe, PROBE, errors);
+        validate_handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], grace_period, errors);
+        validate_fields(&probe, PROBE, errors);
         let own_grace = probe.get("terminationGracePeriodSeconds");
         if own_grace.int().is_some_and(|seconds| seconds <= 0) {
             own_grace.invalid(errors, "must be greater than 0");
@@ -66,16 +66,16 @@ fn probes(container: &At, grace_period: i64, errors: &mut Errors) {
     }
 }
 
-fn lifecycle(lifecycle: &At, grace_period: i64, errors: &mut Errors) {
+fn validate_lifecycle(lifecycle: &At, grace_period: i64, errors: &mut Errors) {
     for hook in ["postStart", "preStop"] {
         let at = lifecycle.get(hook);
         if at.is_set() {
-            handler(&at, &["exec", "httpGet", "tcpSocket", "sleep"], grace_period, errors);
+            validate_handler(&at, &["exec", "httpGet", "tcpSocket", "sleep"], grace_period, errors);
         }
     }
 }
 
-fn handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Errors) {
+fn validate_handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Errors) {
     let mut found = 0;
     for handler_type in handler_types {
         let action = at.get(handler_type);
@@ -91,8 +91,8 @@ fn handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Erro
             "exec" => {
                 action.get("command").must_be_set(errors);
             }
-            "httpGet" => http_get(&action, errors),
-            "sleep" => sleep(&action, grace_period, errors),
+            "httpGet" => validate_http_get(&action, errors),
+            "sleep" => validate_sleep(&action, grace_period, errors),
             "grpc" => check::port_number(&action.get("port"), errors),
             _ => check::port(&action.get("port"), errors),
         }
@@ -102,7 +102,7 @@ fn handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Erro
     }
 }
 
-fn http_get(action: &At, errors: &mut Errors) {
+fn validate_http_get(action: &At, errors: &mut Errors) {
     action.get("path").must_be_set(errors);
     check::port(&action.get("port"), errors);
     let scheme = action.get("scheme");
@@ -121,7 +121,7 @@ fn http_get(action: &At, errors: &mut Errors) {
     }
 }
 
-fn sleep(action: &At, grace_period: i64, errors: &mut Errors) {
+fn validate_sleep(action: &At, grace_period: i64, errors: &mut Errors) {
     let seconds = action.get("seconds").int().unwrap_or(0);
     if seconds < 0 || seconds > grace_period {
         let detail =

@@ -18,13 +18,13 @@ pub(super) const STORAGE_OS: &Table = &[
 ];
 
 /// 0 stands for the whole disk.
-pub(super) fn partition(partition: &At, errors: &mut Errors) {
+pub(super) fn validate_partition(partition: &At, errors: &mut Errors) {
     if partition.int().is_some_and(|number| !(0..=255).contains(&number)) {
         partition.invalid(errors, names::inclusive_range(1, 255));
     }
 }
 
-pub(super) fn glusterfs(source: &At, errors: &mut Errors) {
+pub(super) fn validate_glusterfs(source: &At, errors: &mut Errors) {
     source.get("endpoints").must_be_set(errors);
     source.get("path").must_be_set(errors);
     let namespace = source.get("endpointsNamespace");
@@ -34,7 +34,7 @@ pub(super) fn glusterfs(source: &At, errors: &mut Errors) {
     check::name(&namespace, LABEL, errors);
 }
 
-pub(super) fn quobyte(source: &At, errors: &mut Errors) {
+pub(super) fn validate_quobyte(source: &At, errors: &mut Errors) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = source.get("registry");
     let tenant = source.get("tenant");
@@ -57,7 +57,7 @@ fn is_host_and_port(pair: &str) -> bool {
     host_is_valid && !port.contains(['[', ']'])
 }
 
-pub(super) fn flex_volume(source: &At, errors: &mut Errors) {
+pub(super) fn validate_flex_volume(source: &At, errors: &mut Errors) {
     source.get("driver").must_be_set(errors);
     for (key, option) in source.get("options").entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
@@ -67,7 +67,7 @@ pub(super) fn flex_volume(source: &At, errors: &mut Errors) {
     }
 }
 
-pub(super) fn azure_file(source: &At, errors: &mut Errors) {
+pub(super) fn validate_azure_file(source: &At, errors: &mut Errors) {
     source.get("secretName").must_be_set(errors);
     source.get("shareName").must_be_set(errors);
     if source.get("secretNamespace").is_set() {
@@ -75,7 +75,7 @@ pub(super) fn azure_file(source: &At, errors: &mut Errors) {
     }
 }
 
-pub(super) fn azure_disk(source: &At, errors: &mut Errors) {
+pub(super) fn validate_azure_disk(source: &At, errors: &mut Errors) {
     const MANAGED: &str =
         "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
     const BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
@@ -92,7 +92,7 @@ pub(super) fn azure_disk(source: &At, errors: &mut Errors) {
     }
 }
 
-pub(super) fn fibre_channel(source: &At, errors: &mut Errors) {
+pub(super) fn validate_fibre_channel(source: &At, errors: &mut Errors) {
     let targets = source.get("targetWWNs");
     let ids = source.get("wwids");
     let lun = source.get("lun");
@@ -112,7 +112,7 @@ pub(super) fn fibre_channel(source: &At, errors: &mut Errors) {
     }
 }
 
-pub(super) fn flocker(source: &At, errors: &mut Errors) {
+pub(super) fn validate_flocker(source: &At, errors: &mut Errors) {
     let name = source.get("datasetName");
     let id = source.get("datasetUUID");
     match (name.is_empty(), id.is_empty()) {
@@ -136,16 +136,16 @@ pub(crate) fn iscsi_name_is_too_long(source: &At, volume_name: &str) -> bool {
         && volume_name.len() + 1 + source.get("targetPortal").text().len() > 64
 }
 
-pub(super) fn iscsi(source: &At, errors: &mut Errors) {
-    iscsi_with(source, "must be valid format starting with iqn, eui, or naa", errors);
+pub(super) fn validate_iscsi(source: &At, errors: &mut Errors) {
+    validate_iscsi_with(source, "must be valid format starting with iqn, eui, or naa", errors);
 }
 
-pub(crate) fn persistent_iscsi(source: &At, errors: &mut Errors) {
-    iscsi_with(source, ISCSI_FORMAT, errors);
+pub(crate) fn validate_persistent_iscsi(source: &At, errors: &mut Errors) {
+    validate_iscsi_with(source, ISCSI_FORMAT, errors);
     LOCAL_SECRET.apply(&source.get("secretRef"), errors);
 }
 
-fn iscsi_with(source: &At, unknown_prefix: &str, errors: &mut Errors) {
+fn validate_iscsi_with(source: &At, unknown_prefix: &str, errors: &mut Errors) {
     let check_name = |name: &At, errors: &mut Errors| match name.text().get(..3) {
         Some("iqn" | "eui" | "naa") if is_iscsi_name(name.text()) => {}
         Some("iqn" | "eui" | "naa") => name.invalid(errors, ISCSI_FORMAT),
@@ -161,7 +161,7 @@ fn iscsi_with(source: &At, unknown_prefix: &str, errors: &mut Errors) {
         source.get("secretRef").required(errors, "");
     }
     if let Some(initiator) = source.get("initiatorName").value() {
-        check_name(&source.at("initiatorname", Some(initiator)), errors);
+        check_name(&source.child_with_value("initiatorname", Some(initiator)), errors);
     }
 }
 

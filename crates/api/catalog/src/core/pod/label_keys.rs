@@ -11,20 +11,20 @@ pub(super) fn merge_into_selectors(pod: &mut Value) {
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(affinity) = at_mut(spec, &["affinity", kind]) else { continue };
         for term in each_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
-            merge(term, &labels);
+            merge_into_selector(term, &labels);
         }
         for term in each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
             .filter_map(|weighted| weighted.get_mut("podAffinityTerm"))
         {
-            merge(term, &labels);
+            merge_into_selector(term, &labels);
         }
     }
     for constraint in each_mut(spec, "topologySpreadConstraints") {
-        merge(constraint, &labels);
+        merge_into_selector(constraint, &labels);
     }
 }
 
-fn merge(term: &mut Value, labels: &Map<String, Value>) {
+fn merge_into_selector(term: &mut Value, labels: &Map<String, Value>) {
     let mut requirements = Vec::new();
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         let keys = term.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);

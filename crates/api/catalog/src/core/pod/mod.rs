@@ -24,15 +24,15 @@ pub(crate) mod validate;
 pub(crate) mod volumes;
 mod windows;
 
-use api_machinery::resource::{DerivedFields, Rules, Selectable, copy_field, drop_status};
+use api_machinery::resource::{DerivedFields, Rules, SelectableField, copy_field, drop_status};
 use serde_json::{Value, json};
 
 use crate::entry::{keep_metadata, selectable as plain, selectable_flag};
-use crate::fill::{date_conditions, set, text};
+use crate::fill::{set, set_condition_times_to_creation, text};
 
 const DERIVED: DerivedFields = DerivedFields {
     on_create: |pod| {
-        date_conditions(pod);
+        set_condition_times_to_creation(pod);
         label_keys::merge_into_selectors(pod);
         app_armor::copy_to_fields(pod)
     },
@@ -56,7 +56,7 @@ pub(crate) fn rules() -> Rules {
     }
 }
 
-pub(crate) fn selectable() -> Vec<Selectable> {
+pub(crate) fn selectable() -> Vec<SelectableField> {
     let mut fields = plain(&[
         "spec.nodeName",
         "spec.restartPolicy",
@@ -67,9 +67,9 @@ pub(crate) fn selectable() -> Vec<Selectable> {
         "status.nominatedNodeName",
     ]);
     fields.push(selectable_flag("spec.hostNetwork"));
-    fields.push(Selectable { field: "spec.host".into(), ..Selectable::plain("spec.nodeName") });
+    fields.push(SelectableField { field: "spec.host".into(), ..SelectableField::plain("spec.nodeName") });
     // Upstream accepts it, and gives it no value.
-    fields.push(Selectable { pointers: Vec::new(), ..Selectable::plain("status.podIPs") });
+    fields.push(SelectableField { pointers: Vec::new(), ..SelectableField::plain("status.podIPs") });
     fields
 }
 
@@ -88,7 +88,7 @@ fn prepare_create(pod: &mut Value) {
 
 /// Resets a pod to the stored one and returns the spec that was sent, for subresources that change one part of the
 /// spec. They may not change labels or finalizers.
-fn restored(new: &mut Value, old: &Value) -> Value {
+fn take_spec_and_reset(new: &mut Value, old: &Value) -> Value {
     let requested_spec = new["spec"].take();
     for field in ["spec", "status"] {
         copy_field(new, old, field);

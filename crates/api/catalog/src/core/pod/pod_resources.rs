@@ -93,8 +93,8 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     if pod_level.get("claims").is_set() {
         pod_level.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
     }
-    resources::requirements(&pod_level, true, errors);
-    resources::known_claims(&pod_level, &spec.get("resourceClaims"), errors);
+    resources::validate_requirements(&pod_level, true, errors);
+    resources::validate_claim_references(&pod_level, &spec.get("resourceClaims"), errors);
     for side in ["requests", "limits"] {
         let of_pod = amounts(value, side);
         for (name, containers_total) in aggregate(value, side) {

@@ -4,7 +4,7 @@
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
-use api_machinery::resource::Part;
+use api_machinery::resource::PartialUpdate;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ use crate::at::At;
 use crate::check;
 use crate::fill::{each_mut, keep_old, remove, text};
 
-pub(crate) const PART: Part = Part { name: "resize", prepare, validate: resized };
+pub(crate) const PART: PartialUpdate = PartialUpdate { name: "resize", prepare, validate: validate_resize };
 
 const LISTS: [&str; 2] = ["containers", "initContainers"];
 const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
@@ -22,11 +22,11 @@ const ONLY_SIDECARS: &str = "only cpu and memory resources for sidecar container
 /// Only resources and resize policies are taken from the request. A list with other containers, or in another order, is
 /// kept as sent, for validation to refuse.
 fn prepare(new: &mut Value, old: &Value) {
-    let requested = super::restored(new, old);
+    let requested = super::take_spec_and_reset(new, old);
     let spec = &mut new["spec"];
     keep_old(spec, &requested, "resources");
     for list in LISTS {
-        if !names(&requested[list]).eq(names(spec.get(list).unwrap_or(&Value::Null))) {
+        if !container_names(&requested[list]).eq(container_names(spec.get(list).unwrap_or(&Value::Null))) {
             keep_old(spec, &requested, list);
             continue;
         }
@@ -37,12 +37,12 @@ fn prepare(new: &mut Value, old: &Value) {
     }
 }
 
-fn names(containers: &Value) -> impl Iterator<Item = &str> {
+fn container_names(containers: &Value) -> impl Iterator<Item = &str> {
     containers.array_or_empty().iter().map(|container| text(container, "name"))
 }
 
 /// Reports containers that were added, removed, renamed or reordered, and says whether there were none.
-fn same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool {
+fn validate_same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool {
     let error_count = errors.len();
     for list in LISTS {
         let new = spec.get(list);
@@ -61,7 +61,7 @@ fn same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool {
     errors.len() == error_count
 }
 
-fn resized(new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_resize(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
@@ -78,21 +78,21 @@ fn resized(new: &Value, old: &Value, errors: &mut Errors) {
     if status::qos_class(&new["spec"]) != class {
         spec.invalid_as(errors, class, "Pod QOS Class may not change as a result of resizing");
     }
-    if !is_supported(old) {
+    if !kubelet_supports_resize(old) {
         spec.forbidden(errors, "Pod running on node without support for resize");
     }
-    if !same_containers(&spec, &before, errors) {
+    if !validate_same_containers(&spec, &before, errors) {
         return;
     }
-    only_compute(&spec, &spec, &before, ONLY_CPU_AND_MEMORY, errors);
+    validate_only_cpu_and_memory(&spec, &spec, &before, ONLY_CPU_AND_MEMORY, errors);
     for (container, old_container) in spec.get("containers").items().zip(before.get("containers").items()) {
-        only_compute(&spec, &container, &old_container, ONLY_CPU_AND_MEMORY, errors);
+        validate_only_cpu_and_memory(&spec, &container, &old_container, ONLY_CPU_AND_MEMORY, errors);
     }
     for (container, old_container) in
         spec.get("initContainers").items().zip(before.get("initContainers").items())
     {
         if container.get("restartPolicy").text() == "Always" {
-            only_compute(&spec, &container, &old_container, ONLY_SIDECARS, errors);
+            validate_only_cpu_and_memory(&spec, &container, &old_container, ONLY_SIDECARS, errors);
         } else if !check::equivalent(container.value(), old_container.value()) {
             spec.forbidden(errors, "resources for non-sidecar init containers are immutable");
         }
@@ -100,15 +100,16 @@ fn resized(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// A kubelet that supports resizing reports the resources of running containers (KEP-1287, version skew).
-fn is_supported(pod: &Value) -> bool {
+fn kubelet_supports_resize(pod: &Value) -> bool {
     let mut statuses = pod["status"]["containerStatuses"].array_or_empty().iter();
     let running = statuses.find(|status| status["state"]["running"].is_object());
     running.is_none_or(|status| status["resources"].is_object())
 }
 
 /// CPU and memory may be changed or added, but not removed. Other resources are immutable.
-fn only_compute(spec: &At, new: &At, old: &At, detail: &str, errors: &mut Errors) {
-    let same_policy = check::same(new.get("resizePolicy").value(), old.get("resizePolicy").value());
+fn validate_only_cpu_and_memory(spec: &At, new: &At, old: &At, detail: &str, errors: &mut Errors) {
+    let same_policy =
+        check::equal_ignoring_empty(new.get("resizePolicy").value(), old.get("resizePolicy").value());
     let new = new.get("resources");
     let old = old.get("resources");
     for (side, removed) in
@@ -119,12 +120,14 @@ fn only_compute(spec: &At, new: &At, old: &At, detail: &str, errors: &mut Errors
             new_value.forbidden(errors, removed);
         }
     }
-    if !same_policy || !check::equivalent(Some(&without_compute(&new)), Some(&without_compute(&old))) {
+    if !same_policy
+        || !check::equivalent(Some(&without_cpu_and_memory(&new)), Some(&without_cpu_and_memory(&old)))
+    {
         spec.forbidden(errors, detail);
     }
 }
 
-fn without_compute(resources: &At) -> Value {
+fn without_cpu_and_memory(resources: &At) -> Value {
     let mut rest = resources.value().cloned().unwrap_or_else(|| serde_json::json!({}));
     for side in ["requests", "limits"] {
         let Some(list) = rest.get_mut(side).and_then(Value::as_object_mut) else { continue };

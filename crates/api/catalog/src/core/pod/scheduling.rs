@@ -9,12 +9,12 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
-use crate::check::table::{LABEL, QUALIFIED, Rule, Table, follow};
+use crate::check::table::{LABEL, QUALIFIED, Rule, Table, validate_fields};
 use crate::fill::text;
 
 const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-pub(crate) fn tolerations(list: &At, errors: &mut Errors) {
+pub(crate) fn validate_tolerations(list: &At, errors: &mut Errors) {
     for toleration in list.items() {
         let key = toleration.get("key");
         let value = toleration.get("value");
@@ -50,40 +50,40 @@ pub(crate) fn tolerations(list: &At, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn affinity(affinity: &At, errors: &mut Errors) {
+pub(crate) fn validate_affinity(affinity: &At, errors: &mut Errors) {
     let node = affinity.get("nodeAffinity");
     let required = node.get("requiredDuringSchedulingIgnoredDuringExecution");
     if required.is_set() {
-        node_selector(&required, errors);
+        validate_node_selector(&required, errors);
     }
     for preferred in node.get("preferredDuringSchedulingIgnoredDuringExecution").items() {
-        weight(&preferred.get("weight"), errors);
-        node_term(&preferred.get("preference"), |_| Vec::new(), errors);
+        validate_weight(&preferred.get("weight"), errors);
+        validate_node_term(&preferred.get("preference"), |_| Vec::new(), errors);
     }
     for side in ["podAffinity", "podAntiAffinity"] {
         let side = affinity.get(side);
         for term in side.get("requiredDuringSchedulingIgnoredDuringExecution").items() {
-            pod_term(&term, errors);
+            validate_pod_term(&term, errors);
         }
         for preferred in side.get("preferredDuringSchedulingIgnoredDuringExecution").items() {
-            weight(&preferred.get("weight"), errors);
-            pod_term(&preferred.get("podAffinityTerm"), errors);
+            validate_weight(&preferred.get("weight"), errors);
+            validate_pod_term(&preferred.get("podAffinityTerm"), errors);
         }
     }
 }
 
 /// A node must match one of the terms.
-pub(crate) fn node_selector(selector: &At, errors: &mut Errors) {
+pub(crate) fn validate_node_selector(selector: &At, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         terms.required(errors, "must have at least one node selector term");
     }
     for term in terms.items() {
-        node_term(&term, names::is_valid_label_value, errors);
+        validate_node_term(&term, names::is_valid_label_value, errors);
     }
 }
 
-fn weight(weight: &At, errors: &mut Errors) {
+fn validate_weight(weight: &At, errors: &mut Errors) {
     let value = weight.int().unwrap_or(0);
     if !(1..=100).contains(&value) {
         weight.invalid_as(errors, value, "must be in the range 1-100");
@@ -91,7 +91,7 @@ fn weight(weight: &At, errors: &mut Errors) {
 }
 
 /// Upstream checks the values of required terms only.
-fn node_term(term: &At, check_value: check::NameCheck, errors: &mut Errors) {
+fn validate_node_term(term: &At, check_value: check::NameCheck, errors: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
         let key = requirement.get("key");
         let operator = requirement.get("operator");
@@ -148,30 +148,30 @@ fn node_term(term: &At, check_value: check::NameCheck, errors: &mut Errors) {
 
 const POD_TERM: &Table = &[("labelSelector", Rule::Selector), ("namespaceSelector", Rule::Selector)];
 
-fn pod_term(term: &At, errors: &mut Errors) {
-    follow(term, POD_TERM, errors);
+fn validate_pod_term(term: &At, errors: &mut Errors) {
+    validate_fields(term, POD_TERM, errors);
     for namespace in term.get("namespaces").texts() {
         for message in LABEL(namespace) {
             term.get("namespace").invalid_as(errors, namespace, message);
         }
     }
-    label_keys(term, errors);
+    validate_label_keys(term, errors);
     let topology = term.get("topologyKey");
     if topology.is_empty() {
         topology.required(errors, "can not be empty");
     }
-    qualified(&topology, errors);
+    validate_qualified_name(&topology, errors);
 }
 
 /// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint.
-fn label_keys(term: &At, errors: &mut Errors) {
+fn validate_label_keys(term: &At, errors: &mut Errors) {
     let selector = term.get("labelSelector");
     let matching = term.get("matchLabelKeys");
     let mismatching = term.get("mismatchLabelKeys");
     for keys in [&matching, &mismatching] {
         if selector.is_set() {
             for key in keys.items() {
-                qualified(&key, errors);
+                validate_qualified_name(&key, errors);
             }
         } else if !keys.is_empty() {
             keys.forbidden(errors, "must not be specified when labelSelector is not set");
@@ -197,7 +197,7 @@ fn label_keys(term: &At, errors: &mut Errors) {
 }
 
 /// A qualified name, which may not be empty.
-pub(crate) fn qualified(name: &At, errors: &mut Errors) {
+pub(crate) fn validate_qualified_name(name: &At, errors: &mut Errors) {
     name.all_invalid(errors, QUALIFIED(name.text()));
 }
 
@@ -207,7 +207,7 @@ const SPREAD: &Table = &[
     ("labelSelector", Rule::Selector),
 ];
 
-pub(crate) fn spread(constraints: &At, errors: &mut Errors) {
+pub(crate) fn validate_topology_spread(constraints: &At, errors: &mut Errors) {
     let pairs =
         constraints.array().iter().map(|one| [text(one, "topologyKey"), text(one, "whenUnsatisfiable")]);
     let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect_btree();
@@ -239,12 +239,12 @@ pub(crate) fn spread(constraints: &At, errors: &mut Errors) {
                 format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", when.text()),
             );
         }
-        follow(&constraint, SPREAD, errors);
-        label_keys(&constraint, errors);
+        validate_fields(&constraint, SPREAD, errors);
+        validate_label_keys(&constraint, errors);
     }
 }
 
-pub(crate) fn gates(gates: &At, errors: &mut Errors) {
+pub(crate) fn validate_gates(gates: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in gates.items() {
         let name = gate.get("name");
@@ -269,7 +269,7 @@ mod tests {
         for (value, is_valid) in [("950", true), ("-1", true), ("0950", false), ("1.5", false), ("", false)] {
             let list = json!([{"key": "sla", "operator": "Gt", "value": value}]);
             let mut errors = Errors::new();
-            tolerations(&At::named("tolerations", &list), &mut errors);
+            validate_tolerations(&At::named("tolerations", &list), &mut errors);
             assert_eq!(errors.is_empty(), is_valid, "{value}");
         }
     }

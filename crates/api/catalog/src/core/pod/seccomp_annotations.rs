@@ -24,7 +24,7 @@ pub(super) fn validate(annotations: &At, errors: &mut Errors) {
         // Upstream spells the key as a field.
         let annotation = annotations.get(key);
         if let Some(file) = value.text().strip_prefix("localhost/") {
-            volumes::descending(&At::named(&annotation.path(), &Value::from(file)), errors);
+            volumes::validate_descending_path(&At::named(&annotation.path(), &Value::from(file)), errors);
         } else if profile_type(value.text()).is_none() {
             annotation.invalid(errors, "must be a valid seccomp profile");
         }
@@ -35,10 +35,10 @@ pub(super) fn validate_against_fields(annotations: &At, spec: &At, errors: &mut 
     if annotations.is_empty() {
         return;
     }
-    agree(&annotations.key(POD), spec, errors);
+    validate_against_field(&annotations.key(POD), spec, errors);
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
-            agree(
+            validate_against_field(
                 &annotations.key(&format!("{CONTAINER_PREFIX}{}", container.get("name").text())),
                 &container,
                 errors,
@@ -47,7 +47,7 @@ pub(super) fn validate_against_fields(annotations: &At, spec: &At, errors: &mut 
     }
 }
 
-fn agree(annotation: &At, holder: &At, errors: &mut Errors) {
+fn validate_against_field(annotation: &At, holder: &At, errors: &mut Errors) {
     let context = holder.get("securityContext");
     let profile = context.get("seccompProfile");
     let kind = profile.get("type");

@@ -6,7 +6,7 @@ use api_machinery::field::Errors;
 use serde_json::Value;
 
 use crate::at::At;
-use crate::check::table::{Rule, Table, follow};
+use crate::check::table::{Rule, Table, validate_fields};
 
 pub(super) const MAX_ID: i64 = i32::MAX as i64;
 const MAX_PROFILE_NAME: usize = 4095;
@@ -18,35 +18,36 @@ const POD: &Table = &[
     ("fsGroupChangePolicy", Rule::OneOf(&["Always", "OnRootMismatch"])),
     ("supplementalGroupsPolicy", Rule::OneOf(&["Merge", "Strict"])),
     ("seLinuxChangePolicy", Rule::OneOf(&["MountOption", "Recursive"])),
-    ("seccompProfile", Rule::Check(seccomp)),
-    ("windowsOptions", Rule::Check(windows_options)),
-    ("appArmorProfile", Rule::Check(app_armor)),
+    ("seccompProfile", Rule::Check(validate_seccomp)),
+    ("windowsOptions", Rule::Check(validate_windows_options)),
+    ("appArmorProfile", Rule::Check(validate_app_armor)),
 ];
 
 const CONTAINER: &Table = &[
     ("runAsUser", Rule::Between(0, MAX_ID)),
     ("runAsGroup", Rule::Between(0, MAX_ID)),
     ("procMount", Rule::OneOf(&["Default", "Unmasked"])),
-    ("seccompProfile", Rule::Check(seccomp)),
-    ("windowsOptions", Rule::Check(windows_options)),
-    ("appArmorProfile", Rule::Check(app_armor)),
+    ("seccompProfile", Rule::Check(validate_seccomp)),
+    ("windowsOptions", Rule::Check(validate_windows_options)),
+    ("appArmorProfile", Rule::Check(validate_app_armor)),
 ];
 
-pub(crate) fn pod(spec: &At, errors: &mut Errors) {
+pub(crate) fn validate_pod(spec: &At, errors: &mut Errors) {
     let context = spec.get("securityContext");
-    follow(&context, POD, errors);
-    sysctls(&context.get("sysctls"), spec, errors);
+    validate_fields(&context, POD, errors);
+    validate_sysctls(&context.get("sysctls"), spec, errors);
     for group in context.get("supplementalGroups").items() {
         crate::check::between(&group, 0, MAX_ID, errors);
     }
     if spec.get("hostPID").flag() && spec.get("shareProcessNamespace").flag() {
-        let shared = context.at("shareProcessNamespace", spec.get("shareProcessNamespace").value());
+        let shared =
+            context.child_with_value("shareProcessNamespace", spec.get("shareProcessNamespace").value());
         shared.invalid(errors, "ShareProcessNamespace and HostPID cannot both be enabled");
     }
 }
 
-pub(crate) fn container(context: &At, spec: &At, errors: &mut Errors) {
-    follow(context, CONTAINER, errors);
+pub(crate) fn validate_container(context: &At, spec: &At, errors: &mut Errors) {
+    validate_fields(context, CONTAINER, errors);
     if context.get("procMount").text() == "Unmasked"
         && spec.get("hostUsers").value() != Some(&Value::Bool(false))
     {
@@ -68,7 +69,7 @@ pub(crate) fn container(context: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn seccomp(profile: &At, errors: &mut Errors) {
+fn validate_seccomp(profile: &At, errors: &mut Errors) {
     let kind = profile.get("type");
     let file = profile.get("localhostProfile");
     match kind.text() {
@@ -77,7 +78,7 @@ fn seccomp(profile: &At, errors: &mut Errors) {
     }
     match (kind.text(), file.is_set()) {
         ("Localhost", false) => file.required(errors, "must be set when seccomp type is Localhost"),
-        ("Localhost", true) => super::volumes::descending(&file, errors),
+        ("Localhost", true) => super::volumes::validate_descending_path(&file, errors),
         (_, true) => file.invalid_as(
             errors,
             profile.value().cloned(),
@@ -87,7 +88,7 @@ fn seccomp(profile: &At, errors: &mut Errors) {
     }
 }
 
-fn windows_options(options: &At, errors: &mut Errors) {
+fn validate_windows_options(options: &At, errors: &mut Errors) {
     const MAX_CREDENTIAL_SPEC_KIB: usize = 64;
     crate::check::name_if_set(&options.get("gmsaCredentialSpecName"), crate::check::table::SUBDOMAIN, errors);
     let credentials = options.get("gmsaCredentialSpec");
@@ -97,11 +98,11 @@ fn windows_options(options: &At, errors: &mut Errors) {
         credentials
             .invalid(errors, format!("gmsaCredentialSpec size must be under {MAX_CREDENTIAL_SPEC_KIB} KiB"));
     }
-    crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name, errors);
+    crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name_errors, errors);
 }
 
 /// `user` or `DOMAIN\user`.
-fn windows_user_name(name: &str) -> Vec<String> {
+fn windows_user_name_errors(name: &str) -> Vec<String> {
     let whole = match name {
         "" => Some("cannot be an empty string"),
         _ if name.contains(|c: char| c.is_ascii_control()) => Some("cannot contain control characters"),
@@ -144,7 +145,7 @@ fn windows_user_name(name: &str) -> Vec<String> {
         .collect()
 }
 
-fn app_armor(profile: &At, errors: &mut Errors) {
+fn validate_app_armor(profile: &At, errors: &mut Errors) {
     let kind = profile.get("type");
     let name = profile.get("localhostProfile");
     match kind.text() {
@@ -169,7 +170,7 @@ fn app_armor(profile: &At, errors: &mut Errors) {
 const SYSCTL_MAX: usize = 253;
 const SYSCTL: &str = "([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
 
-fn sysctls(list: &At, spec: &At, errors: &mut Errors) {
+fn validate_sysctls(list: &At, spec: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for sysctl in list.items() {
         let name = sysctl.get("name");

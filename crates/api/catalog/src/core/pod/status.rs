@@ -20,7 +20,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
 }
 
 /// CPU and memory that are not zero.
-fn compute(list: &Value) -> impl Iterator<Item = (&str, Quantity)> {
+fn positive_cpu_and_memory(list: &Value) -> impl Iterator<Item = (&str, Quantity)> {
     let list = list.as_object().into_iter().flatten();
     list.filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
         .filter_map(|(name, value)| Some((name.as_str(), Quantity::from_json(value)?)))
@@ -31,8 +31,9 @@ fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
     for resources in all {
-        let requests: BTreeMap<&str, Quantity> = compute(&resources["requests"]).collect_btree();
-        let limits: BTreeMap<&str, Quantity> = compute(&resources["limits"]).collect_btree();
+        let requests: BTreeMap<&str, Quantity> =
+            positive_cpu_and_memory(&resources["requests"]).collect_btree();
+        let limits: BTreeMap<&str, Quantity> = positive_cpu_and_memory(&resources["limits"]).collect_btree();
         any |= !requests.is_empty() || !limits.is_empty();
         // A missing request defaults to the limit, but one of zero does not.
         guaranteed &= limits.len() == 2

@@ -62,13 +62,13 @@ pub(super) fn keep_observed_generations(new: &mut Value, old: &Value, _now: &str
 pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
-    super::update::annotations(&root, &old_root, errors);
+    super::update::validate_annotations(&root, &old_root, errors);
     let spec = root.get("spec");
     let status = root.get("status");
     let old_status = old_root.get("status");
     super::annotations::validate(&root.get("metadata").get("annotations"), &spec, errors);
     for condition in status.get("conditions").items() {
-        observed_generation(&condition, errors);
+        validate_observed_generation(&condition, errors);
         let kind = condition.get("type").text();
         // Upstream's name of the field.
         for message in QUALIFIED(kind) {
@@ -76,22 +76,22 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
         }
     }
     check::name(&status.get("nominatedNodeName"), SUBDOMAIN, errors);
-    observed_generation(&status, errors);
+    validate_observed_generation(&status, errors);
     if status.get("qosClass").is_set() && old_status.get("qosClass").is_set() {
         check::immutable(&status.get("qosClass"), &old_status.get("qosClass"), errors);
     }
     super::state_transitions::validate(&status, &old_status, &old["spec"], errors);
-    claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), errors);
-    extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], errors);
-    addresses(&status.get("podIPs"), errors);
+    validate_claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), errors);
+    validate_extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], errors);
+    validate_addresses(&status.get("podIPs"), errors);
     let hosts = status.get("hostIPs");
     if !hosts.is_empty() && hosts.index(0).get("ip").text() != status.get("hostIP").text() {
         hosts.index(0).get("ip").invalid_text(errors, "must be equal to `hostIP`");
     }
-    addresses(&hosts, errors);
+    validate_addresses(&hosts, errors);
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
         for container in status.get(list).items() {
-            linux_user(&container.get("user").get("linux"), &spec, errors);
+            validate_linux_user(&container.get("user").get("linux"), &spec, errors);
         }
     }
     for (list, containers) in
@@ -102,7 +102,7 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
         for container in status.get(list).items() {
             let declared = positions.get(container.get("name").text()).map(|at| &containers.array()[*at]);
             for resource in container.get("allocatedResourcesStatus").items() {
-                resource_health(&resource, declared, errors);
+                validate_resource_health(&resource, declared, errors);
             }
         }
     }
@@ -114,14 +114,14 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-fn observed_generation(holder: &At, errors: &mut Errors) {
+fn validate_observed_generation(holder: &At, errors: &mut Errors) {
     if holder.get("observedGeneration").int().is_some_and(|generation| generation < 0) {
         holder.get("observedGeneration").invalid(errors, NOT_NEGATIVE);
     }
 }
 
 /// At most one address of each family.
-fn addresses(list: &At, errors: &mut Errors) {
+fn validate_addresses(list: &At, errors: &mut Errors) {
     let mut families = BTreeSet::new();
     for (index, entry) in list.array().iter().enumerate() {
         // Upstream names the entry, not its `ip`.
@@ -134,7 +134,7 @@ fn addresses(list: &At, errors: &mut Errors) {
     }
 }
 
-fn claim_statuses(statuses: &At, claims: &At, errors: &mut Errors) {
+fn validate_claim_statuses(statuses: &At, claims: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     let declared = claims.positions_by_name();
     for status in statuses.items() {
@@ -145,12 +145,16 @@ fn claim_statuses(statuses: &At, claims: &At, errors: &mut Errors) {
         if !seen.insert(name.text()) {
             name.duplicate_as(errors, name.text());
         }
-        check::name_if_set(&status.at("name", status.get("resourceClaimName").value()), SUBDOMAIN, errors);
+        check::name_if_set(
+            &status.child_with_value("name", status.get("resourceClaimName").value()),
+            SUBDOMAIN,
+            errors,
+        );
     }
 }
 
 /// The ResourceClaim that serves extended resources: each mapping names a container and one of its requests.
-fn extended_resource_claim(status: &At, spec: &Value, errors: &mut Errors) {
+fn validate_extended_resource_claim(status: &At, spec: &Value, errors: &mut Errors) {
     const UNKNOWN_CONTAINER: &str =
         "must match the name of an entry in spec.initContainers.name or spec.containers.name";
     const UNKNOWN_RESOURCE: &str = "must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests";
@@ -174,7 +178,7 @@ fn extended_resource_claim(status: &At, spec: &Value, errors: &mut Errors) {
             Some(_) => {}
         }
         // Upstream's path leaves the mapping out.
-        let request = status.at("requestName", mapping.get("requestName").value());
+        let request = status.child_with_value("requestName", mapping.get("requestName").value());
         request.all_invalid(errors, LABEL(request.text()));
         if !seen.insert((container.text(), resource.text())) {
             container.duplicate(errors);
@@ -185,7 +189,7 @@ fn extended_resource_claim(status: &At, spec: &Value, errors: &mut Errors) {
 }
 
 /// An entry of `allocatedResourcesStatus`: it names a request or a claim of its container, and each device once.
-fn resource_health(status: &At, container: Option<&Value>, errors: &mut Errors) {
+fn validate_resource_health(status: &At, container: Option<&Value>, errors: &mut Errors) {
     let name = status.get("name");
     if let Some(resources) = container.map(|container| &container["resources"]) {
         let claim_name = |claim: &Value| match text(claim, "request") {
@@ -206,7 +210,7 @@ fn resource_health(status: &At, container: Option<&Value>, errors: &mut Errors) 
     check::unique_field(&devices, "resourceID", errors);
 }
 
-fn linux_user(user: &At, spec: &At, errors: &mut Errors) {
+fn validate_linux_user(user: &At, spec: &At, errors: &mut Errors) {
     if user.is_set() && spec.get("os").get("name").text() == "windows" {
         return user.forbidden(errors, "cannot be set for a windows pod");
     }

@@ -17,7 +17,7 @@ const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other tha
 pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
-    annotations(&root, &old_root, errors);
+    validate_annotations(&root, &old_root, errors);
     let spec = root.get("spec");
     let old_spec = old_root.get("spec");
     for list in ["containers", "initContainers"] {
@@ -27,15 +27,16 @@ pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
             return current.forbidden(errors, "pod updates may not add or remove containers");
         }
     }
-    if !deadline(&spec.get("activeDeadlineSeconds"), &old_spec.get("activeDeadlineSeconds"), errors) {
+    if !validate_deadline(&spec.get("activeDeadlineSeconds"), &old_spec.get("activeDeadlineSeconds"), errors)
+    {
         return;
     }
-    only_added_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), errors);
-    only_removed_gates(&spec.get("schedulingGates"), &old_spec.get("schedulingGates"), errors);
+    validate_only_added_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), errors);
+    validate_only_removed_gates(&spec.get("schedulingGates"), &old_spec.get("schedulingGates"), errors);
     // With every permitted change undone, any remaining difference is a forbidden one.
-    let mut unchanged = munged(new, old);
+    let mut unchanged = with_mutable_fields_reset(new, old);
     if !old_spec.get("schedulingGates").is_empty() {
-        narrowed(&mut unchanged, &spec, &old_spec, errors);
+        validate_gated_changes(&mut unchanged, &spec, &old_spec, errors);
     }
     if !check::equivalent(Some(&unchanged), old.get("spec")) {
         let changed = changed_fields(&unchanged, &old["spec"]);
@@ -43,7 +44,7 @@ pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-pub(super) fn annotations(new: &At, old: &At, errors: &mut Errors) {
+pub(super) fn validate_annotations(new: &At, old: &At, errors: &mut Errors) {
     let metadata = new.get("metadata");
     let before = old.get("metadata");
     let annotations = metadata.get("annotations");
@@ -61,7 +62,7 @@ pub(super) fn annotations(new: &At, old: &At, errors: &mut Errors) {
 }
 
 /// `activeDeadlineSeconds` may be set or lowered. Returns whether validation continues.
-fn deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
+fn validate_deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
     let error_count = errors.len();
     match (new.int(), old.int()) {
         (Some(current), _) if !(0..=i64::from(i32::MAX)).contains(&current) => {
@@ -79,7 +80,7 @@ fn deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
     errors.len() == error_count
 }
 
-fn only_added_tolerations(new: &At, old: &At, errors: &mut Errors) {
+fn validate_only_added_tolerations(new: &At, old: &At, errors: &mut Errors) {
     fn toleration_key(toleration: &Value) -> [&str; 4] {
         ["key", "operator", "value", "effect"].map(|field| text(toleration, field))
     }
@@ -89,7 +90,7 @@ fn only_added_tolerations(new: &At, old: &At, errors: &mut Errors) {
     }
 }
 
-fn only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
+fn validate_only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
     // A name that is added twice is reported at its last index.
     let last: BTreeMap<&str, usize> =
         new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect_btree();
@@ -104,7 +105,7 @@ fn only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
 }
 
 /// The new spec with all mutable fields reset to their old values.
-fn munged(new: &Value, old: &Value) -> Value {
+fn with_mutable_fields_reset(new: &Value, old: &Value) -> Value {
     let mut spec = new.get("spec").cloned().unwrap_or_default();
     let before = old.get("spec").cloned().unwrap_or_default();
     for list in ["containers", "initContainers"] {
@@ -126,7 +127,7 @@ fn munged(new: &Value, old: &Value) -> Value {
 }
 
 /// A gated pod's scheduling directives may only be narrowed.
-fn narrowed(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) {
+fn validate_gated_changes(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) {
     let old = before.value().cloned().unwrap_or_default();
     let labels = spec.get("nodeSelector");
     let labels_before = before.get("nodeSelector");
@@ -141,7 +142,7 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) 
     if check::unchanged(node.value(), node_before.value()) {
         return;
     }
-    narrowed_affinity(&node, &node_before, errors);
+    validate_narrowed_affinity(&node, &node_before, errors);
     let mut affinity = affinity.value().cloned().unwrap_or_else(|| json!({}));
     keep_old(&mut affinity, old.get("affinity").unwrap_or(&Value::Null), "nodeAffinity");
     if affinity == json!({}) && old.get("affinity").is_none() {
@@ -152,7 +153,7 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) 
 }
 
 /// Terms are ORed, so none may be added. A term's requirements are ANDed, so they may.
-fn narrowed_affinity(new: &At, old: &At, errors: &mut Errors) {
+fn validate_narrowed_affinity(new: &At, old: &At, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let required = new.get(REQUIRED);
     let required_before = old.get(REQUIRED);

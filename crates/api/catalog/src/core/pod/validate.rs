@@ -10,7 +10,7 @@ use super::{
     app_armor, containers, pod_resources, scheduling, seccomp_annotations, security, volumes, windows,
 };
 use crate::at::At;
-use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
+use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, validate_fields};
 use crate::check::{self, resources};
 
 /// A whole pod; `metadata` is checked elsewhere.
@@ -20,13 +20,13 @@ pub(crate) fn pod(pod: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     let annotations = metadata.get("annotations");
     super::annotations::validate(&annotations, &spec, errors);
-    pod_spec(&spec, Some(&root), errors);
+    validate_pod_spec(&spec, Some(&root), errors);
     if spec.get("serviceAccountName").is_empty() {
-        volumes::no_tokens(&spec.get("volumes"), errors);
+        volumes::forbid_token_projections(&spec.get("volumes"), errors);
     }
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
-            containers::trimmed_image(&container, errors);
+            containers::validate_trimmed_image(&container, errors);
         }
     }
 }
@@ -60,9 +60,9 @@ pub(crate) fn template(template: &At, errors: &mut Errors) {
         );
     }
     let spec = template.get("spec");
-    let annotations = template.at("annotations", metadata.get("annotations").value());
+    let annotations = template.child_with_value("annotations", metadata.get("annotations").value());
     super::annotations::validate(&annotations, &spec, errors);
-    pod_spec(&spec, None, errors);
+    validate_pod_spec(&spec, None, errors);
     seccomp_annotations::validate_against_fields(&annotations, &spec, errors);
     app_armor::validate(&annotations, &spec, errors);
     if !spec.get("ephemeralContainers").is_empty() {
@@ -82,9 +82,9 @@ const BEFORE_DNS: &Table = &[
 ];
 
 const AFTER_DNS: &Table = &[
-    ("readinessGates", Rule::Each(&[("conditionType", Rule::Check(scheduling::qualified))])),
-    ("schedulingGates", Rule::Check(scheduling::gates)),
-    ("topologySpreadConstraints", Rule::Check(scheduling::spread)),
+    ("readinessGates", Rule::Each(&[("conditionType", Rule::Check(scheduling::validate_qualified_name))])),
+    ("schedulingGates", Rule::Check(scheduling::validate_gates)),
+    ("topologySpreadConstraints", Rule::Check(scheduling::validate_topology_spread)),
 ];
 
 const REST: &Table = &[
@@ -93,8 +93,8 @@ const REST: &Table = &[
     ("activeDeadlineSeconds", Rule::Between(1, i32::MAX as i64)),
     ("hostname", Rule::Name(LABEL)),
     ("subdomain", Rule::Name(LABEL)),
-    ("tolerations", Rule::Check(scheduling::tolerations)),
-    ("hostAliases", Rule::Check(host_aliases)),
+    ("tolerations", Rule::Check(scheduling::validate_tolerations)),
+    ("hostAliases", Rule::Check(validate_host_aliases)),
     ("priorityClassName", Rule::Name(SUBDOMAIN)),
     ("runtimeClassName", Rule::NameIfSet(SUBDOMAIN)),
     (
@@ -105,33 +105,33 @@ const REST: &Table = &[
 ];
 
 /// A template has no `pod`, and may leave to its pods what they get as defaults.
-fn pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
+fn validate_pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
     let pod_name = pod.map(|pod| pod.get("metadata").get("name").text());
-    let valid_volumes = volumes::volumes(&spec.get("volumes"), pod_name, errors);
+    let valid_volumes = volumes::validate_volumes(&spec.get("volumes"), pod_name, errors);
     let claims = spec.get("resourceClaims");
     match pod {
         Some(pod) if !claims.is_empty() && pod.get("metadata").get("annotations").key(MIRROR).is_set() => {
             pod.forbidden(errors, "static pods do not support resource claims");
         }
-        _ => resource_claims(&claims, errors),
+        _ => validate_resource_claims(&claims, errors),
     }
-    containers::all(spec, &valid_volumes, errors);
+    containers::validate_all(spec, &valid_volumes, errors);
     pod_resources::validate(spec, errors);
-    host_ports(spec, pod_name.is_none(), errors);
-    follow(spec, BEFORE_DNS, errors);
-    security::pod(spec, errors);
-    scheduling::affinity(&spec.get("affinity"), errors);
-    dns_config(spec, errors);
-    follow(spec, AFTER_DNS, errors);
-    windows::host_process(spec, errors);
-    host_users(spec, errors);
-    hostname_override(spec, errors);
-    follow(spec, REST, errors);
-    operating_system(spec, errors);
-    volumes::files_of_environments(spec, errors);
+    validate_host_ports(spec, pod_name.is_none(), errors);
+    validate_fields(spec, BEFORE_DNS, errors);
+    security::validate_pod(spec, errors);
+    scheduling::validate_affinity(&spec.get("affinity"), errors);
+    validate_dns_config(spec, errors);
+    validate_fields(spec, AFTER_DNS, errors);
+    windows::validate_host_process(spec, errors);
+    validate_host_users(spec, errors);
+    validate_hostname_override(spec, errors);
+    validate_fields(spec, REST, errors);
+    validate_operating_system(spec, errors);
+    volumes::validate_file_key_refs(spec, errors);
 }
 
-fn dns_config(spec: &At, errors: &mut Errors) {
+fn validate_dns_config(spec: &At, errors: &mut Errors) {
     const MAX_SERVERS: usize = 3;
     const MAX_SEARCHES: usize = 32;
     const MAX_LENGTH: usize = 2048;
@@ -165,7 +165,7 @@ fn dns_config(spec: &At, errors: &mut Errors) {
         let name = search.text().strip_suffix('.').unwrap_or(search.text());
         // A lone dot is the root.
         if search.text() != "." {
-            for message in search_domain(name) {
+            for message in search_domain_errors(name) {
                 search.invalid_as(errors, name, message);
             }
         }
@@ -178,7 +178,7 @@ fn dns_config(spec: &At, errors: &mut Errors) {
 }
 
 /// A DNS subdomain whose labels may also start with or contain underscores, as SRV names do.
-fn search_domain(name: &str) -> Vec<String> {
+fn search_domain_errors(name: &str) -> Vec<String> {
     const LABEL_FORMAT: &str = "_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
     let is_label = |label: &str| {
         let label = label.strip_prefix('_').unwrap_or(label);
@@ -197,7 +197,7 @@ fn search_domain(name: &str) -> Vec<String> {
     messages
 }
 
-fn hostname_override(spec: &At, errors: &mut Errors) {
+fn validate_hostname_override(spec: &At, errors: &mut Errors) {
     /// Linux's limit on the length of a hostname.
     const MAX: usize = 64;
     let name = spec.get("hostnameOverride");
@@ -215,7 +215,7 @@ fn hostname_override(spec: &At, errors: &mut Errors) {
     name.all_invalid(errors, SUBDOMAIN(name.text()));
 }
 
-fn host_aliases(aliases: &At, errors: &mut Errors) {
+fn validate_host_aliases(aliases: &At, errors: &mut Errors) {
     for alias in aliases.items() {
         check::ip(&alias.get("ip"), errors);
         for name in alias.get("hostnames").items() {
@@ -227,10 +227,10 @@ fn host_aliases(aliases: &At, errors: &mut Errors) {
 /// Upstream validates it as container limits, and reports that path.
 pub(crate) fn overhead(overhead: &At, errors: &mut Errors) {
     let as_limits = serde_json::json!({"limits": overhead.value()});
-    resources::requirements(&At::named(&overhead.path(), &as_limits), false, errors);
+    resources::validate_requirements(&At::named(&overhead.path(), &as_limits), false, errors);
 }
 
-fn resource_claims(claims: &At, errors: &mut Errors) {
+fn validate_resource_claims(claims: &At, errors: &mut Errors) {
     let mut seen = std::collections::BTreeSet::new();
     for claim in claims.items() {
         let name = claim.get("name");
@@ -259,13 +259,13 @@ fn resource_claims(claims: &At, errors: &mut Errors) {
 }
 
 /// `hostUsers: false` excludes the host namespaces. The paths are upstream's.
-fn host_users(spec: &At, errors: &mut Errors) {
+fn validate_host_users(spec: &At, errors: &mut Errors) {
     if spec.get("hostUsers").value() != Some(&Value::Bool(false)) {
         return;
     }
     for (field, name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if spec.get(field).flag() {
-            spec.at(name, None).forbidden(errors, "when `hostUsers` is false");
+            spec.child_with_value(name, None).forbidden(errors, "when `hostUsers` is false");
         }
     }
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -278,7 +278,7 @@ fn host_users(spec: &At, errors: &mut Errors) {
 }
 
 /// With `hostNetwork`, `hostPort` must equal `containerPort`. Upstream does not check init containers.
-fn host_ports(spec: &At, is_template: bool, errors: &mut Errors) {
+fn validate_host_ports(spec: &At, is_template: bool, errors: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
@@ -316,7 +316,7 @@ const NOT_ON_WINDOWS: &[&str] = &[
 ];
 
 /// A pod with `spec.os` may set only the fields that this operating system supports.
-fn operating_system(spec: &At, errors: &mut Errors) {
+fn validate_operating_system(spec: &At, errors: &mut Errors) {
     let system = spec.get("os");
     let windows = match system.get("name").text() {
         "windows" => true,
@@ -334,15 +334,15 @@ fn operating_system(spec: &At, errors: &mut Errors) {
             }
         }
     }
-    security_for(&spec.get("securityContext"), windows, errors);
+    validate_security_context_for_os(&spec.get("securityContext"), windows, errors);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
-            security_for(&container.get("securityContext"), windows, errors);
+            validate_security_context_for_os(&container.get("securityContext"), windows, errors);
         }
     }
 }
 
-fn security_for(context: &At, windows: bool, errors: &mut Errors) {
+fn validate_security_context_for_os(context: &At, windows: bool, errors: &mut Errors) {
     if !windows {
         if context.get("windowsOptions").is_set() {
             context.get("windowsOptions").forbidden(errors, "windows options cannot be set for a linux pod");

@@ -6,48 +6,54 @@ use api_machinery::field::{Errors, go_quote};
 use serde_json::Value;
 use small_code::CollectBTree;
 
-use super::containers::{VOLUME_FIELDS, field_ref, resource_ref};
+use super::containers::{VOLUME_FIELDS, validate_field_ref, validate_resource_ref};
 use super::in_tree;
 use crate::at::At;
-use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
+use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, validate_fields};
 use crate::check::{self, resources};
-use crate::core::driver_name;
+use crate::core::validate_driver_name;
 use crate::fill::text;
 
 /// Every volume source, in upstream's order, with its constraints.
 pub(crate) const SOURCES: &[(&str, Rule)] = &[
-    ("emptyDir", Rule::Check(empty_dir)),
-    ("hostPath", Rule::Check(host_path)),
-    ("gitRepo", Rule::Object(&[("repository", Rule::Required), ("directory", Rule::Check(descending))])),
+    ("emptyDir", Rule::Check(validate_empty_dir)),
+    ("hostPath", Rule::Check(validate_host_path)),
+    (
+        "gitRepo",
+        Rule::Object(&[("repository", Rule::Required), ("directory", Rule::Check(validate_descending_path))]),
+    ),
     (
         "gcePersistentDisk",
-        Rule::Object(&[("pdName", Rule::Required), ("partition", Rule::Check(in_tree::partition))]),
+        Rule::Object(&[("pdName", Rule::Required), ("partition", Rule::Check(in_tree::validate_partition))]),
     ),
     (
         "awsElasticBlockStore",
-        Rule::Object(&[("volumeID", Rule::Required), ("partition", Rule::Check(in_tree::partition))]),
+        Rule::Object(&[
+            ("volumeID", Rule::Required),
+            ("partition", Rule::Check(in_tree::validate_partition)),
+        ]),
     ),
-    ("secret", Rule::Check(secret)),
-    ("nfs", Rule::Check(nfs)),
-    ("iscsi", Rule::Check(in_tree::iscsi)),
-    ("glusterfs", Rule::Check(in_tree::glusterfs)),
-    ("flocker", Rule::Check(in_tree::flocker)),
+    ("secret", Rule::Check(validate_secret)),
+    ("nfs", Rule::Check(validate_nfs)),
+    ("iscsi", Rule::Check(in_tree::validate_iscsi)),
+    ("glusterfs", Rule::Check(in_tree::validate_glusterfs)),
+    ("flocker", Rule::Check(in_tree::validate_flocker)),
     ("persistentVolumeClaim", Rule::Object(&[("claimName", Rule::Required)])),
     ("rbd", Rule::Object(&[("monitors", Rule::Required), ("image", Rule::Required)])),
     ("cinder", Rule::Object(&[("volumeID", Rule::Required), ("secretRef", in_tree::LOCAL_SECRET)])),
     ("cephfs", Rule::Object(&[("monitors", Rule::Required)])),
-    ("quobyte", Rule::Check(in_tree::quobyte)),
-    ("downwardAPI", Rule::Check(downward_api)),
-    ("fc", Rule::Check(in_tree::fibre_channel)),
-    ("flexVolume", Rule::Check(in_tree::flex_volume)),
-    ("configMap", Rule::Check(config_map)),
-    ("azureFile", Rule::Check(in_tree::azure_file)),
+    ("quobyte", Rule::Check(in_tree::validate_quobyte)),
+    ("downwardAPI", Rule::Check(validate_downward_api)),
+    ("fc", Rule::Check(in_tree::validate_fibre_channel)),
+    ("flexVolume", Rule::Check(in_tree::validate_flex_volume)),
+    ("configMap", Rule::Check(validate_config_map)),
+    ("azureFile", Rule::Check(in_tree::validate_azure_file)),
     ("vsphereVolume", Rule::Object(&[("volumePath", Rule::Required)])),
     ("photonPersistentDisk", Rule::Object(&[("pdID", Rule::Required)])),
     ("portworxVolume", Rule::Object(&[("volumeID", Rule::Required)])),
-    ("azureDisk", Rule::Check(in_tree::azure_disk)),
+    ("azureDisk", Rule::Check(in_tree::validate_azure_disk)),
     ("storageos", Rule::Object(in_tree::STORAGE_OS)),
-    ("projected", Rule::Check(projected)),
+    ("projected", Rule::Check(validate_projected)),
     (
         "scaleIO",
         Rule::Object(&[
@@ -56,19 +62,19 @@ pub(crate) const SOURCES: &[(&str, Rule)] = &[
             ("volumeName", Rule::Required),
         ]),
     ),
-    ("csi", Rule::Check(csi)),
-    ("ephemeral", Rule::Check(ephemeral)),
+    ("csi", Rule::Check(validate_csi)),
+    ("ephemeral", Rule::Check(validate_ephemeral)),
     ("image", Rule::Object(&[("pullPolicy", Rule::RequiredOneOf(&["Always", "IfNotPresent", "Never"]))])),
 ];
 
 /// Validates the first source of a pod's volume or of a PersistentVolume. Upstream spells one of them differently.
 pub(crate) fn validate_source(holder: &At, field: &str, rule: &Rule, errors: &mut Errors) {
     let shown = if field == "gcePersistentDisk" { "persistentDisk" } else { field };
-    rule.apply(&holder.at(shown, holder.get(field).value()), errors);
+    rule.apply(&holder.child_with_value(shown, holder.get(field).value()), errors);
 }
 
 /// Reports a source after the first. Upstream spells two of them differently.
-pub(crate) fn surplus_source(holder: &At, field: &str, errors: &mut Errors) {
+pub(crate) fn forbid_extra_source(holder: &At, field: &str, errors: &mut Errors) {
     let shown = match field {
         "cephfs" => "cephFS",
         "downwardAPI" => "downwarAPI",
@@ -81,14 +87,18 @@ pub(crate) fn surplus_source(holder: &At, field: &str, errors: &mut Errors) {
 pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
 /// Returns the volumes that are valid: containers can mount only those. A template has no `pod_name`.
-pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, errors: &mut Errors) -> Volumes<'v> {
+pub(crate) fn validate_volumes<'v>(
+    list: &At<'_, 'v>,
+    pod_name: Option<&str>,
+    errors: &mut Errors,
+) -> Volumes<'v> {
     let mut valid = Volumes::new();
     let ephemeral = list.array().iter().filter(|volume| volume["ephemeral"].is_object());
     let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect_btree();
     for volume in list.items() {
         let error_count = errors.len();
         let name = volume.get("name");
-        sources(&volume, pod_name, errors);
+        validate_sources(&volume, pod_name, errors);
         check::required_name(&name, LABEL, errors);
         if valid.contains_key(name.text()) {
             name.duplicate(errors);
@@ -106,7 +116,7 @@ pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, errors: &mu
     valid
 }
 
-fn sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
+fn validate_sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
     let name = volume.get("name");
     let mut found = SOURCES.iter().filter(|(field, _)| volume.get(field).is_set());
     let Some((field, rule)) = found.next() else {
@@ -126,7 +136,7 @@ fn sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
         _ => {}
     }
     for (field, _) in found {
-        surplus_source(volume, field, errors);
+        forbid_extra_source(volume, field, errors);
     }
     if in_tree::iscsi_name_is_too_long(&volume.get("iscsi"), name.text()) {
         name.invalid_text(errors, in_tree::ISCSI_NAME_TOO_LONG);
@@ -135,7 +145,7 @@ fn sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-fn file_mode(mode: &At, errors: &mut Errors) {
+fn validate_file_mode(mode: &At, errors: &mut Errors) {
     if mode.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         mode.invalid(errors, MODE);
     }
@@ -144,82 +154,90 @@ fn file_mode(mode: &At, errors: &mut Errors) {
 const KEY_TO_PATH: &Table = &[
     ("key", Rule::Required),
     ("path", Rule::Required),
-    ("path", Rule::Check(local_path)),
-    ("mode", Rule::Check(file_mode)),
+    ("path", Rule::Check(validate_local_path)),
+    ("mode", Rule::Check(validate_file_mode)),
 ];
 
-fn secret(source: &At, errors: &mut Errors) {
+fn validate_secret(source: &At, errors: &mut Errors) {
     source.get("secretName").must_be_set(errors);
-    follow(source, &[("defaultMode", Rule::Check(file_mode)), ("items", Rule::Each(KEY_TO_PATH))], errors);
+    validate_fields(
+        source,
+        &[("defaultMode", Rule::Check(validate_file_mode)), ("items", Rule::Each(KEY_TO_PATH))],
+        errors,
+    );
 }
 
-fn config_map(source: &At, errors: &mut Errors) {
+fn validate_config_map(source: &At, errors: &mut Errors) {
     source.get("name").must_be_set(errors);
-    follow(source, &[("defaultMode", Rule::Check(file_mode)), ("items", Rule::Each(KEY_TO_PATH))], errors);
+    validate_fields(
+        source,
+        &[("defaultMode", Rule::Check(validate_file_mode)), ("items", Rule::Each(KEY_TO_PATH))],
+        errors,
+    );
 }
 
-fn downward_api(source: &At, errors: &mut Errors) {
-    follow(source, &[("defaultMode", Rule::Check(file_mode))], errors);
+fn validate_downward_api(source: &At, errors: &mut Errors) {
+    validate_fields(source, &[("defaultMode", Rule::Check(validate_file_mode))], errors);
     for item in source.get("items").items() {
-        downward_item(source, &item, errors);
+        validate_downward_item(source, &item, errors);
     }
 }
 
 /// Upstream names the source and not the item.
-fn downward_item(source: &At, item: &At, errors: &mut Errors) {
-    let named = |field| source.at(field, item.get(field).value());
+fn validate_downward_item(source: &At, item: &At, errors: &mut Errors) {
+    let named = |field| source.child_with_value(field, item.get(field).value());
     let path = named("path");
     let field = named("fieldRef");
     let resource = named("resourceFieldRef");
     if path.must_be_set(errors) {
-        local_path(&path, errors);
+        validate_local_path(&path, errors);
     }
     match (field.is_set(), resource.is_set()) {
         (true, true) => {
-            field_ref(&field, VOLUME_FIELDS, errors);
+            validate_field_ref(&field, VOLUME_FIELDS, errors);
             source.invalid_as(
                 errors,
                 "resource",
                 "fieldRef and resourceFieldRef can not be specified simultaneously",
             );
         }
-        (true, false) => field_ref(&field, VOLUME_FIELDS, errors),
-        (false, true) => resource_ref(&resource, true, errors),
+        (true, false) => validate_field_ref(&field, VOLUME_FIELDS, errors),
+        (false, true) => validate_resource_ref(&resource, true, errors),
         (false, false) => source.required(errors, "one of fieldRef and resourceFieldRef is required"),
     }
-    file_mode(&named("mode"), errors);
+    validate_file_mode(&named("mode"), errors);
 }
 
-fn empty_dir(source: &At, errors: &mut Errors) {
+fn validate_empty_dir(source: &At, errors: &mut Errors) {
     let limit = source.get("sizeLimit");
     if limit.is_set() && resources::parse(&limit).is_none_or(|limit| limit.is_negative()) {
         limit.forbidden(errors, "SizeLimit field must be a valid resource quantity");
     }
 }
 
-fn ephemeral(source: &At, errors: &mut Errors) {
+fn validate_ephemeral(source: &At, errors: &mut Errors) {
     let template = source.get("volumeClaimTemplate");
     if !template.is_set() {
         return template.required(errors, "");
     }
     check::template_metadata(&template.get("metadata"), errors);
-    crate::core::claim_spec(&template.get("spec"), errors);
+    crate::core::validate_pvc_spec(&template.get("spec"), errors);
 }
 
 const HOST_PATH_TYPES: &[&str] =
     &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
 
-fn host_path(source: &At, errors: &mut Errors) {
+fn validate_host_path(source: &At, errors: &mut Errors) {
     let path = source.get("path");
     let kind = source.get("type");
     if !path.must_be_set(errors) {
         return;
     }
-    no_backsteps(&path, errors);
+    validate_no_backsteps(&path, errors);
     check::one_of(&kind, HOST_PATH_TYPES, errors);
 }
 
-fn nfs(source: &At, errors: &mut Errors) {
+fn validate_nfs(source: &At, errors: &mut Errors) {
     source.get("server").must_be_set(errors);
     let path = source.get("path");
     path.must_be_set(errors);
@@ -228,29 +246,29 @@ fn nfs(source: &At, errors: &mut Errors) {
     }
 }
 
-fn csi(source: &At, errors: &mut Errors) {
-    driver_name(&source.get("driver"), errors);
+fn validate_csi(source: &At, errors: &mut Errors) {
+    validate_driver_name(&source.get("driver"), errors);
     let secret = source.get("nodePublishSecretRef");
     if secret.is_set() && secret.get("name").must_be_set(errors) {
         // Upstream's path leaves the reference out.
-        check::name(&source.at("name", secret.get("name").value()), SUBDOMAIN, errors);
+        check::name(&source.child_with_value("name", secret.get("name").value()), SUBDOMAIN, errors);
     }
 }
 
 /// The sources of a projected volume, in validation order.
-const PARTS: [&str; 6] =
+const PROJECTION_KINDS: [&str; 6] =
     ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
 
-fn projected(source: &At, errors: &mut Errors) {
-    file_mode(&source.get("defaultMode"), errors);
+fn validate_projected(source: &At, errors: &mut Errors) {
+    validate_file_mode(&source.get("defaultMode"), errors);
     let mut paths = BTreeSet::new();
     for projection in source.get("sources").items() {
         let mut found = 0;
-        for kind in PARTS {
+        for kind in PROJECTION_KINDS {
             let at = projection.get(kind);
             if at.is_set() {
                 found += 1;
-                projected_part(source, kind, &at, &mut paths, errors);
+                validate_projection(source, kind, &at, &mut paths, errors);
             }
         }
         if found > 1 {
@@ -259,7 +277,7 @@ fn projected(source: &At, errors: &mut Errors) {
     }
 }
 
-fn projected_part<'v>(
+fn validate_projection<'v>(
     source: &At,
     kind: &str,
     projection: &At<'_, 'v>,
@@ -275,7 +293,7 @@ fn projected_part<'v>(
         "secret" | "configMap" => {
             projection.get("name").must_be_set(errors);
             for item in projection.get("items").items() {
-                follow(&item, KEY_TO_PATH, errors);
+                validate_fields(&item, KEY_TO_PATH, errors);
                 let path = item.get("path").text();
                 if !path.is_empty() {
                     unique(path, projection.get("name").text(), errors);
@@ -284,21 +302,21 @@ fn projected_part<'v>(
         }
         "downwardAPI" => {
             for item in projection.get("items").items() {
-                downward_item(projection, &item, errors);
+                validate_downward_item(projection, &item, errors);
                 let path = item.get("path").text();
                 if !path.is_empty() {
                     unique(path, path, errors);
                 }
             }
         }
-        "serviceAccountToken" => token(source, projection, errors),
+        "serviceAccountToken" => validate_token(source, projection, errors),
         "clusterTrustBundle" => {
-            trust_bundle(projection, errors);
+            validate_trust_bundle(projection, errors);
             let path = projection.get("path").text();
             unique(path, path, errors);
         }
         _ => {
-            crate::certificates::projected(projection, errors);
+            crate::certificates::validate_projection(projection, errors);
             let files = CERTIFICATE_FILES.map(|field| projection.get(field)).into_iter();
             let files: Vec<At> = files.filter(|file| !file.is_empty()).collect();
             if files.is_empty() {
@@ -307,7 +325,7 @@ fn projected_part<'v>(
                 projection.required(errors, detail);
             }
             for file in files {
-                local_path(&file, errors);
+                validate_local_path(&file, errors);
                 unique(file.text(), file.text(), errors);
             }
         }
@@ -318,7 +336,7 @@ fn projected_part<'v>(
 const CERTIFICATE_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
 
 /// One bundle by its name, or all of a signer.
-fn trust_bundle(source: &At, errors: &mut Errors) {
+fn validate_trust_bundle(source: &At, errors: &mut Errors) {
     let name = source.get("name");
     let signer = source.get("signerName");
     let selector = source.get("labelSelector");
@@ -329,7 +347,7 @@ fn trust_bundle(source: &At, errors: &mut Errors) {
             if name.is_empty() {
                 name.required(errors, "must be a valid object name");
             }
-            for message in crate::certificates::bundle_name(name.text()) {
+            for message in crate::certificates::bundle_name_errors(name.text()) {
                 name.invalid_text(errors, format!("not a valid clustertrustbundlename: {message}"));
             }
             if selector.is_set() {
@@ -346,11 +364,11 @@ fn trust_bundle(source: &At, errors: &mut Errors) {
         (false, false) => source.required(errors, "either name or signerName must be specified"),
     }
     if path.must_be_set(errors) {
-        local_path(&path, errors);
+        validate_local_path(&path, errors);
     }
 }
 
-fn token(source: &At, token: &At, errors: &mut Errors) {
+fn validate_token(source: &At, token: &At, errors: &mut Errors) {
     let seconds = token.get("expirationSeconds");
     match seconds.int() {
         Some(..600) => seconds.invalid(errors, "may not specify a duration less than 10 minutes"),
@@ -360,35 +378,35 @@ fn token(source: &At, token: &At, errors: &mut Errors) {
         _ => {}
     }
     // Upstream names the volume and not the part.
-    let path = source.at("path", token.get("path").value());
+    let path = source.child_with_value("path", token.get("path").value());
     if path.must_be_set(errors) {
-        local_path(&path, errors);
+        validate_local_path(&path, errors);
     }
 }
 
 /// A relative path within a volume that does not start with `..`.
-fn local_path(path: &At, errors: &mut Errors) {
-    descending(path, errors);
+fn validate_local_path(path: &At, errors: &mut Errors) {
+    validate_descending_path(path, errors);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
         path.invalid(errors, "must not start with '..'");
     }
 }
 
 /// A relative path without `..` elements.
-pub(crate) fn descending(path: &At, errors: &mut Errors) {
+pub(crate) fn validate_descending_path(path: &At, errors: &mut Errors) {
     if path.text().starts_with('/') {
         path.invalid(errors, "must be a relative path");
     }
-    no_backsteps(path, errors);
+    validate_no_backsteps(path, errors);
 }
 
-pub(crate) fn no_backsteps(path: &At, errors: &mut Errors) {
+pub(crate) fn validate_no_backsteps(path: &At, errors: &mut Errors) {
     if path.text().split('/').any(|step| step == "..") {
         path.invalid(errors, "must not contain '..'");
     }
 }
 
-pub(crate) fn mounts(container: &At, volumes: &Volumes, errors: &mut Errors) {
+pub(crate) fn validate_mounts(container: &At, volumes: &Volumes, errors: &mut Errors) {
     let mounts = container.get("volumeMounts");
     let devices = container.get("volumeDevices");
     let (names, paths) = names_and_paths(&devices, "devicePath");
@@ -410,10 +428,10 @@ pub(crate) fn mounts(container: &At, volumes: &Volumes, errors: &mut Errors) {
         if paths.contains(path.text()) {
             path.invalid(errors, "must not already exist as a path in volumeDevices");
         }
-        sub_paths(&mounts, &mount, errors);
-        propagation(&mounts, &mount, container, errors);
+        validate_sub_paths(&mounts, &mount, errors);
+        validate_propagation(&mounts, &mount, container, errors);
     }
-    devices_of(&devices, volumes, &mounts, errors);
+    validate_devices(&devices, volumes, &mounts, errors);
 }
 
 /// The names and paths of mounts or devices. Of several with one name, the path of the last counts.
@@ -424,7 +442,7 @@ fn names_and_paths<'v>(list: &At<'_, 'v>, path: &str) -> (BTreeSet<&'v str>, BTr
 }
 
 /// Service account token projections need a service account.
-pub(crate) fn no_tokens(volumes: &At, errors: &mut Errors) {
+pub(crate) fn forbid_token_projections(volumes: &At, errors: &mut Errors) {
     for volume in volumes.items() {
         for projection in volume.get("projected").get("sources").items() {
             if projection.get("serviceAccountToken").is_set() {
@@ -436,7 +454,7 @@ pub(crate) fn no_tokens(volumes: &At, errors: &mut Errors) {
 }
 
 /// A `fileKeyRef` must name an `emptyDir` volume of the pod.
-pub(crate) fn files_of_environments(spec: &At, errors: &mut Errors) {
+pub(crate) fn validate_file_key_refs(spec: &At, errors: &mut Errors) {
     // Of several volumes with one name, the last counts.
     let volumes: Volumes =
         spec.get("volumes").array().iter().map(|volume| (text(volume, "name"), volume)).collect_btree();
@@ -458,28 +476,28 @@ pub(crate) fn files_of_environments(spec: &At, errors: &mut Errors) {
 }
 
 /// Upstream names the list of mounts here and below, and not the mount.
-fn sub_paths(mounts: &At, mount: &At, errors: &mut Errors) {
+fn validate_sub_paths(mounts: &At, mount: &At, errors: &mut Errors) {
     let plain = mount.get("subPath");
     let expanded = mount.get("subPathExpr");
     if !plain.is_empty() {
-        descending(&mounts.at("subPath", plain.value()), errors);
+        validate_descending_path(&mounts.child_with_value("subPath", plain.value()), errors);
     }
     if !expanded.is_empty() {
         if !plain.is_empty() {
             expanded.invalid(errors, "subPathExpr and subPath are mutually exclusive");
         }
-        descending(&mounts.at("subPathExpr", expanded.value()), errors);
+        validate_descending_path(&mounts.child_with_value("subPathExpr", expanded.value()), errors);
     }
 }
 
-fn propagation(mounts: &At, mount: &At, container: &At, errors: &mut Errors) {
-    let mode = mounts.at("mountPropagation", mount.get("mountPropagation").value());
+fn validate_propagation(mounts: &At, mount: &At, container: &At, errors: &mut Errors) {
+    let mode = mounts.child_with_value("mountPropagation", mount.get("mountPropagation").value());
     check::one_of(&mode, &["Bidirectional", "HostToContainer", "None"], errors);
     let context = container.get("securityContext");
     if mode.text() == "Bidirectional" && !context.get("privileged").flag() {
         mode.forbidden(errors, "Bidirectional mount propagation is available only to privileged containers");
     }
-    let recursive = mounts.at("recursiveReadOnly", mount.get("recursiveReadOnly").value());
+    let recursive = mounts.child_with_value("recursiveReadOnly", mount.get("recursiveReadOnly").value());
     check::one_of(&recursive, &["Disabled", "Enabled", "IfPossible"], errors);
     if matches!(recursive.text(), "Enabled" | "IfPossible") {
         if !mount.get("readOnly").flag() {
@@ -492,7 +510,7 @@ fn propagation(mounts: &At, mount: &At, container: &At, errors: &mut Errors) {
     }
 }
 
-fn devices_of(devices: &At, volumes: &Volumes, mounts: &At, errors: &mut Errors) {
+fn validate_devices(devices: &At, volumes: &Volumes, mounts: &At, errors: &mut Errors) {
     let (mounted, mount_paths) = names_and_paths(mounts, "mountPath");
     let mut names = BTreeSet::new();
     let mut paths = BTreeSet::new();

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::at::At;
 
 /// Either all containers of a pod are host processes or none is, and host processes use the host's network.
-pub(super) fn host_process(spec: &At, errors: &mut Errors) {
+pub(super) fn validate_host_process(spec: &At, errors: &mut Errors) {
     let setting = |holder: &At| {
         holder
             .get("securityContext")

@@ -6,7 +6,7 @@ use api_machinery::field::Errors;
 use api_machinery::range;
 use serde_json::{Value, json};
 
-use super::{EXTERNAL_NAME, HEADLESS, needs_cluster_ip, texts};
+use super::{EXTERNAL_NAME, HEADLESS, needs_cluster_ip, string_items};
 use crate::at::At;
 use crate::check;
 use crate::fill::{set, text};
@@ -32,15 +32,20 @@ const LISTS: [PerFamilyList; 2] = [
 /// Sets `ipFamilyPolicy` and `ipFamilies` of a new Service, or of one that replaces `old`, and drops the secondary IP
 /// and family if the policy says so. `configured` lists the cluster's families, the primary one first. Invalid address
 /// fields are reported before anything is derived from them.
-pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&str], errors: &mut Errors) {
+pub fn resolve_ip_families(
+    service: &mut Value,
+    old: Option<&Value>,
+    configured: &[&str],
+    errors: &mut Errors,
+) {
     let old = old.map(|old| &old["spec"]);
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
-    if !needs_cluster_ip(spec) || old.is_some_and(|old| prefers_the_same(spec, old)) {
+    if !needs_cluster_ip(spec) || old.is_some_and(|old| is_unchanged_prefer_dual_stack(spec, old)) {
         return;
     }
     if spec["ipFamilyPolicy"].is_null() {
         let policy = match old.map_or("", |old| text(old, "ipFamilyPolicy")) {
-            "" if is_free(spec) => REQUIRE,
+            "" if is_headless_without_selector(spec) => REQUIRE,
             "" => SINGLE,
             before => before,
         };
@@ -53,33 +58,33 @@ pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&
     if !errors.is_empty() {
         return;
     }
-    give_up(spec, old, errors);
-    name_families(spec, configured, errors);
+    release_secondary_family(spec, old, errors);
+    derive_families_from_ips(spec, configured, errors);
     if errors.is_empty() {
-        complete(spec, configured, errors);
+        default_families(spec, configured, errors);
     }
 }
 
 /// An unchanged PreferDualStack Service neither gains nor loses an IP when the cluster's ranges change.
-fn prefers_the_same(spec: &Value, old: &Value) -> bool {
+fn is_unchanged_prefer_dual_stack(spec: &Value, old: &Value) -> bool {
     text(spec, "type") == text(old, "type")
         && text(spec, "ipFamilyPolicy") == PREFER
         && ["", PREFER].contains(&text(old, "ipFamilyPolicy"))
-        && LISTS.iter().all(|list| texts(&spec[list.field]) == texts(&old[list.field]))
+        && LISTS.iter().all(|list| string_items(&spec[list.field]) == string_items(&old[list.field]))
 }
 
 /// A headless Service without a selector may have any families, since its endpoints are managed by others.
-fn is_free(spec: &Value) -> bool {
+fn is_headless_without_selector(spec: &Value) -> bool {
     text(spec, "clusterIP") == HEADLESS
         && spec["selector"].as_object().is_none_or(|selector| selector.is_empty())
 }
 
 /// The secondary IP and family are released only by changing the policy to SingleStack.
-fn give_up(spec: &mut Value, old: Option<&Value>, errors: &mut Errors) {
+fn release_secondary_family(spec: &mut Value, old: Option<&Value>, errors: &mut Errors) {
     let single = text(spec, "ipFamilyPolicy") == SINGLE;
     for PerFamilyList { field, singular, plural } in LISTS {
-        let before = old.map(|old| texts(&old[field])).unwrap_or_default();
-        let current = texts(&spec[field]);
+        let before = old.map(|old| string_items(&old[field])).unwrap_or_default();
+        let current = string_items(&spec[field]);
         let detail = match (single, current.len()) {
             (true, 2..) if current == before => {
                 set(spec, field, json!([before[0]]));
@@ -98,8 +103,9 @@ fn give_up(spec: &mut Value, old: Option<&Value>, errors: &mut Errors) {
 }
 
 /// Derives the families from the cluster IPs.
-fn name_families(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
-    let mut families: Vec<String> = texts(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
+fn derive_families_from_ips(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
+    let mut families: Vec<String> =
+        string_items(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
     let spec_at = At::named("spec", spec);
     let addresses = spec_at.get("clusterIPs");
     for address in addresses.items().skip(families.len()) {
@@ -114,10 +120,11 @@ fn name_families(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
     set(spec, "ipFamilies", families);
 }
 
-fn complete(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
-    let mut families: Vec<String> = texts(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
+fn default_families(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
+    let mut families: Vec<String> =
+        string_items(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
     let policy = text(spec, "ipFamilyPolicy").to_owned();
-    let allows_any_family = is_free(spec);
+    let allows_any_family = is_headless_without_selector(spec);
     if !allows_any_family {
         let spec_at = At::named("spec", spec);
         if policy == REQUIRE && configured.len() < 2 {

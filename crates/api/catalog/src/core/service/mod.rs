@@ -21,9 +21,9 @@ use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, each_mut, fill, get, items, keep_old, object_at, remove, set, set_if_absent, text};
-use crate::print::{NONE, number};
+use crate::print::{NONE, integer_or_zero};
 
-pub use families::settle_families;
+pub use families::resolve_ip_families;
 
 const CLUSTER_IP: &str = "ClusterIP";
 const EXTERNAL_NAME: &str = "ExternalName";
@@ -39,8 +39,8 @@ pub(crate) fn table() -> Vec<Column> {
             "string",
             computed(|object, _| crate::print::or_none(text(&object["spec"], "clusterIP"))),
         ),
-        column("External-IP", "string", computed(external_ip)),
-        column("Port(s)", "string", computed(ports)),
+        column("External-IP", "string", computed(external_ip_cell)),
+        column("Port(s)", "string", computed(ports_cell)),
         column("Age", "string", Cell::Age),
         wide_column(
             "Selector",
@@ -50,11 +50,11 @@ pub(crate) fn table() -> Vec<Column> {
     ])
 }
 
-fn texts(list: &Value) -> Vec<&str> {
+fn string_items(list: &Value) -> Vec<&str> {
     list.array_or_empty().iter().filter_map(Value::as_str).collect()
 }
 
-fn external_ip(service: &Value, _: Timestamp) -> Value {
+fn external_ip_cell(service: &Value, _: Timestamp) -> Value {
     let spec = &service["spec"];
     let mut all: Vec<&str> = Vec::new();
     match text(spec, "type") {
@@ -64,20 +64,20 @@ fn external_ip(service: &Value, _: Timestamp) -> Value {
             all.extend(
                 ingress.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }),
             );
-            all.extend(texts(&spec["externalIPs"]));
+            all.extend(string_items(&spec["externalIPs"]));
             if all.is_empty() {
                 return Value::from("<pending>");
             }
         }
-        _ => all.extend(texts(&spec["externalIPs"])),
+        _ => all.extend(string_items(&spec["externalIPs"])),
     }
     crate::print::joined(all.into_iter())
 }
 
-fn ports(service: &Value, _: Timestamp) -> Value {
+fn ports_cell(service: &Value, _: Timestamp) -> Value {
     let ports = service["spec"]["ports"].array_or_empty().iter();
     let pieces: Vec<String> = ports
-        .map(|p| match (number(&p["port"]), number(&p["nodePort"]), text(p, "protocol")) {
+        .map(|p| match (integer_or_zero(&p["port"]), integer_or_zero(&p["nodePort"]), text(p, "protocol")) {
             (port, 0, protocol) => format!("{port}/{protocol}"),
             (port, node_port, protocol) => format!("{port}:{node_port}/{protocol}"),
         })
@@ -134,7 +134,7 @@ pub(crate) fn prepare_create(service: &mut Value) {
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
     drop_unused_traffic_policy(spec);
     let address = text(spec, "clusterIP").to_owned();
-    if !address.is_empty() && texts(&spec["clusterIPs"]).is_empty() {
+    if !address.is_empty() && string_items(&spec["clusterIPs"]).is_empty() {
         set(spec, "clusterIPs", json!([address]));
     }
 }
@@ -172,14 +172,14 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     }
     let old = &old["spec"];
     let Some(spec) = new.get_mut("spec").filter(|s| s.is_object()) else { return };
-    addresses(spec, old);
+    sync_cluster_ips(spec, old);
     if needs_cluster_ip(old) && !needs_cluster_ip(spec) {
         drop_unchanged(spec, old, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]);
     }
     drop_unused_traffic_policy(spec);
-    node_ports(spec, old);
+    keep_or_drop_node_ports(spec, old);
     match (needs_health_check(old), needs_health_check(spec)) {
-        (true, true) if number(&spec["healthCheckNodePort"]) == 0 => {
+        (true, true) if integer_or_zero(&spec["healthCheckNodePort"]) == 0 => {
             keep_old(spec, old, "healthCheckNodePort")
         }
         (true, false) => drop_unchanged(spec, old, &["healthCheckNodePort"]),
@@ -203,16 +203,16 @@ fn drop_unchanged(spec: &mut Value, old: &Value, fields: &[&str]) {
 }
 
 /// Keeps `clusterIP` and `clusterIPs` consistent: older clients set only the former.
-fn addresses(spec: &mut Value, old: &Value) {
+fn sync_cluster_ips(spec: &mut Value, old: &Value) {
     let keeps_cluster_ip = needs_cluster_ip(old) && needs_cluster_ip(spec);
     if keeps_cluster_ip && text(spec, "clusterIP").is_empty() {
         keep_old(spec, old, "clusterIP");
     }
     let same = text(spec, "clusterIP") == text(old, "clusterIP");
-    if texts(&spec["clusterIPs"]).is_empty() && (keeps_cluster_ip || same) {
+    if string_items(&spec["clusterIPs"]).is_empty() && (keeps_cluster_ip || same) {
         keep_old(spec, old, "clusterIPs");
     }
-    if !same && texts(&spec["clusterIPs"]) == texts(&old["clusterIPs"]) {
+    if !same && string_items(&spec["clusterIPs"]) == string_items(&old["clusterIPs"]) {
         match text(spec, "clusterIP").to_owned().as_str() {
             "" => {
                 remove(spec, "clusterIPs");
@@ -223,16 +223,19 @@ fn addresses(spec: &mut Value, old: &Value) {
 }
 
 /// Restores omitted node ports by port name, and drops them all when the new type has none and the client chose no new one.
-fn node_ports(spec: &mut Value, old: &Value) {
+fn keep_or_drop_node_ports(spec: &mut Value, old: &Value) {
     let numbers = |spec: &Value| -> BTreeSet<i64> {
-        items(spec, "ports").map(|port| number(&port["nodePort"])).filter(|port| *port != 0).collect_btree()
+        items(spec, "ports")
+            .map(|port| integer_or_zero(&port["nodePort"]))
+            .filter(|port| *port != 0)
+            .collect_btree()
     };
     let may_have = |spec: &Value| matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER);
     let taken = numbers(spec);
     if needs_node_port(old) && needs_node_port(spec) {
-        let before = items(old, "ports").map(|port| (text(port, "name"), number(&port["nodePort"])));
+        let before = items(old, "ports").map(|port| (text(port, "name"), integer_or_zero(&port["nodePort"])));
         let before = std::collections::BTreeMap::from_iter(before);
-        for port in each_mut(spec, "ports").filter(|port| number(&port["nodePort"]) == 0) {
+        for port in each_mut(spec, "ports").filter(|port| integer_or_zero(&port["nodePort"]) == 0) {
             let found = before.get(text(port, "name")).copied().unwrap_or(0);
             if found != 0 && !taken.contains(&found) {
                 set(port, "nodePort", found);
@@ -254,34 +257,37 @@ pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let kind = spec.get("type").text();
     let headless =
         spec.get("clusterIP").text() == HEADLESS || spec.get("clusterIPs").texts().next() == Some(HEADLESS);
-    topology_annotations(&root.get("metadata").get("annotations"), errors);
+    validate_topology_annotations(&root.get("metadata").get("annotations"), errors);
     let ports = spec.get("ports");
     if ports.is_empty() && !headless && kind != EXTERNAL_NAME {
         ports.required(errors, "");
     }
-    by_type(&spec, kind, headless, errors);
+    validate_by_type(&spec, kind, headless, errors);
     validate_ports(&ports, kind, errors);
     check::labels(&spec.get("selector"), errors);
-    affinity(&spec, errors);
+    validate_affinity(&spec, errors);
     if kind != EXTERNAL_NAME {
         families::validate(&spec, errors);
     }
     for ip in spec.get("externalIPs").items() {
         if check::ip(&ip, errors) {
-            super::endpoint_ip(&ip, errors);
+            super::validate_endpoint_ip(&ip, errors);
         }
     }
     // Upstream spells the field with a capital letter, and allows spaces around a range.
-    for range in spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value()).items() {
+    for range in spec
+        .child_with_value("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value())
+        .items()
+    {
         if let Some(problem) = check::cidr_problem(range.text().trim()) {
             range.invalid_as(errors, range.text().trim(), problem);
         }
     }
     check::required_one_of(&spec.get("type"), &TYPES, errors);
-    policies(&spec, kind, errors);
+    validate_policies(&spec, kind, errors);
 }
 
-fn topology_annotations(annotations: &At, errors: &mut Errors) {
+fn validate_topology_annotations(annotations: &At, errors: &mut Errors) {
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
     let mode = annotations.key("service.kubernetes.io/topology-mode");
     let hints = annotations.key(HINTS);
@@ -290,7 +296,7 @@ fn topology_annotations(annotations: &At, errors: &mut Errors) {
     }
 }
 
-fn by_type(spec: &At, kind: &str, headless: bool, errors: &mut Errors) {
+fn validate_by_type(spec: &At, kind: &str, headless: bool, errors: &mut Errors) {
     let cluster_ips = spec.get("clusterIPs");
     match kind {
         LOAD_BALANCER | NODE_PORT if headless => {
@@ -355,7 +361,7 @@ fn validate_ports(ports: &At, kind: &str, errors: &mut Errors) {
     }
 }
 
-fn affinity(spec: &At, errors: &mut Errors) {
+fn validate_affinity(spec: &At, errors: &mut Errors) {
     let affinity = spec.get("sessionAffinity");
     check::required_one_of(&affinity, &["ClientIP", "None"], errors);
     let config = spec.get("sessionAffinityConfig");
@@ -372,7 +378,7 @@ fn affinity(spec: &At, errors: &mut Errors) {
 
 const TRAFFIC_POLICIES: [&str; 2] = ["Cluster", "Local"];
 
-fn policies(spec: &At, kind: &str, errors: &mut Errors) {
+fn validate_policies(spec: &At, kind: &str, errors: &mut Errors) {
     let allocate = spec.get("allocateLoadBalancerNodePorts");
     if kind == LOAD_BALANCER && !allocate.is_set() {
         allocate.required(errors, "");
@@ -418,7 +424,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let class_before = old_spec.get("loadBalancerClass");
     let stays_load_balancer =
         spec.get("type").text() == LOAD_BALANCER && old_spec.get("type").text() == LOAD_BALANCER;
-    if stays_load_balancer && !check::same(class.value(), class_before.value()) {
+    if stays_load_balancer && !check::equal_ignoring_empty(class.value(), class_before.value()) {
         class.invalid(errors, "may not change once set");
     }
     let health_check_port = spec.get("healthCheckNodePort");

@@ -26,7 +26,8 @@ pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let metadata = root.get("metadata");
     let annotations = metadata.get("annotations");
     // Upstream's message spells the field with a capital letter.
-    let field = spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());
+    let field =
+        spec.child_with_value("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());
     let used = if field.is_empty() { annotations.key(ANNOTATION) } else { field };
     if used.is_set() && spec.get("type").text() != LOAD_BALANCER {
         used.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");

@@ -3,7 +3,7 @@
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
 
-use super::{prepare_update, settle_families};
+use super::{prepare_update, resolve_ip_families};
 
 const V4: &[&str] = &["IPv4"];
 const BOTH: &[&str] = &["IPv4", "IPv6"];
@@ -22,7 +22,7 @@ fn settled(configured: &[&str], old: Option<Value>, mut spec: Value) -> String {
         json!({"spec": old})
     });
     let mut errors = Errors::new();
-    settle_families(&mut service, old.as_ref(), configured, &mut errors);
+    resolve_ip_families(&mut service, old.as_ref(), configured, &mut errors);
     if !errors.is_empty() {
         return errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
     }

@@ -10,54 +10,54 @@ use crate::fill::{Fill, fill, get, object_at, round_resources, set, set_if_absen
 use crate::print::access_modes;
 
 pub(crate) use validate::{
-    claim_spec, driver_name, inline_volume, validate_claim, validate_claim_status, validate_claim_update,
-    validate_volume, validate_volume_update,
+    validate_claim, validate_claim_status, validate_claim_update, validate_driver_name,
+    validate_inline_volume, validate_pvc_spec, validate_volume, validate_volume_update,
 };
 
 pub(crate) fn claim_table() -> Vec<Column> {
     columns(&[
-        column("Status", "string", computed(|claim, _| phase(claim))),
+        column("Status", "string", computed(|claim, _| phase_cell(claim))),
         column("Volume", "string", computed(|claim, _| Value::from(text(&claim["spec"], "volumeName")))),
         column(
             "Capacity",
             "string",
-            computed(|claim, _| bound(claim, text(&claim["status"]["capacity"], "storage"))),
+            computed(|claim, _| cell_if_bound(claim, text(&claim["status"]["capacity"], "storage"))),
         ),
         column(
             "Access Modes",
             "string",
-            computed(|claim, _| bound(claim, &access_modes(&claim["status"]["accessModes"]))),
+            computed(|claim, _| cell_if_bound(claim, &access_modes(&claim["status"]["accessModes"]))),
         ),
         column(
             "StorageClass",
             "string",
             computed(|claim, _| Value::from(text(&claim["spec"], "storageClassName"))),
         ),
-        column("VolumeAttributesClass", "string", computed(attributes_class)),
+        column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
         column("Age", "string", Cell::Age),
-        wide_column("VolumeMode", "string", computed(|claim, _| mode(&claim["spec"]))),
+        wide_column("VolumeMode", "string", computed(|claim, _| volume_mode_cell(&claim["spec"]))),
     ])
 }
 
-fn bound(claim: &Value, value: &str) -> Value {
+fn cell_if_bound(claim: &Value, value: &str) -> Value {
     Value::from(if text(&claim["spec"], "volumeName").is_empty() { "" } else { value })
 }
 
-fn attributes_class(object: &Value, _: jiff::Timestamp) -> Value {
+fn attributes_class_cell(object: &Value, _: jiff::Timestamp) -> Value {
     match text(&object["spec"], "volumeAttributesClassName") {
         "" => Value::from("<unset>"),
         name => Value::from(name),
     }
 }
 
-fn mode(spec: &Value) -> Value {
+fn volume_mode_cell(spec: &Value) -> Value {
     match text(spec, "volumeMode") {
         "" => Value::from("<unset>"),
         mode => Value::from(mode),
     }
 }
 
-fn phase(object: &Value) -> Value {
+fn phase_cell(object: &Value) -> Value {
     let deleting = get(&object["metadata"], "deletionTimestamp").is_some();
     Value::from(if deleting { "Terminating" } else { text(&object["status"], "phase") })
 }
@@ -75,28 +75,28 @@ pub(crate) fn volume_table() -> Vec<Column> {
             computed(|volume, _| Value::from(access_modes(&volume["spec"]["accessModes"]))),
         ),
         column("Reclaim Policy", "string", Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
-        column("Status", "string", computed(|volume, _| phase(volume))),
-        column("Claim", "string", computed(claim_of)),
+        column("Status", "string", computed(|volume, _| phase_cell(volume))),
+        column("Claim", "string", computed(claim_cell)),
         column(
             "StorageClass",
             "string",
             computed(|volume, _| Value::from(text(&volume["spec"], "storageClassName"))),
         ),
-        column("VolumeAttributesClass", "string", computed(attributes_class)),
+        column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
         column("Reason", "string", computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
         column("Age", "string", Cell::Age),
-        wide_column("VolumeMode", "string", computed(|volume, _| mode(&volume["spec"]))),
+        wide_column("VolumeMode", "string", computed(|volume, _| volume_mode_cell(&volume["spec"]))),
     ])
 }
 
-fn claim_of(volume: &Value, _: jiff::Timestamp) -> Value {
+fn claim_cell(volume: &Value, _: jiff::Timestamp) -> Value {
     match get(&volume["spec"], "claimRef") {
         Some(claim) => Value::from(format!("{}/{}", text(claim, "namespace"), text(claim, "name"))),
         None => Value::from(""),
     }
 }
 
-pub(crate) fn claim_defaults(claim: &mut Value) {
+pub(crate) fn pvc_defaults(claim: &mut Value) {
     if let Some(spec) = object_at(claim, &["spec"]) {
         claim_spec_defaults(spec);
     }

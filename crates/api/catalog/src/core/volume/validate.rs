@@ -6,9 +6,9 @@ use api_machinery::resource::copy_field;
 use serde_json::{Value, json};
 
 use crate::at::At;
-use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
+use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, validate_fields};
 use crate::check::{self, resources};
-use crate::core::pod::scheduling::node_selector;
+use crate::core::pod::scheduling::validate_node_selector;
 use crate::core::pod::{in_tree, volumes};
 use crate::fill::{at_mut, remove, set, text};
 
@@ -19,38 +19,38 @@ const MAX_DRIVER_NAME_BYTES: usize = 63;
 
 pub(crate) fn validate_claim(claim: &Value, errors: &mut Errors) {
     let root = At::root(claim);
-    claim_spec(&root.get("spec"), errors);
+    validate_pvc_spec(&root.get("spec"), errors);
 }
 
-pub(crate) fn claim_spec(spec: &At, errors: &mut Errors) {
+pub(crate) fn validate_pvc_spec(spec: &At, errors: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
         modes.required(errors, "at least 1 access mode is required");
     }
     check::label_selector(&spec.get("selector"), errors);
-    access_modes(&modes, errors);
+    validate_access_modes(&modes, errors);
     let wanted = spec.get("resources");
     let requests = wanted.get("requests");
     let size = wanted.key("storage");
     let requested = requests.key("storage");
     // Upstream's path leaves `requests` out.
     match resources::parse(&requested) {
-        None if requested.is_set() => resources::quantity(&requested, "storage", errors),
+        None if requested.is_set() => resources::validate_quantity(&requested, "storage", errors),
         None => size.required(errors, ""),
         Some(amount) if amount.is_zero() || amount.is_negative() => {
-            size.invalid_as(errors, resources::shown(&requested), POSITIVE);
+            size.invalid_as(errors, resources::canonical_text(&requested), POSITIVE);
         }
         Some(_) => {}
     }
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, errors);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, errors);
-    data_sources(spec, errors);
+    validate_data_sources(spec, errors);
     check::name(&spec.get("volumeAttributesClassName"), names::is_dns1123_subdomain, errors);
 }
 
 const POSITIVE: &str = "must be greater than zero";
 
-fn data_sources(spec: &At, errors: &mut Errors) {
+fn validate_data_sources(spec: &At, errors: &mut Errors) {
     let source = spec.get("dataSource");
     let reference = spec.get("dataSourceRef");
     for source in [&source, &reference].into_iter().filter(|source| source.is_set()) {
@@ -75,13 +75,13 @@ fn data_sources(spec: &At, errors: &mut Errors) {
         spec.invalid_as(errors, shown, "may not be specified when dataSourceRef.namespace is specified");
         return;
     }
-    let same = |field| check::same(source.get(field).value(), reference.get(field).value());
+    let same = |field| check::equal_ignoring_empty(source.get(field).value(), reference.get(field).value());
     if !["apiGroup", "kind", "name"].into_iter().all(same) {
         spec.invalid_as(errors, shown, "must match dataSourceRef");
     }
 }
 
-fn access_modes(modes: &At, errors: &mut Errors) {
+fn validate_access_modes(modes: &At, errors: &mut Errors) {
     for mode in modes.texts().filter(|mode| !ACCESS_MODES.contains(mode)) {
         modes.not_supported_as(errors, mode, ACCESS_MODES);
     }
@@ -142,8 +142,8 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Error
     if ["dataSource", "dataSourceRef"].iter().any(|source| old_spec.get(source).get("apiGroup").is_set()) {
         errors.retain(|error| !error.field.ends_with(".apiGroup"));
     }
-    smaller_size(new, old, errors);
-    same_volume_mode(&spec, &old_spec, errors);
+    validate_shrink(new, old, errors);
+    validate_same_volume_mode(&spec, &old_spec, errors);
     // A class that has been applied cannot be unset.
     let class = spec.get("volumeAttributesClassName");
     let changed = class.value() != old_spec.get("volumeAttributesClassName").value();
@@ -160,7 +160,7 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Error
 }
 
 /// A failed expansion may be reverted, down to the current capacity.
-fn smaller_size(new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_shrink(new: &Value, old: &Value, errors: &mut Errors) {
     let amount = |object: &Value, pointer: &str| {
         object.pointer(pointer).and_then(api_machinery::quantity::Quantity::from_json)
     };
@@ -176,9 +176,9 @@ fn smaller_size(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// Upstream's path leaves `spec` out.
-fn same_volume_mode(spec: &At, before: &At, errors: &mut Errors) {
+fn validate_same_volume_mode(spec: &At, before: &At, errors: &mut Errors) {
     let mode = spec.get("volumeMode");
-    if !check::same(mode.value(), before.get("volumeMode").value()) {
+    if !check::equal_ignoring_empty(mode.value(), before.get("volumeMode").value()) {
         errors.invalid(&Path::new("volumeMode"), mode.text(), check::IMMUTABLE);
     }
 }
@@ -210,9 +210,9 @@ const SOURCES: &[&str] = &[
 ];
 /// The sources that pods lack, or have in a different form.
 const PV_ONLY_SOURCES: &Table = &[
-    ("csi", Rule::Check(csi)),
-    ("local", Rule::Check(local)),
-    ("iscsi", Rule::Check(in_tree::persistent_iscsi)),
+    ("csi", Rule::Check(validate_csi)),
+    ("local", Rule::Check(validate_local)),
+    ("iscsi", Rule::Check(in_tree::validate_persistent_iscsi)),
 ];
 
 pub(crate) fn validate_volume(volume: &Value, errors: &mut Errors) {
@@ -220,7 +220,7 @@ pub(crate) fn validate_volume(volume: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     let modes = spec.get("accessModes");
     modes.must_be_set(errors);
-    access_modes(&modes, errors);
+    validate_access_modes(&modes, errors);
     let capacity = spec.get("capacity");
     capacity.must_be_set(errors);
     if !capacity.key("storage").is_set() || capacity.len_of_map() > 1 {
@@ -240,20 +240,20 @@ pub(crate) fn validate_volume(volume: &Value, errors: &mut Errors) {
     if affinity.is_set() {
         let required = affinity.get("required");
         if required.is_set() {
-            node_selector(&required, errors)
+            validate_node_selector(&required, errors)
         } else {
             required.required(errors, "must specify required node constraints")
         }
     }
-    source(&spec, api_machinery::meta::name(volume), spec.get("nodeAffinity").is_set(), errors);
+    validate_source(&spec, api_machinery::meta::name(volume), spec.get("nodeAffinity").is_set(), errors);
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, errors);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, errors);
-    attributes_class(&spec, errors);
-    mount_options_annotation(&root.get("metadata").get("annotations"), &spec, errors);
+    validate_attributes_class(&spec, errors);
+    validate_mount_options_annotation(&root.get("metadata").get("annotations"), &spec, errors);
 }
 
 /// The predecessor of `spec.mountOptions` is for the in-tree plugins that supported it.
-fn mount_options_annotation(annotations: &At, spec: &At, errors: &mut Errors) {
+fn validate_mount_options_annotation(annotations: &At, spec: &At, errors: &mut Errors) {
     const SUPPORTING: &str = "awsElasticBlockStore azureDisk azureFile cephfs cinder gcePersistentDisk glusterfs iscsi nfs \
         photonPersistentDisk quobyte rbd vsphereVolume";
     let options = annotations.get("volume.beta.kubernetes.io/mount-options");
@@ -262,7 +262,7 @@ fn mount_options_annotation(annotations: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
-fn attributes_class(spec: &At, errors: &mut Errors) {
+fn validate_attributes_class(spec: &At, errors: &mut Errors) {
     let class = spec.get("volumeAttributesClassName");
     if class.is_set() {
         if class.is_empty() {
@@ -276,7 +276,7 @@ fn attributes_class(spec: &At, errors: &mut Errors) {
     }
 }
 
-fn source(spec: &At, volume_name: &str, has_node_affinity: bool, errors: &mut Errors) {
+fn validate_source(spec: &At, volume_name: &str, has_node_affinity: bool, errors: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(errors, "must specify a volume type") };
     let validate = |field: &str, errors: &mut Errors| {
@@ -305,7 +305,7 @@ fn source(spec: &At, volume_name: &str, has_node_affinity: bool, errors: &mut Er
         match *extra {
             // Upstream accepts this one beside an earlier source.
             "flexVolume" => validate(extra, errors),
-            _ => volumes::surplus_source(spec, extra, errors),
+            _ => volumes::forbid_extra_source(spec, extra, errors),
         }
     }
     let host = spec.get("hostPath").get("path").text();
@@ -316,24 +316,24 @@ fn source(spec: &At, volume_name: &str, has_node_affinity: bool, errors: &mut Er
     }
 }
 
-fn local(source: &At, errors: &mut Errors) {
+fn validate_local(source: &At, errors: &mut Errors) {
     let path = source.get("path");
     if path.must_be_set(errors) {
-        volumes::no_backsteps(&path, errors);
+        volumes::validate_no_backsteps(&path, errors);
     }
 }
 
-fn csi(source: &At, errors: &mut Errors) {
+fn validate_csi(source: &At, errors: &mut Errors) {
     const SECRETS: [&str; 4] = [
         "controllerPublishSecretRef",
         "controllerExpandSecretRef",
         "nodePublishSecretRef",
         "nodeExpandSecretRef",
     ];
-    driver_name(&source.get("driver"), errors);
+    validate_driver_name(&source.get("driver"), errors);
     source.get("volumeHandle").must_be_set(errors);
     for secret in SECRETS.map(|field| source.get(field)).iter().filter(|secret| secret.is_set()) {
-        follow(
+        validate_fields(
             secret,
             &[("name", Rule::RequiredName(SUBDOMAIN)), ("namespace", Rule::RequiredName(LABEL))],
             errors,
@@ -341,7 +341,7 @@ fn csi(source: &At, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn driver_name(name: &At, errors: &mut Errors) {
+pub(crate) fn validate_driver_name(name: &At, errors: &mut Errors) {
     name.must_be_set(errors);
     if name.text().len() > MAX_DRIVER_NAME_BYTES {
         name.too_long(errors, MAX_DRIVER_NAME_BYTES);
@@ -350,7 +350,7 @@ pub(crate) fn driver_name(name: &At, errors: &mut Errors) {
 }
 
 /// The inline volume spec of a VolumeAttachment: a CSI source, without a claim reference.
-pub(crate) fn inline_volume(spec: &At, errors: &mut Errors) {
+pub(crate) fn validate_inline_volume(spec: &At, errors: &mut Errors) {
     const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
     let forbid = |field: &str, errors: &mut Errors| {
         let is_struct = matches!(field, "claimRef" | "nodeAffinity");
@@ -366,13 +366,13 @@ pub(crate) fn inline_volume(spec: &At, errors: &mut Errors) {
     }
     let modes = spec.get("accessModes");
     modes.must_be_set(errors);
-    access_modes(&modes, errors);
+    validate_access_modes(&modes, errors);
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if !matches!(policy.text(), "" | "Retain") {
         policy.forbidden(errors, "may only be Retain in the context of inline volumes");
     }
     forbid("nodeAffinity", errors);
-    source(spec, "", false, errors);
+    validate_source(spec, "", false, errors);
     forbid("storageClassName", errors);
     let mode = spec.get("volumeMode");
     if mode.is_set() && mode.text() != "Filesystem" {
@@ -401,7 +401,7 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Erro
         spec.get("persistentvolumesource")
             .forbidden(errors, "spec.persistentvolumesource is immutable after creation");
     }
-    same_volume_mode(&spec, &old_spec, errors);
+    validate_same_volume_mode(&spec, &old_spec, errors);
     let affinity = old_spec.get("nodeAffinity");
     if affinity.is_set()
         && !same_but_for_beta_labels(&new["spec"]["nodeAffinity"], &old["spec"]["nodeAffinity"])
@@ -437,7 +437,7 @@ fn same_but_for_beta_labels(new: &Value, old: &Value) -> bool {
             }
         }
     }
-    check::same(Some(new), Some(&old))
+    check::equal_ignoring_empty(Some(new), Some(&old))
 }
 
 const RESIZE_STATUSES: &[&str] = &[
@@ -462,20 +462,20 @@ pub(crate) fn validate_claim_status(new: &Value, _: &Value, errors: &mut Errors)
     let statuses = status.get("allocatedResourceStatuses");
     let allocated = status.get("allocatedResources");
     for (name, value) in statuses.entries() {
-        claim_resource(&statuses, name, errors);
+        validate_claim_resource(&statuses, name, errors);
         if !RESIZE_STATUSES.contains(&value.text()) {
             statuses.not_supported_as(errors, name, RESIZE_STATUSES);
         }
     }
     for (name, amount) in allocated.entries() {
-        if claim_resource(&allocated, name, errors) {
+        if validate_claim_resource(&allocated, name, errors) {
             not_negative(&amount, errors);
         }
     }
 }
 
 /// `storage`, or a resource of another domain. Returns whether it is.
-fn claim_resource(list: &At, name: &str, errors: &mut Errors) -> bool {
+fn validate_claim_resource(list: &At, name: &str, errors: &mut Errors) -> bool {
     let error_count = errors.len();
     for message in names::is_qualified_name(name) {
         list.invalid_as(errors, name, message);

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor};
 
-use super::scalar::{Resolved, whole};
+use super::scalar::{Resolved, whole_float_as_integer};
 use super::tree::{Content, Node};
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ fn visit_scalar<'de, V: Visitor<'de>>(text: &str, resolved: Resolved, visitor: V
         Resolved::Int(value) => visitor.visit_i64(value),
         Resolved::Uint(value) => visitor.visit_u64(value),
         Resolved::Float(value) if !value.is_finite() => Err(de::Error::custom("a number must be finite")),
-        Resolved::Float(value) => match whole(value) {
+        Resolved::Float(value) => match whole_float_as_integer(value) {
             Some(value) => visitor.visit_i64(value),
             None => visitor.visit_f64(value),
         },

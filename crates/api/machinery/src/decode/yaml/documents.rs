@@ -25,7 +25,7 @@ pub struct ManifestDocument {
 pub fn documents(bytes: &[u8]) -> Result<Vec<ManifestDocument>, DecodeError> {
     let text = text_with_lines(bytes)?;
     let mut documents = Vec::new();
-    for (first_line, chunk) in split(&text) {
+    for (first_line, chunk) in split_documents(&text) {
         let Some(offset) = lines(chunk).position(is_content) else { continue };
         let line = first_line + offset;
         let remark = invisible_character_remark(chunk, first_line);
@@ -69,7 +69,7 @@ fn is_content(line: &str) -> bool {
 }
 
 /// The text of each document, with the number of its first line.
-fn split(text: &str) -> Vec<(usize, &str)> {
+fn split_documents(text: &str) -> Vec<(usize, &str)> {
     let mut chunks = Vec::new();
     let mut first_line = 1;
     let mut start = 0;

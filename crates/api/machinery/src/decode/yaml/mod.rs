@@ -19,7 +19,7 @@ use std::cell::RefCell;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde_json::Value;
 
-use super::{DecodeError, Decoded, MAX_BYTES, Seed, finish, json, malformed};
+use super::{DecodeError, Decoded, MAX_BYTES, ValueSeed, classify_error, json, with_findings};
 use crate::field::Path;
 use crate::schema::View;
 
@@ -37,7 +37,7 @@ pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, 
     if text.trim_ascii_start().starts_with('{')
         && let Ok(mut decoded) = json(text.as_bytes(), schema)
     {
-        whole_numbers(&mut decoded.value);
+        convert_whole_floats(&mut decoded.value);
         if decoded.findings.is_empty() {
             return Ok(decoded);
         }
@@ -49,9 +49,9 @@ pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, 
 fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
     tree::with_document(text, |document| {
         let findings = RefCell::default();
-        let seed = Seed { path: Path::root(), schema, findings: &findings, depth: 0 };
-        let value = seed.deserialize(&document.root).map_err(|error| malformed(&error, false));
-        let mut decoded = finish(value, findings)?;
+        let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
+        let value = seed.deserialize(&document.root).map_err(|error| classify_error(&error, false));
+        let mut decoded = with_findings(value, findings)?;
         decoded.findings.splice(..0, document.duplicates.into_iter().map(|duplicate| duplicate.message));
         decoded.findings.extend(document.has_more.then(|| FURTHER_DOCUMENTS.to_owned()));
         Ok(decoded)
@@ -123,12 +123,12 @@ pub fn strict_message(findings: &[String]) -> String {
 }
 
 /// Turns `1.0` into `1`, as the YAML parser does.
-fn whole_numbers(value: &mut Value) {
+fn convert_whole_floats(value: &mut Value) {
     match value {
         Value::Object(fields) => fields.values_mut().for_each(whole_numbers),
         Value::Array(items) => items.iter_mut().for_each(whole_numbers),
         Value::Number(number) if number.is_f64() => {
-            if let Some(whole) = number.as_f64().and_then(scalar::whole) {
+            if let Some(whole) = number.as_f64().and_then(scalar::whole_float_as_integer) {
                 *value = whole.into();
             }
         }

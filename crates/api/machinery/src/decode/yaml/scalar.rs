@@ -39,10 +39,10 @@ impl Resolved {
             ".nan" | ".NaN" | ".NAN" => Self::Float(f64::NAN),
             ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Self::Float(f64::INFINITY),
             "-.inf" | "-.Inf" | "-.INF" => Self::Float(f64::NEG_INFINITY),
-            _ if text.starts_with('.') => float(text).unwrap_or(Self::String),
+            _ if text.starts_with('.') => parse_float(text).unwrap_or(Self::String),
             _ if text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-')) => {
                 let digits = text.replace('_', "");
-                integer(&digits).or_else(|| float(&digits)).unwrap_or(Self::String)
+                parse_integer(&digits).or_else(|| parse_float(&digits)).unwrap_or(Self::String)
             }
             _ => Self::String,
         }
@@ -90,7 +90,7 @@ impl Resolved {
 }
 
 /// An integer literal of Go: decimal, `0x`, `0b`, `0o`, or octal with a leading zero.
-fn integer(text: &str) -> Option<Resolved> {
+fn parse_integer(text: &str) -> Option<Resolved> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (radix, digits) = match unsigned.as_bytes() {
         [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
@@ -108,12 +108,12 @@ fn integer(text: &str) -> Option<Resolved> {
 }
 
 /// A decimal float. One that overflows, such as the commit id `12345e678`, is a string.
-fn float(text: &str) -> Option<Resolved> {
+fn parse_float(text: &str) -> Option<Resolved> {
     text.parse().ok().filter(|value: &f64| value.is_finite()).map(Resolved::Float)
 }
 
 /// The integer that a float becomes on upstream's way through JSON, where `1.0` is written `1`.
-pub(super) fn whole(value: f64) -> Option<i64> {
+pub(super) fn whole_float_as_integer(value: f64) -> Option<i64> {
     (value.fract() == 0.0).then(|| value.to_string().parse().ok()).flatten()
 }
 

@@ -35,7 +35,9 @@ pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     super::from_str::<serde::de::IgnoredAny>(&text)?;
     tree::with_document(&text, |document| match &document.root.content {
         Content::Scalar(_, Resolved::Null) => Ok(Vec::new()),
-        Content::Mapping(entries) => entries.iter().map(|(key, node)| setting(&text, key, node)).collect(),
+        Content::Mapping(entries) => {
+            entries.iter().map(|(key, node)| read_setting(&text, key, node)).collect()
+        }
         _ => Err(DecodeError::Malformed(format!(
             "yaml: line {}: expected lines of the form `key: value`",
             document.root.line
@@ -43,7 +45,7 @@ pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     })
 }
 
-fn setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeError> {
+fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeError> {
     let (items, line) = match &node.content {
         Content::Sequence(items) => (&items[..], key_line(text, key, node.line)),
         Content::Mapping(_) => (std::slice::from_ref(node), key_line(text, key, node.line)),

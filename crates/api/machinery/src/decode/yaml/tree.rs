@@ -93,7 +93,7 @@ enum Failure {
     Invalid(DecodeError),
 }
 
-fn invalid(line: usize, message: impl Display) -> Failure {
+fn invalid_at_line(line: usize, message: impl Display) -> Failure {
     Failure::Invalid(DecodeError::Malformed(format!("yaml: line {line}: {message}")))
 }
 
@@ -133,7 +133,7 @@ enum Children<'a> {
 }
 
 /// A collection whose end has not been read yet.
-struct Open<'a> {
+struct OpenCollection<'a> {
     children: Children<'a>,
     line: usize,
     anchor: usize,
@@ -145,7 +145,7 @@ struct Open<'a> {
 struct Builder<'a> {
     /// Lines whose tab indentation was rewritten, and that no flow collection has covered yet.
     tab_lines: Vec<usize>,
-    open: Vec<Open<'a>>,
+    open: Vec<OpenCollection<'a>>,
     anchors: BTreeMap<usize, (Node<'a>, Size)>,
     duplicates: Vec<Duplicate>,
     nodes: usize,
@@ -183,10 +183,13 @@ impl<'a> Builder<'a> {
             {
                 return Err(Failure::Dialect(rewrite));
             }
-            self.event(event, span.start.line())?;
+            self.handle_event(event, span.start.line())?;
         }
         if let Some(line) = self.tab_lines.first() {
-            return Err(invalid(*line, "found a tab character where an indentation space is expected"));
+            return Err(invalid_at_line(
+                *line,
+                "found a tab character where an indentation space is expected",
+            ));
         }
         let has_more = std::iter::from_fn(|| parser.next_event()).any(|event| match event {
             Ok((Event::Scalar(text, ScalarStyle::Plain, ..), _)) => Resolved::plain(&text) != Resolved::Null,
@@ -197,23 +200,25 @@ impl<'a> Builder<'a> {
         Ok(Document { root, duplicates: self.duplicates, has_more })
     }
 
-    fn event(&mut self, event: Event<'a>, line: usize) -> Result<(), Failure> {
+    fn handle_event(&mut self, event: Event<'a>, line: usize) -> Result<(), Failure> {
         self.nodes += usize::from(event.is_node());
         if self.nodes > MAX_NODES {
-            return Err(invalid(line, format!("document has more than {MAX_NODES} nodes")));
+            return Err(invalid_at_line(line, format!("document has more than {MAX_NODES} nodes")));
         }
         match event {
-            Event::Scalar(text, style, anchor, tag) => self.scalar(text, style, tag.as_deref(), anchor, line),
+            Event::Scalar(text, style, anchor, tag) => {
+                self.add_scalar(text, style, tag.as_deref(), anchor, line)
+            }
             Event::SequenceStart(style, anchor, _) => {
-                self.begin(Children::Items(Vec::new()), style, anchor, line)
+                self.open_collection(Children::Items(Vec::new()), style, anchor, line)
             }
             Event::MappingStart(style, anchor, _) => {
                 let children = Children::Entries { entries: BTreeMap::new(), key: None, merged: Vec::new() };
-                self.begin(children, style, anchor, line)
+                self.open_collection(children, style, anchor, line)
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let end = line;
-                let Some(Open { children, line, anchor, size, style }) = self.open.pop() else {
+                let Some(OpenCollection { children, line, anchor, size, style }) = self.open.pop() else {
                     return Ok(());
                 };
                 if style == StructureStyle::Flow {
@@ -223,13 +228,14 @@ impl<'a> Builder<'a> {
                     Children::Items(items) => Content::Sequence(items.into()),
                     Children::Entries { entries, .. } => Content::Mapping(entries.into_iter().collect()),
                 };
-                self.add(Node { line, content }, size, anchor)
+                self.add_node(Node { line, content }, size, anchor)
             }
             Event::Alias(anchor) => {
                 let found = self.anchors.get(&anchor).cloned();
-                let (node, size) = found.ok_or_else(|| invalid(line, "anchor value contains itself"))?;
+                let (node, size) =
+                    found.ok_or_else(|| invalid_at_line(line, "anchor value contains itself"))?;
                 self.charge_copy(size, line)?;
-                self.add(Node { line, ..node }, size, 0)
+                self.add_node(Node { line, ..node }, size, 0)
             }
             _ => Ok(()),
         }
@@ -239,12 +245,12 @@ impl<'a> Builder<'a> {
         self.copied.nodes += size.nodes;
         self.copied.bytes += size.bytes;
         if self.copied.nodes > MAX_COPIED_NODES || self.copied.bytes > MAX_COPIED_BYTES {
-            return Err(invalid(line, "document contains excessive aliasing"));
+            return Err(invalid_at_line(line, "document contains excessive aliasing"));
         }
         Ok(())
     }
 
-    fn begin(
+    fn open_collection(
         &mut self,
         children: Children<'a>,
         style: StructureStyle,
@@ -254,11 +260,17 @@ impl<'a> Builder<'a> {
         if self.open.len() >= MAX_DEPTH {
             return Err(Failure::Invalid(DecodeError::TooDeep));
         }
-        self.open.push(Open { children, line, anchor, style, size: Size { nodes: 1, bytes: 0, depth: 1 } });
+        self.open.push(OpenCollection {
+            children,
+            line,
+            anchor,
+            style,
+            size: Size { nodes: 1, bytes: 0, depth: 1 },
+        });
         Ok(())
     }
 
-    fn scalar(
+    fn add_scalar(
         &mut self,
         mut text: Cow<'a, str>,
         style: ScalarStyle,
@@ -270,29 +282,34 @@ impl<'a> Builder<'a> {
         let tag = tag.and_then(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:"));
         if text == "<<"
             && (is_plain || tag.as_deref() == Some("merge"))
-            && let Some(Open { children: Children::Entries { key: key @ None, .. }, .. }) =
+            && let Some(OpenCollection { children: Children::Entries { key: key @ None, .. }, .. }) =
                 self.open.last_mut()
         {
             *key = Some(Key::Merge);
             return Ok(());
         }
         let resolved = match tag {
-            Some(tag) => Resolved::tagged(&tag, &mut text).map_err(|message| invalid(line, message))?,
+            Some(tag) => {
+                Resolved::tagged(&tag, &mut text).map_err(|message| invalid_at_line(line, message))?
+            }
             None if is_plain => Resolved::plain(&text),
             None => Resolved::String,
         };
         let size = Size { nodes: 1, bytes: text.len(), depth: 0 };
-        self.add(Node { line, content: Content::Scalar(text, resolved) }, size, anchor)
+        self.add_node(Node { line, content: Content::Scalar(text, resolved) }, size, anchor)
     }
 
     /// Adds a complete node to its parent. Anchor 0 is none.
-    fn add(&mut self, node: Node<'a>, size: Size, anchor: usize) -> Result<(), Failure> {
+    fn add_node(&mut self, node: Node<'a>, size: Size, anchor: usize) -> Result<(), Failure> {
         if self.open.len() + size.depth > MAX_DEPTH {
             return Err(Failure::Invalid(DecodeError::TooDeep));
         }
         if anchor != 0 {
             if self.anchors.len() >= MAX_ANCHORS {
-                return Err(invalid(node.line, format!("document has more than {MAX_ANCHORS} anchors")));
+                return Err(invalid_at_line(
+                    node.line,
+                    format!("document has more than {MAX_ANCHORS} anchors"),
+                ));
             }
             self.anchors.insert(anchor, (node.clone(), size));
         }
@@ -311,7 +328,7 @@ impl<'a> Builder<'a> {
                 Some(Key::Name { name, is_string, line }) => {
                     // Upstream reports the line on which the value begins; for a scalar that is its key's.
                     let line = if matches!(node.content, Content::Scalar(..)) { line } else { node.line };
-                    self.set(name, Node { line, ..node }, is_string, false);
+                    self.set_entry(name, Node { line, ..node }, is_string, false);
                 }
             },
         }
@@ -326,18 +343,22 @@ impl<'a> Builder<'a> {
         };
         for source in sources.iter().rev() {
             let Content::Mapping(entries) = &source.content else {
-                return Err(invalid(source.line, "map merge requires map or sequence of maps as the value"));
+                return Err(invalid_at_line(
+                    source.line,
+                    "map merge requires map or sequence of maps as the value",
+                ));
             };
             self.charge_copy(Size { nodes: entries.len(), ..Size::default() }, source.line)?;
             for (name, node) in entries.iter() {
-                self.set(name.clone(), node.clone(), true, true);
+                self.set_entry(name.clone(), node.clone(), true, true);
             }
         }
         Ok(())
     }
 
-    fn set(&mut self, name: Cow<'a, str>, node: Node<'a>, is_string: bool, is_merged: bool) {
-        let Some(Open { children: Children::Entries { entries, merged, .. }, .. }) = self.open.last_mut()
+    fn set_entry(&mut self, name: Cow<'a, str>, node: Node<'a>, is_string: bool, is_merged: bool) {
+        let Some(OpenCollection { children: Children::Entries { entries, merged, .. }, .. }) =
+            self.open.last_mut()
         else {
             return;
         };
@@ -355,8 +376,8 @@ impl<'a> Builder<'a> {
 
 fn key_of(node: Node<'_>) -> Result<Key<'_>, Failure> {
     let Content::Scalar(text, resolved) = node.content else {
-        return Err(invalid(node.line, "invalid map key: a map or a sequence"));
+        return Err(invalid_at_line(node.line, "invalid map key: a map or a sequence"));
     };
-    let name = resolved.key(text).ok_or_else(|| invalid(node.line, "unsupported map key: null"))?;
+    let name = resolved.key(text).ok_or_else(|| invalid_at_line(node.line, "unsupported map key: null"))?;
     Ok(Key::Name { name, is_string: resolved == Resolved::String, line: node.line })
 }

@@ -123,7 +123,7 @@ fn limits() {
 #[test]
 fn nesting_is_bounded() {
     let copies: Vec<Value> = (0..20).map(|_| json!({"op": "copy", "from": "", "path": "/a"})).collect();
-    assert_eq!(run(&json!({}), &Value::from(copies.clone())).map(|value| height(&value)), Ok(21));
+    assert_eq!(run(&json!({}), &Value::from(copies.clone())).map(|value| nesting_depth(&value)), Ok(21));
     let copies = vec![copies[0].clone(); MAX_DEPTH + 10];
     assert_eq!(run(&json!({}), &Value::from(copies)), Err("exceeded max depth".to_owned()));
     let wrap = [
@@ -197,7 +197,7 @@ proptest! {
     ) {
         let value = json!({"a": {"a": [1, {"b": 2}], "b": 0}, "b": [[0], {"a": 1}]});
         let before = value.clone();
-        prop_assert!(run(&value, &Value::from(operations)).is_ok_and(|patched| height(&patched) <= MAX_DEPTH) || value == before);
+        prop_assert!(run(&value, &Value::from(operations)).is_ok_and(|patched| nesting_depth(&patched) <= MAX_DEPTH) || value == before);
         prop_assert!(Patch::parse(&bytes).is_ok_and(|patch| patch.len() < 40) || !bytes.starts_with(b"[]"));
     }
 }

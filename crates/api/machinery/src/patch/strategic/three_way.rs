@@ -45,7 +45,7 @@ fn diff(old: &Fields, new: &Fields, schema: Option<View<'_>>, retain: bool, half
                     }
                 }
             },
-            (Some(Value::Array(old)), Value::Array(new)) if merges(inner) => {
+            (Some(Value::Array(old)), Value::Array(new)) if has_merge_strategy(inner) => {
                 diff_lists(key, old, new, inner, half, &mut patch);
             }
             (old, new) => {
@@ -80,7 +80,7 @@ fn diff_lists(
         return;
     }
     let key = merge_key(schema);
-    let is = |a: &Value, b: &Value| identity(a, key) == identity(b, key);
+    let is = |a: &Value, b: &Value| item_identity(a, key) == item_identity(b, key);
     let gone: Vec<&Value> = old.iter().filter(|item| !new.iter().any(|other| is(item, other))).collect();
     let mut items = Vec::new();
     if key.is_empty() {
@@ -132,7 +132,9 @@ fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
             (Some(Value::Array(mine)), Value::Array(theirs)) if !is_directive(&key) => {
                 let name = merge_key(inner);
                 for item in theirs {
-                    let known = mine.iter_mut().find(|known| identity(known, name) == identity(&item, name));
+                    let known = mine
+                        .iter_mut()
+                        .find(|known| item_identity(known, name) == item_identity(&item, name));
                     match (known, item) {
                         (Some(Value::Object(mine)), Value::Object(theirs)) => {
                             join(mine, theirs, inner.and_then(View::items));
@@ -156,7 +158,7 @@ fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
         let key = schema.and_then(|schema| schema.field(&name)).map_or("", |inner| merge_key(Some(inner)));
         if let Some(Value::Array(items)) = patch.get_mut(&name) {
             items.stable_sort_by_key(|item| {
-                let at = order.iter().position(|other| identity(other, key) == identity(item, key));
+                let at = order.iter().position(|other| item_identity(other, key) == item_identity(item, key));
                 at.unwrap_or(usize::MAX)
             });
         }
@@ -174,11 +176,11 @@ fn expected(last: &Value, wanted: &Value, stored: &Value, schema: Option<View<'_
             let alone = strategy.is_some_and(|strategy| strategy.retain_keys) && !new.is_empty();
             merged_fields(last, new, old, schema, alone)
         }
-        (Value::Array(new), Value::Array(old)) if merges(schema) => {
+        (Value::Array(new), Value::Array(old)) if has_merge_strategy(schema) => {
             let key = merge_key(schema);
             let items = schema.and_then(View::items);
             let find = |list: &[Value], item: &Value| {
-                list.iter().find(|other| identity(other, key) == identity(item, key)).cloned()
+                list.iter().find(|other| item_identity(other, key) == item_identity(item, key)).cloned()
             };
             let last = last.as_array().map_or(&[][..], Vec::as_slice);
             let alone = strategy.is_some_and(|strategy| strategy.retain_keys);
@@ -221,7 +223,7 @@ fn unordered(value: &Value, schema: Option<View<'_>>) -> Value {
         Value::Array(items) => {
             let mut items: Vec<Value> =
                 items.iter().map(|item| unordered(item, schema.and_then(View::items))).collect();
-            if merges(schema) {
+            if has_merge_strategy(schema) {
                 items.stable_sort_by_key(Value::to_string);
             }
             items.into()
@@ -292,7 +294,7 @@ proptest! {
         let done = try_apply(&stored, &patch, view);
         prop_assert!(done.is_ok(), "{done:?} of {patch}");
         // Decoding drops the nulls in an item that is new to its list.
-        let done = clean(&done.unwrap_or_default(), Nulls::Drop);
+        let done = strip_directives(&done.unwrap_or_default(), Nulls::Drop);
         let wish = expected(&last, &wanted, &stored, Some(view));
         prop_assert_eq!(unordered(&done, Some(view)), unordered(&wish, Some(view)), "by {}", patch);
         // What is wanted is there in the order in which it is wanted.

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use api_machinery::quantity::Quantity;
 use jiff::Timestamp;
 use pod_rules::amounts::{self, Amounts};
-use pod_rules::quota::{Kind, LimitedResource, Quota, missing_requests};
+use pod_rules::quota::{Evaluator, LimitedResource, Quota, missing_requests};
 use serde_json::Value;
 use small_code::CollectBTree;
 
 /// The resources that a write consumes.
 pub(super) struct Cost {
     pub(super) object: Value,
-    kind: Kind,
+    kind: Evaluator,
     old: Option<Value>,
     /// All that the object costs.
     total: Amounts,
@@ -43,7 +43,7 @@ pub(super) enum QuotaError {
 }
 
 impl Cost {
-    pub(super) fn of(kind: Kind, object: &Value, old: Option<&Value>, now: Timestamp) -> Cost {
+    pub(super) fn of(kind: Evaluator, object: &Value, old: Option<&Value>, now: Timestamp) -> Cost {
         let total = kind.usage(object, now);
         let before = old.map(|old| kind.usage(old, now)).unwrap_or_default();
         let increase = |(name, amount): (&String, &Quantity)| {
@@ -83,11 +83,13 @@ impl Cost {
 
     /// The quota's usage after the write; `None` if the quota does not apply.
     pub(super) fn usage_after(&self, quota: &Quota) -> Result<Option<Amounts>, QuotaError> {
-        let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts(name));
-        if counted().next().is_none() || !quota.has(&self.kind, &self.object) {
+        let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts_toward(name));
+        if counted().next().is_none() || !quota.matches_scopes(&self.kind, &self.object) {
             return Ok(None);
         }
-        if let Some(detail) = missing_requests(&self.object, counted()).filter(|_| self.kind == Kind::Pod) {
+        if let Some(detail) =
+            missing_requests(&self.object, counted()).filter(|_| self.kind == Evaluator::Pod)
+        {
             return Err(QuotaError::MissingRequests { quota: quota.name.clone(), detail });
         }
         if !counted().all(|name| quota.used.contains_key(name)) {
@@ -104,7 +106,7 @@ impl Cost {
             return Err(QuotaError::NegativeUsage { resources: negative.join(",") });
         }
         // An object that enters the quota's scope is charged in full; one that was in it only for its increase.
-        let was_in_scope = self.old.as_ref().is_some_and(|old| quota.has(&self.kind, old));
+        let was_in_scope = self.old.as_ref().is_some_and(|old| quota.matches_scopes(&self.kind, old));
         let mut requested = if was_in_scope { self.increase.clone() } else { self.total.clone() };
         requested.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
         if requested.is_empty() {
@@ -141,7 +143,7 @@ mod tests {
     }
 
     fn outcome(kind: (&str, &str), object: &Value, old: Option<&Value>, quota: &Quota) -> Value {
-        let kind = Kind::of(kind.0, kind.1).expect("counted");
+        let kind = Evaluator::of(kind.0, kind.1).expect("counted");
         match Cost::of(kind, object, old, Timestamp::UNIX_EPOCH).usage_after(quota) {
             Ok(used) => used.map_or(Value::Null, |used| amounts::write(&used)),
             Err(error) => error.to_string().into(),
@@ -227,7 +229,7 @@ mod tests {
             (pod("high", "0"), None, vec![of_class("low")], no_scope),
             (pod("high", "1"), None, vec![of_class("high")], ""),
         ] {
-            let cost = Cost::of(Kind::Pod, &new, old.as_ref(), Timestamp::UNIX_EPOCH);
+            let cost = Cost::of(Evaluator::Pod, &new, old.as_ref(), Timestamp::UNIX_EPOCH);
             let error = cost.check_coverage(&limited, &quotas).err().map(|error| error.to_string());
             assert_eq!(error.unwrap_or_default(), expected, "{new} after {old:?}");
         }

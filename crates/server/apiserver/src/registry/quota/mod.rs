@@ -12,7 +12,7 @@ use api_machinery::meta;
 use api_machinery::status::{ApiError, Reason};
 use bytes::Bytes;
 use pod_rules::amounts::{self, Amounts};
-use pod_rules::quota::{Kind, Quota};
+use pod_rules::quota::{Evaluator, Quota};
 use serde_json::{Value, json};
 use store::{Compare, Outcome, Txn};
 use tokio::sync::MutexGuard;
@@ -48,22 +48,26 @@ struct ChargedQuota {
 }
 
 /// Whether a write is of a kind that quotas look at.
-fn counted_kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
+fn counted_kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Evaluator> {
     let call = admission.call;
     let operation = admission.operation;
     if call.namespace.is_empty() {
         return None;
     }
-    let kind = Kind::of(&call.stored.group, &call.stored.plural)?;
+    let kind = Evaluator::of(&call.stored.group, &call.stored.plural)?;
     let is_counted = match (&kind, call.info.subresource.as_str()) {
-        (Kind::Service | Kind::Claim, "") => matches!(operation, Operation::Create | Operation::Update),
+        (Evaluator::Service | Evaluator::Claim, "") => {
+            matches!(operation, Operation::Create | Operation::Update)
+        }
         // A deadline moves a pod from the `NotTerminating` scope into `Terminating`.
-        (Kind::Pod, "") if operation == Operation::Update => {
+        (Evaluator::Pod, "") if operation == Operation::Update => {
             let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
             admission.old.is_some_and(|old| has_deadline(old) != has_deadline(object))
         }
-        (Kind::Pod | Kind::ResourceClaim | Kind::Other(..), "") => operation == Operation::Create,
-        (Kind::Pod, "resize") => operation == Operation::Update,
+        (Evaluator::Pod | Evaluator::ResourceClaim | Evaluator::Other(..), "") => {
+            operation == Operation::Create
+        }
+        (Evaluator::Pod, "resize") => operation == Operation::Update,
         _ => false,
     };
     is_counted.then_some(kind)

@@ -110,7 +110,7 @@ impl Machine {
             targets: Arc::new(Targets::new(kubelet, None)),
         };
         let servers = watch::Sender::new(BTreeSet::from([self.url.clone()]));
-        self.tasks.spawn(tunnel::keep(context, config, servers.subscribe()));
+        self.tasks.spawn(tunnel::maintain_tunnels(context, config, servers.subscribe()));
         shutdown
     }
 

@@ -506,11 +506,11 @@ fn is_running(status: &ContainerStatus) -> bool {
 /// Pending until the init containers complete; Failed if one fails and is not restarted.
 fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
     let has_regular_begun = statuses.has_regular_begun();
+    let mut is_incomplete = false;
+    // A failure counts even behind a sidecar that is down, because that failure is what stops the sidecars.
     for (container, status) in init_containers(pod).iter().zip(&statuses.init) {
         if is_sidecar(container) {
-            if !has_regular_begun && status.started != Some(true) {
-                return Some("Pending");
-            }
+            is_incomplete |= status.started != Some(true);
             continue;
         }
         match latest_termination(status) {
@@ -518,11 +518,10 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
             Some(ended) if !should_restart_init(pod, container, ended.exit_code) && !is_running(status) => {
                 return Some("Failed");
             }
-            _ if has_regular_begun => {}
-            _ => return Some("Pending"),
+            _ => is_incomplete = true,
         }
     }
-    None
+    (is_incomplete && !has_regular_begun).then_some("Pending")
 }
 
 /// The conditions that the kubelet owns. All others are preserved.

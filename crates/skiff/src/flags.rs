@@ -118,7 +118,7 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub addressing: AddressingFlags,
     /// Cluster DNS domain
-    #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::domain)]
+    #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::parse_domain)]
     pub cluster_domain: String,
     /// CRI socket of an external container runtime, such as unix:///run/crio/crio.sock; by default Skiff runs containerd
     #[arg(long, value_parser = kubelet::options::parse_socket)]

@@ -156,7 +156,7 @@ impl<'p, 'v> At<'p, 'v> {
     // Recursion is bounded by the depth of the schemas.
     fn write_path(&self, text: &mut String) {
         if let Some(parent) = self.parent {
-            parent.spell(text);
+            parent.write_path(text);
         }
         match self.step {
             Step::Root => {}

@@ -254,7 +254,7 @@ impl Expr {
         match &self.node {
             Node::Ident(name) => Some(name.clone()),
             Node::Select(select) if !select.test_only && !select.optional => {
-                Some(format!("{}.{}", select.operand.dotted()?, select.field))
+                Some(format!("{}.{}", select.operand.dotted_name()?, select.field))
             }
             _ => None,
         }

@@ -175,8 +175,8 @@ impl<'a> Pass<'a> {
                         pass.out.bytes(1, &string_bytes(key)?);
                         match **values {
                             // Lists in maps are wrapped in a message.
-                            Type::List(_) => pass.write_nested(2, |pass| pass.field(values, 1, cursor)),
-                            _ => pass.field(values, 2, cursor),
+                            Type::List(_) => pass.write_nested(2, |pass| pass.write_field(values, 1, cursor)),
+                            _ => pass.write_field(values, 2, cursor),
                         }
                     })
                 })

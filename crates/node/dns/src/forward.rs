@@ -61,7 +61,7 @@ impl Upstreams {
             Upstreams::File { path, except } => match ResolvConf::read(path) {
                 // A file that only sets the pods' search domains or options.
                 Ok(file) if file.name_servers.is_empty() && path.as_os_str() != DEFAULT_PATH => {
-                    Upstreams::File { path: DEFAULT_PATH.into(), except: except.clone() }.now()
+                    Upstreams::File { path: DEFAULT_PATH.into(), except: except.clone() }.current_servers()
                 }
                 Ok(file) => name_servers(&file, except),
                 Err(error) => {

@@ -188,7 +188,9 @@ fn format_expression(value: &Json) -> String {
     match value {
         Json::String(text) => text.clone(),
         Json::Object(object) => match object.iter().next().map(|(name, value)| (name.as_str(), value)) {
-            Some(("concat", Json::Array(parts))) => parts.iter().map(words).collect::<Vec<_>>().join(" . "),
+            Some(("concat", Json::Array(parts))) => {
+                parts.iter().map(format_expression).collect::<Vec<_>>().join(" . ")
+            }
             Some(("elem", inner)) => format_expression(&inner["val"]),
             Some(("drop", _)) => "drop".to_owned(),
             Some((verdict @ ("goto" | "jump"), target)) => {

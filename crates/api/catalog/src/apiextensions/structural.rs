@@ -20,7 +20,7 @@ const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
 pub fn validate(schema: &At, errors: &mut Errors) {
     let mut violations = Errors::new();
-    invariants(schema, Level::Root, &mut violations);
+    validate_invariants(schema, Level::Root, &mut violations);
     require_junctors_declared(schema, schema, &mut violations);
     let mut violations = violations.into_vec();
     violations.stable_sort_by_cached_key(ToString::to_string);

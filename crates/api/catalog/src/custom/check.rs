@@ -19,7 +19,7 @@ pub(super) struct ValueValidations {
     /// `x-kubernetes-embedded-resource`.
     pub embedded: bool,
     /// Sorted by name.
-    pub properties: Box<[(Box<str>, Check)]>,
+    pub properties: Box<[(Box<str>, ValueValidations)]>,
     /// `additionalProperties`.
     pub values: Option<Box<ValueValidations>>,
     pub items: Option<Box<ValueValidations>>,
@@ -160,7 +160,7 @@ impl ValueValidations {
             return ValueValidations::default();
         }
         let below = |schema: &Value| {
-            schema.is_object().then(|| Box::new(ValueValidations::at(schema, subject, depth + 1)))
+            schema.is_object().then(|| Box::new(ValueValidations::compile(schema, subject, depth + 1)))
         };
         let properties = schema["properties"].as_object().into_iter().flatten();
         let rare = RareValidations::compile(schema, subject, depth);
@@ -169,7 +169,9 @@ impl ValueValidations {
             nullable: is_true(schema, "nullable"),
             embedded: is_true(schema, "x-kubernetes-embedded-resource"),
             properties: properties
-                .map(|(name, inner)| (name.as_str().into(), ValueValidations::at(inner, subject, depth + 1)))
+                .map(|(name, inner)| {
+                    (name.as_str().into(), ValueValidations::compile(inner, subject, depth + 1))
+                })
                 .collect(),
             values: below(&schema["additionalProperties"]),
             items: below(&schema["items"]),

@@ -297,7 +297,7 @@ impl<'a> FieldSet<'a> {
         }
         for (element, inner) in self.children.iter().filter(|(_, inner)| !inner.children.is_empty()) {
             path.push_str(&element.to_string());
-            inner.collect(path, out);
+            inner.collect_paths(path, out);
             path.truncate(parent_len);
         }
     }

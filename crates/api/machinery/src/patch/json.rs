@@ -366,8 +366,8 @@ fn get_mut<'a>(root: &'a mut Value, steps: &[String]) -> Result<Option<&'a mut V
 
 fn nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Object(fields) => 1 + fields.values().map(height).max().unwrap_or(0),
-        Value::Array(items) => 1 + items.iter().map(height).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(nesting_depth).max().unwrap_or(0),
+        Value::Array(items) => 1 + items.iter().map(nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
 }

@@ -127,10 +127,10 @@ struct SharedFlags {
     #[arg(long)]
     proxy_mode: Option<ProxyMode>,
     /// Address and port of the HTTP health check server, or empty for none; defaults to 0.0.0.0:10256
-    #[arg(long, value_parser = |text: &str| listen(text, HEALTHZ_PORT))]
+    #[arg(long, value_parser = |text: &str| parse_listen_address(text, HEALTHZ_PORT))]
     healthz_bind_address: Option<Listen>,
     /// Address and port of the HTTP metrics server, or empty for none; defaults to 127.0.0.1:10249
-    #[arg(long, value_parser = |text: &str| listen(text, STATUS_PORT))]
+    #[arg(long, value_parser = |text: &str| parse_listen_address(text, STATUS_PORT))]
     metrics_bind_address: Option<Listen>,
     /// Exit if --metrics-bind-address is in use, instead of retrying
     #[arg(long)]

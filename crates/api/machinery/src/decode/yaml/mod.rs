@@ -125,8 +125,8 @@ pub fn strict_message(findings: &[String]) -> String {
 /// Turns `1.0` into `1`, as the YAML parser does.
 fn convert_whole_floats(value: &mut Value) {
     match value {
-        Value::Object(fields) => fields.values_mut().for_each(whole_numbers),
-        Value::Array(items) => items.iter_mut().for_each(whole_numbers),
+        Value::Object(fields) => fields.values_mut().for_each(convert_whole_floats),
+        Value::Array(items) => items.iter_mut().for_each(convert_whole_floats),
         Value::Number(number) if number.is_f64() => {
             if let Some(whole) = number.as_f64().and_then(scalar::whole_float_as_integer) {
                 *value = whole.into();

@@ -52,6 +52,21 @@ pub fn get<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     find(object.as_object()?, name)
 }
 
+/// Like `Value::pointer`, but without copying each step to unescape it.
+pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
+    let mut value = value;
+    let mut rest = pointer;
+    while let (Value::Object(fields), Some(steps)) = (value, rest.strip_prefix('/')) {
+        let end = steps.bytes().position(|byte| matches!(byte, b'/' | b'~')).unwrap_or(steps.len());
+        let (step, behind) = steps.split_at(end);
+        if behind.starts_with('~') {
+            break;
+        }
+        (value, rest) = (find(fields, step)?, behind);
+    }
+    value.pointer(rest)
+}
+
 /// Like [`Value::get_mut`].
 #[inline(never)]
 pub fn get_mut<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut Value> {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::{member, meta};
+use crate::member;
 
 /// Accessors that return the empty value for what is absent, null or of another type.
 pub trait ValueExt {
@@ -43,11 +43,11 @@ impl ValueExt for Value {
     }
 
     fn str_at(&self, pointer: &str) -> &str {
-        meta::at(self, pointer).map_or("", Value::str_or_empty)
+        member::at(self, pointer).map_or("", Value::str_or_empty)
     }
 
     fn array_at(&self, pointer: &str) -> &[Value] {
-        meta::at(self, pointer).map_or(&[], Value::array_or_empty)
+        member::at(self, pointer).map_or(&[], Value::array_or_empty)
     }
 }
 

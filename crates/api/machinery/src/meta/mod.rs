@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::member;
+pub use crate::member::at;
 use crate::value_ext::ValueExt;
 
 pub use validation::{
@@ -107,21 +108,6 @@ pub fn resource_version(object: &Value) -> &str {
 /// Sets the resource version.
 pub fn set_resource_version(object: &mut Value, revision: u64) {
     metadata_mut(object).insert("resourceVersion".to_owned(), revision.to_string().into());
-}
-
-/// Like `Value::pointer`, but without copying each step to unescape it.
-pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
-    let mut value = value;
-    let mut rest = pointer;
-    while let (Value::Object(fields), Some(steps)) = (value, rest.strip_prefix('/')) {
-        let end = steps.bytes().position(|byte| matches!(byte, b'/' | b'~')).unwrap_or(steps.len());
-        let (step, behind) = steps.split_at(end);
-        if behind.starts_with('~') {
-            break;
-        }
-        (value, rest) = (member::find(fields, step)?, behind);
-    }
-    value.pointer(rest)
 }
 
 /// The generation, or 0.

@@ -85,7 +85,7 @@ fn expand_has(argument: Expr) -> Parsed {
             select.test_only = true;
             Ok(Expr { offset, depth, node: Node::Select(select), class })
         }
-        _ => Err(Issue { offset, message: "invalid argument to expand_has() macro".to_owned() }),
+        _ => Err(Issue { offset, message: "invalid argument to has() macro".to_owned() }),
     }
 }
 

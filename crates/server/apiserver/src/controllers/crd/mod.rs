@@ -176,7 +176,7 @@ impl CrdFinalizer {
             let mut definition = Value::clone(&definition);
             let remaining: Vec<String> = meta::finalizers(&definition)
                 .into_iter()
-                .filter(|cached| *cached != CLEANUP_FINALIZER)
+                .filter(|finalizer| *finalizer != CLEANUP_FINALIZER)
                 .map(str::to_owned)
                 .collect();
             if meta::uid(&definition) != self.uid || remaining.len() == meta::finalizers(&definition).len() {
@@ -209,8 +209,8 @@ impl CrdFinalizer {
                 return Ok(());
             }
             for object in &remaining {
-                let cached = call.for_object(object.namespace(), object.name());
-                match delete_object(&self.registry, &cached, &DeleteOptions::default(), &mut Vec::new()).await
+                let target = call.for_object(object.namespace(), object.name());
+                match delete_object(&self.registry, &target, &DeleteOptions::default(), &mut Vec::new()).await
                 {
                     Ok(_) => {}
                     Err(error) if error.code() == 404 => {}

@@ -7,7 +7,7 @@ use crate::harness::machine::{Cluster, Form, until};
 fn install(cluster: &Cluster, what: &str, rules: &[&str]) {
     // Cargo puts tests in `deps`, beside `examples`.
     let test_binary = std::env::current_exe().expect("the path of this test");
-    let program = test_binary.with_file_name("../examples/extensions");
+    let program = test_binary.parent().expect("a directory").with_file_name("examples/extensions");
     assert!(program.exists(), "{} is not there (cargo build --examples)", program.display());
     let program = program.display();
     let rules = rules.join(", ");

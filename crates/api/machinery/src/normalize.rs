@@ -32,7 +32,7 @@ pub fn with_defaults(resource: &Resource, value: &mut Value) {
     run_with_defaults(resource, value, Stage::Stored);
 }
 
-/// Like [`normalize_object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
+/// Like [`object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
 /// in this form, so the sender of such a list owns it. Returns the fields of a built-in object that were empty.
 pub fn decoded(resource: &Resource, object: &mut Value) -> EmptyFields {
     let mut normalizer =

@@ -35,7 +35,7 @@ impl Transcoder {
         Transcoder { api_version: api_version.to_owned(), kind: kind.to_owned(), plan, envelope }
     }
 
-    /// The message of an object, without an envelope. `None` if it is of another kind, or if [`reply`](crate::reply)
+    /// The message of an object, without an envelope. `None` if it is of another kind, or if [`reply`](crate::encode_response)
     /// fails for it.
     pub fn message(&self, json: &[u8]) -> Option<Vec<u8>> {
         self.in_one_pass(json).or_else(|| {

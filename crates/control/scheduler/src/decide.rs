@@ -36,7 +36,7 @@ pub struct FitError {
     pub nodes: Vec<(usize, Reject)>,
 }
 
-/// Filters and scores nodes for a pod. Call [`SchedulerCache::learn`] first.
+/// Filters and scores nodes for a pod. Call [`SchedulerCache::begin_cycle`] first.
 pub fn decide(cache: &SchedulerCache, pending: &PendingPod) -> Decision {
     decide_with(cache, pending, &NominatedSlots::default(), || {})
 }

@@ -61,7 +61,7 @@ pub struct InterPodState<'a> {
 }
 
 impl<'a> InterPodState<'a> {
-    /// Counts the matching pods. Call [`SchedulerCache::learn`] first.
+    /// Counts the matching pods. Call [`SchedulerCache::begin_cycle`] first.
     pub fn of(cache: &'a SchedulerCache, pending: &'a PendingPod) -> Self {
         let existing = existing_terms(cache, &pending.info.identity);
         let mut inter_pod = Self::of_required(cache, pending, &existing);

@@ -364,7 +364,7 @@ impl Scheduler {
         self.queue.take_early(now, fits)
     }
 
-    /// The next time at which [`Scheduler::requeue_unschedulable`] has work without an event.
+    /// The next time at which [`Scheduler::requeue_pods`] has work without an event.
     pub fn next_due(&self) -> Option<Instant> {
         self.queue.next_due()
     }

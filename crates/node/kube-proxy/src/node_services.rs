@@ -101,7 +101,7 @@ pub(crate) fn add_localhost(service: &Service, planned: &mut ServicePlan) {
     }
 }
 
-/// Whether [`plan`] needs the node's addresses for a Service.
+/// Whether [`plan()`] needs the node's addresses for a Service.
 pub fn depends_on_own_addresses(service: &Service) -> bool {
     is_on_node_addresses(service) || !pod_rules::source_ranges::of(service).is_empty()
 }

@@ -89,7 +89,7 @@ pub struct Map {
 pub struct Chain {
     /// `type nat hook prerouting priority -100;` or empty; empty when read back, which is not compared.
     pub hook: String,
-    /// The rules. Read back from the kernel, only their [`fingerprint`]s.
+    /// The rules. Read back from the kernel, only their `fingerprint`s.
     pub rules: Vec<Rule>,
 }
 

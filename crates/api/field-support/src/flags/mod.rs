@@ -1,6 +1,6 @@
 //! Classes the flags of upstream's programs as honoured, warned about or refused.
 //!
-//! A flag in a component's clap struct is honoured. The component's [table](table) lists the other stock flags, and drives
+//! A flag in a component's clap struct is honoured. The component's [table] lists the other stock flags, and drives
 //! the checks at start, `--help` and `docs/reference/stock-flags.md`. `--v`, `--logging-format`, `--feature-gates` and
 //! `--version` are handled here for all programs. Messages never quote a value, which may be secret.
 

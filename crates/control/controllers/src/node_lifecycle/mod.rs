@@ -1,8 +1,8 @@
 //! The node lifecycle controller: marks and taints nodes without heartbeats, and later evicts their pods.
 //!
 //! Reads Nodes, their Leases and pods. Writes node conditions and taints and the `Ready` condition of pods, and deletes
-//! pods that do not tolerate a `NoExecute` taint. There are two workqueues, for nodes ([`health`]) and pods
-//! ([`eviction`]), driven by changes and deadlines rather than polling.
+//! pods that do not tolerate a `NoExecute` taint. There are two workqueues, for nodes (`health`) and pods
+//! (`eviction`), driven by changes and deadlines rather than polling.
 //!
 //! The cloud controller deletes nodes, and pod GC the pods of deleted nodes.
 

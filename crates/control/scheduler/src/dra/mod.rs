@@ -1,6 +1,6 @@
 //! Dynamic Resource Allocation: which nodes have devices for a pod's ResourceClaims, and which devices those are.
 //!
-//! Everything here is pure except [`bind`], which follows the API and writes allocations. Nothing here runs for a pod without
+//! Everything here is pure except `bind`, which follows the API and writes allocations. Nothing here runs for a pod without
 //! `spec.resourceClaims`.
 
 mod allocation;

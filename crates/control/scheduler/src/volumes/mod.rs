@@ -1,7 +1,7 @@
 //! The volume plugins: which PVs a pod's PVCs have or could get on a node, and whether the node may use them. A choice is
 //! assumed until the informer shows it, so the next cycle does not choose the same PV.
 //!
-//! Only [`bind`] talks to the API.
+//! Only `bind` talks to the API.
 
 pub(crate) mod bind;
 mod capacity;

@@ -248,7 +248,7 @@ mod tests {
         };
         assert_eq!(
             settings(&options),
-            "filters='ipvs::a_b reboot'\nskipped='--skip scale:: --skip ::a'\njobs=2\nbound=9\npod_bound=60\n"
+            "filters='ipvs::a_b reboot'\nskipped='--skip announcer:: --skip scale:: --skip ::a'\njobs=2\nbound=9\npod_bound=60\n"
         );
     }
 }

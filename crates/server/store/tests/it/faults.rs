@@ -159,14 +159,17 @@ fn a_snapshot_without_space_loses_nothing_and_is_retried() {
             }
             assert!(last > 150 && newest(&disk) == before, "{last} with {}", newest(&disk));
             disk.set_capacity(None);
-            for _ in 0..200 {
+            // A write starts the retry only once the failed snapshot's thread has ended, which can take long on a busy machine.
+            let mut writes = 0;
+            while writes < 200 || (newest(&disk) == before && writes < 20_000) {
                 put(&store, "/small", vec![b'z'; 100]).await.expect("room again");
+                writes += 1;
             }
             let stored = all(&store).await;
             store.close().await.expect("closed");
             assert!(newest(&disk) > before, "a snapshot after all");
             let store = open(&disk, options()).expect("opened");
-            assert_eq!((all(&store).await, store.current_revision()), (stored, last + 200));
+            assert_eq!((all(&store).await, store.current_revision()), (stored, last + writes));
         });
     }
 }

@@ -54,7 +54,7 @@ fn the_deb_runs_the_example_outside_the_checkout() {
 
     let skiff =
         format!("cd / && env -u KUBECONFIG SKIFF_DATA_DIR={} /usr/bin/skiff", cluster.data().display());
-    cluster.inside(&format!("{skiff} kubectl apply -f /usr/share/doc/testing/e2e/examples/web.yaml"));
+    cluster.inside(&format!("{skiff} kubectl apply -f /usr/share/doc/skiff/examples/web.yaml"));
     cluster.inside(&format!("{skiff} kubectl -n default rollout status deployment/web --timeout=120s"));
     until(30, "the application responds", || {
         let page = cluster.try_inside(&format!("curl -s --max-time 2 http://{NODE}:30080/"));

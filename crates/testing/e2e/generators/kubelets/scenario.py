@@ -121,6 +121,9 @@ class Scenario:
             situations.append("no grace period")
         if any(fault.operation == "postStart" and not fault.holds for fault in list(stock.record.faults_hit)):
             situations.append("postStart failed")
+        waiting = (stock.status_of(spec["name"])["state"].get("waiting", {}) for spec in stock.specs())
+        if any("runAsNonRoot" in state.get("message", "") for state in waiting):
+            situations.append("refused as root")
         if step.description == "the sandbox dies":
             situations.append("dead sandbox")
         if "initContainers" in stock.record.pod["spec"] and Instance("", 1) in list(stock.record.instances.values()):

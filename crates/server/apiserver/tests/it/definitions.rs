@@ -1,4 +1,5 @@
-//! Many CRDs at once. A unit test checks that settled CRDs are not recomputed; this counts their writes from outside.
+//! Many CRDs at once. A unit test checks that settled CRDs are not recomputed; this checks it from outside, with ten
+//! times the time that it needs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,13 +10,13 @@ use crate::fixture::Fixture;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const MANY: usize = 400;
-/// It only detects a hang, because cluster tests that run beside this one can leave it little CPU time.
-const TIMEOUT: Duration = Duration::from_secs(150);
+/// The time to create and establish all of them.
+const SOON: Duration = Duration::from_secs(25);
 
 /// The CRDs share a group and have distinct names. Reconciling one must not reconcile all the others again.
 #[tokio::test]
 async fn many_crds_of_a_group_are_established_soon() {
-    tokio::time::timeout(TIMEOUT, establish_all()).await.expect("all are in force in time");
+    tokio::time::timeout(SOON, establish_all()).await.expect("all are in force in time");
 }
 
 async fn establish_all() {

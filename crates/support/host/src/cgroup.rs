@@ -321,8 +321,7 @@ mod tests {
         assert_eq!(read("pids/kubepods/pod1/pids.max"), "64");
     }
 
-    /// A cgroup in the host's hierarchy, of either version. Where none can be created the test reports a skip, unless
-    /// real components are required.
+    /// A cgroup in the host's hierarchy, of either version.
     struct Real {
         hierarchy: Hierarchy,
         top: String,

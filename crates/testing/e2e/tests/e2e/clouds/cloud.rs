@@ -27,7 +27,7 @@ pub fn values(response: &str, element: &str) -> Vec<String> {
 }
 
 impl<'a> Moto<'a> {
-    /// A cloud with the cluster's network in two zones. `None`, with a notice, if moto is not installed.
+    /// A cloud with the cluster's network in two zones.
     fn start(cluster: &'a Cluster) -> Moto<'a> {
         let program = repository().join("out/moto/bin/moto_server");
         require_files(&["out/moto/bin/moto_server"]);

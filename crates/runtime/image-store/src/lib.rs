@@ -1,0 +1,1 @@
+//! Pulls, imports, unpacks and removes container images.

@@ -1,0 +1,1 @@
+//! Connects pod sandboxes to the network.

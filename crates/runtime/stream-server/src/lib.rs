@@ -1,0 +1,1 @@
+//! The streaming server for exec, attach and port forwarding.

@@ -200,7 +200,7 @@ impl Connection {
 }
 
 /// The request as it is sent: the path in the request line, and the host in a header.
-fn origin_form(request: &Request<Bytes>) -> Request<Body> {
+pub(crate) fn origin_form(request: &Request<Bytes>) -> Request<Body> {
     let mut outgoing = Request::new(exchange::full_body(request.body().clone()));
     *outgoing.method_mut() = request.method().clone();
     let path = request.uri().path_and_query().filter(|path| path.as_str().starts_with('/'));
@@ -229,7 +229,7 @@ fn origin(url: &Uri) -> String {
 }
 
 /// `Post "https://example.com/path"`, without the parts of the URL that may be secret.
-fn describe_request(request: &Request<Bytes>) -> String {
+pub(crate) fn describe_request(request: &Request<Bytes>) -> String {
     let (first, rest) = request.method().as_str().split_at(1);
     let url = format!("{}{}", origin(request.uri()), request.uri().path());
     format!("{first}{} {}", rest.to_lowercase(), go_quote(&url))

@@ -28,10 +28,13 @@ fn port(url: &Uri) -> u16 {
     url.port_u16().unwrap_or(if is_https(url) { 443 } else { 80 })
 }
 
+pub fn is_local(url: &Uri) -> bool {
+    host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 /// Connects to the host of a URL. Only HTTPS to other machines uses a proxy.
 pub async fn connect(url: &Uri, proxies: &Matcher) -> Result<TcpStream> {
-    let is_local = host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    match proxies.intercept(url).filter(|_| is_https(url) && !is_local) {
+    match proxies.intercept(url).filter(|_| is_https(url) && !is_local(url)) {
         Some(proxy) => connect_through_proxy(&proxy, url).await.context("proxyconnect tcp"),
         None => dial(url).await,
     }
@@ -57,11 +60,15 @@ async fn dial(url: &Uri) -> Result<TcpStream> {
     bail!(why)
 }
 
-async fn connect_through_proxy(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
+pub async fn dial_proxy(proxy: &Intercept) -> Result<TcpStream> {
     if proxy.uri().scheme_str() != Some("http") {
         bail!("only http:// proxies are supported");
     }
-    let mut stream = dial(proxy.uri()).await?;
+    dial(proxy.uri()).await
+}
+
+async fn connect_through_proxy(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
+    let mut stream = dial_proxy(proxy).await?;
     let target = format!("{}:{}", url.host().unwrap_or_default(), port(url));
     let credentials = proxy.basic_auth().and_then(|value| value.to_str().ok());
     let credentials =

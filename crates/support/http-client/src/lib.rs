@@ -6,6 +6,7 @@
 
 mod client;
 mod dial;
+mod download;
 mod error;
 pub mod exchange;
 mod kubeconfig;
@@ -13,6 +14,7 @@ mod tls;
 mod webhook;
 
 pub use client::Client;
+pub use download::{NOT_A_TLS_SERVER, start_download};
 pub use error::{CallError, status_message};
-pub use tls::{TlsConfigError, describe_tls_error, tls_config};
+pub use tls::{TlsConfigError, describe_tls_error, system_ca_file, tls_config, unverified_config};
 pub use webhook::Webhook;

@@ -32,16 +32,21 @@ pub enum TlsConfigError {
     Rustls(#[from] rustls::Error),
 }
 
+/// The path of the system's CAs. The file may not exist.
+pub fn system_ca_file() -> String {
+    let named = std::env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty());
+    let found = SYSTEM_BUNDLES.into_iter().find(|file| std::path::Path::new(file).exists());
+    named.unwrap_or_else(|| found.unwrap_or(SYSTEM_BUNDLES[0]).to_owned())
+}
+
 /// A TLS configuration that trusts these CAs (in PEM), or the system's if there are none.
 pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, TlsConfigError> {
     let mut roots = RootCertStore::empty();
     let mut listed = Vec::new();
     let unusable = |why: &dyn std::fmt::Display| TlsConfigError::RootCertificates(why.to_string());
     if authorities.is_empty() {
-        let named = std::env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty());
-        let found = SYSTEM_BUNDLES.into_iter().find(|file| std::path::Path::new(file).exists());
-        let file = named.as_deref().or(found).unwrap_or(SYSTEM_BUNDLES[0]);
-        let pem = std::fs::read(file).map_err(|error| unusable(&format_args!("{file}: {error}")))?;
+        let file = system_ca_file();
+        let pem = std::fs::read(&file).map_err(|error| unusable(&format_args!("{file}: {error}")))?;
         // Some system CAs may not parse.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok));
     } else {
@@ -60,7 +65,7 @@ pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, TlsConfigError> {
 }
 
 /// A TLS configuration for `insecure-skip-tls-verify`.
-pub(crate) fn unverified_config() -> Result<ClientConfig, TlsConfigError> {
+pub fn unverified_config() -> Result<ClientConfig, TlsConfigError> {
     with_roots(None, Vec::new())
 }
 

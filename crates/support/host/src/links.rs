@@ -16,10 +16,10 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-pub use change::{Change, PROTOCOL_BOOT};
+pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
 pub use primary::primary_address;
 pub(crate) use primary::{is_internal, primary_address_of_any_family};
-pub(crate) use socket::RouteSocket;
+pub use socket::RouteSocket;
 use socket::{LinkAddress, LinkDetails};
 
 use crate::arp::MacAddress;
@@ -214,18 +214,23 @@ pub async fn apply(changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
     run_blocking(RouteSocket::open()?, move |socket| socket.apply(&changes)).await
 }
 
+/// Runs `work` in a network namespace and waits for it. The sockets that it opens stay in that namespace.
+pub fn in_namespace<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    // A thread of its own, so that no other work runs in that namespace.
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || -> io::Result<T> {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            Ok(work())
+        })?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
 /// Like [`apply`], in the network namespace of a process.
 pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
     let failed = LinkError::during("enter the network namespace of a process");
     let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).map_err(failed)?;
-    let open = move || {
-        let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
-        entered.map_err(|errno| failed(errno.into()))?;
-        RouteSocket::open()
-    };
-    // A thread of its own, so that no other work runs in that namespace.
-    let thread = std::thread::Builder::new().spawn(open).map_err(failed)?;
-    let socket = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let socket = in_namespace(&namespace, RouteSocket::open).map_err(failed)??;
     let changes = changes.into();
     run_blocking(socket, move |socket| socket.apply(&changes)).await
 }

@@ -47,7 +47,11 @@ pub(crate) struct Socket {
 pub(crate) fn open_bound(protocol: Option<Protocol>, groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | flags;
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
-    sockopt::set_socket_recv_buffer_size_force(&fd, RECEIVE_BUFFER_BYTES)?;
+    match sockopt::set_socket_recv_buffer_size_force(&fd, RECEIVE_BUFFER_BYTES) {
+        // The root of a user namespace gets no more than `rmem_max`.
+        Err(rustix::io::Errno::PERM) => sockopt::set_socket_recv_buffer_size(&fd, RECEIVE_BUFFER_BYTES)?,
+        forced => forced?,
+    }
     rustix::net::bind(&fd, &netlink::SocketAddrNetlink::new(0, groups))?;
     Ok(fd)
 }

@@ -1,6 +1,7 @@
 //! nftables behind a trait: atomic scripts, fast atomic element updates, listing and monitoring. The implementation
 //! runs `nft`, and uses netlink where that is too slow. Rules are opaque here.
 
+pub mod conntrack;
 pub mod netlink;
 
 use std::collections::{BTreeSet, VecDeque};

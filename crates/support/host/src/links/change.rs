@@ -1,18 +1,21 @@
 //! Changes to links, addresses, routes and neighbours, and their rtnetlink requests. Defaults are those of iproute2.
 
 use std::net::IpAddr;
+use std::os::fd::RawFd;
 use std::{fmt, io};
 
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
-use rtnetlink::packet_route::link::{InfoData, InfoVeth};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use rtnetlink::{LinkBridge, LinkDummy, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{
+    LinkBridge, LinkBridgePort, LinkDummy, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+};
 use rustix::io::Errno;
 
 use super::{Neighbour, Route};
@@ -24,6 +27,43 @@ pub const PROTOCOL_BOOT: u8 = 3;
 const LOCAL_TABLE: u32 = 255;
 /// `NUD_NOARP | NUD_PERMANENT`.
 const PERMANENT_FDB: NeighbourState = NeighbourState::Other(0xc0);
+
+/// A veth pair with one end on a bridge and the other in a network namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BridgedVeth {
+    /// Name of the end on the bridge.
+    pub name: String,
+    /// Name of the bridge.
+    pub bridge: String,
+    /// MTU of both ends.
+    pub mtu: u32,
+    /// Name of the other end.
+    pub peer: String,
+    /// MAC address of the other end.
+    pub peer_mac: MacAddress,
+    /// The network namespace of the other end, which must stay open until the change is applied.
+    pub peer_namespace: RawFd,
+}
+
+impl BridgedVeth {
+    fn message(&self, bridge_index: u32) -> LinkMessage {
+        // By default the kernel allocates queues for every CPU, and uses one.
+        let single_queue = [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+        let mut peer = LinkUnspec::new_with_name(&self.peer)
+            .address(self.peer_mac.0.into())
+            .mtu(self.mtu)
+            .setns_by_fd(self.peer_namespace)
+            .build();
+        peer.attributes.extend(single_queue.clone());
+        let mut link = LinkVeth::new(&self.name, &self.peer)
+            .mtu(self.mtu)
+            .controller(bridge_index)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .build();
+        link.attributes.extend(single_queue);
+        link
+    }
+}
 
 /// One change. It displays as the equivalent arguments of `ip` or `bridge`. A leading string is a link's name.
 /// Deleting an object that does not exist succeeds.
@@ -42,6 +82,10 @@ pub enum Change {
         /// A process in the network namespace of the other end.
         peer_pid: u32,
     },
+    /// Creates a veth pair from a bridge into another network namespace.
+    AddBridgedVeth(BridgedVeth),
+    /// Lets a bridge send a frame back through the port that it came from.
+    EnableHairpin(String),
     /// Creates a VXLAN device that does not learn FDB entries.
     AddVxlan {
         /// Link name.
@@ -69,6 +113,8 @@ pub enum Change {
     DeleteLink(String),
     /// Assigns an address. An IPv6 address is usable at once, without duplicate address detection.
     ReplaceAddress(String, IpNet),
+    /// Like [`Change::ReplaceAddress`], and an IPv4 address gets the broadcast address of its subnet.
+    ReplaceSubnetAddress(String, IpNet),
     /// Removes an address.
     DeleteAddress(String, IpNet),
     /// Sets a route through a gateway.
@@ -120,13 +166,10 @@ impl Change {
                 let other = LinkUnspec::new_with_name(peer).setns_by_pid(*peer_pid).build();
                 create(LinkVeth::new(name, peer).set_info_data(InfoData::Veth(InfoVeth::Peer(other))).build())
             }
+            Self::AddBridgedVeth(veth) => create(veth.message(index(&veth.bridge)?)),
+            Self::EnableHairpin(name) => (enable_hairpin(index(name)?), 0),
             Self::AddVxlan { name, mac, mtu, id, local, port } => {
-                let vxlan =
-                    LinkVxlan::new(name, *id).address(mac.0.into()).mtu(*mtu).port(*port).learning(false);
-                create(match *local {
-                    IpAddr::V4(local) => vxlan.local(local).build(),
-                    IpAddr::V6(local) => vxlan.local6(local).build(),
-                })
+                create(vxlan_message(name, *mac, *mtu, *id, *local, *port))
             }
             Self::SetUp(name) => set(link(name)?.up().build()),
             Self::SetMtu(name, mtu) => set(link(name)?.mtu(*mtu).build()),
@@ -138,6 +181,7 @@ impl Change {
             Self::ReplaceAddress(name, net) => {
                 replace(Message::NewAddress(address_message(index(name)?, *net)))
             }
+            Self::ReplaceSubnetAddress(name, net) => replace(new_subnet_address(index(name)?, *net)),
             Self::DeleteAddress(name, net) => (Message::DelAddress(address_message(index(name)?, *net)), 0),
             Self::ReplaceRoute { route, onlink, protocol } => {
                 let route = via(route, *protocol)?;
@@ -201,6 +245,27 @@ fn address_message(link: u32, net: IpNet) -> AddressMessage {
     message
 }
 
+fn new_subnet_address(link: u32, net: IpNet) -> Message {
+    let mut message = address_message(link, net);
+    if let IpNet::V4(net) = net {
+        message.attributes.push(AddressAttribute::Broadcast(net.broadcast()));
+    }
+    Message::NewAddress(message)
+}
+
+/// `RTM_SETLINK` would ignore the settings of a port.
+fn enable_hairpin(port: u32) -> Message {
+    Message::NewLink(LinkBridgePort::new(port).hairpin(true).build())
+}
+
+fn vxlan_message(name: &str, mac: MacAddress, mtu: u32, id: u32, local: IpAddr, port: u16) -> LinkMessage {
+    let vxlan = LinkVxlan::new(name, id).address(mac.0.into()).mtu(mtu).port(port).learning(false);
+    match local {
+        IpAddr::V4(local) => vxlan.local(local).build(),
+        IpAddr::V6(local) => vxlan.local6(local).build(),
+    }
+}
+
 /// A unicast route in the main table.
 fn route_builder(net: IpNet) -> RouteMessageBuilder {
     let mut builder = RouteMessageBuilder::<IpAddr>::new().protocol(PROTOCOL_BOOT.into());
@@ -248,6 +313,11 @@ impl fmt::Display for Change {
                 f,
                 "link add {name} address {mac} mtu {mtu} type vxlan id {id} local {local} dstport {port} nolearning"
             ),
+            Self::AddBridgedVeth(BridgedVeth { name, bridge, mtu, peer, .. }) => {
+                write!(f, "link add {name} mtu {mtu} master {bridge} type veth peer name {peer}")
+            }
+            Self::EnableHairpin(name) => write!(f, "link set {name} type bridge_slave hairpin on"),
+            Self::ReplaceSubnetAddress(name, net) => write!(f, "address replace {net} brd + dev {name}"),
             Self::SetUp(name) => write!(f, "link set {name} up"),
             Self::SetMtu(name, mtu) => write!(f, "link set {name} mtu {mtu}"),
             Self::SetMac(name, mac) => write!(f, "link set {name} address {mac}"),

@@ -58,12 +58,12 @@ impl LinkAddress {
     }
 }
 
-/// An rtnetlink socket. It stays in the network namespace of the thread that opened it.
-pub(crate) struct RouteSocket(pub Socket);
+/// A blocking rtnetlink socket. It stays in the network namespace of the thread that opened it.
+pub struct RouteSocket(pub(crate) Socket);
 
 impl RouteSocket {
     /// Needs no privileges.
-    pub(crate) fn open() -> Result<Self, LinkError> {
+    pub fn open() -> Result<Self, LinkError> {
         let open = || {
             let mut socket = sys::Socket::new(sys::protocols::NETLINK_ROUTE)?;
             socket.bind_auto()?;
@@ -84,7 +84,7 @@ impl RouteSocket {
     }
 
     /// Tries every change, in order, and returns the first error.
-    pub(crate) fn apply(&self, changes: &[Change]) -> Result<(), LinkError> {
+    pub fn apply(&self, changes: &[Change]) -> Result<(), LinkError> {
         let execute = |change: &Change| {
             let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
             self.0.send(&encode(&message, flags | ACK))?;
@@ -114,6 +114,23 @@ impl RouteSocket {
         });
         let decoded = |all: Vec<_>| Result::<_, DecodeError>::from_iter(all).map_err(io::Error::other);
         found.and_then(decoded).map_err(LinkError::during(operation))
+    }
+
+    /// A link's addresses of global scope. A link that does not exist has none.
+    pub fn global_addresses(&self, name: &str) -> Result<Vec<IpNet>, LinkError> {
+        let Some(index) = self.index(name)? else { return Ok(Vec::new()) };
+        let addresses = self.addresses(Some(index))?;
+        Ok(addresses.iter().filter(|address| address.global).map(|address| address.net).collect())
+    }
+
+    /// Whether a link passes packets. The kernel notices a carrier a moment after the link is brought up.
+    pub fn is_running(&self, name: &str) -> Result<bool, LinkError> {
+        let mut request = LinkMessage::default();
+        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        let request = encode(&Message::GetLink(request), ACK);
+        let headers = self.0.dump(&request, |message| LinkHeader::parse(message.body).ok());
+        let headers = headers.map_err(LinkError::during("read the state of a link"))?;
+        Ok(headers.iter().any(|header| header.flags.contains(LinkFlags::Running)))
     }
 
     pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {

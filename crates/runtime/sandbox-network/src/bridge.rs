@@ -1,0 +1,167 @@
+//! The pods' bridge, and a veth pair from it into each sandbox.
+
+use std::fs::File;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use host::arp::MacAddress;
+use host::ip_family::IpFamily;
+use host::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, Route, RouteSocket};
+use host::tunables::ensure_sysctl;
+use ipnet::IpNet;
+use ring::digest;
+use tokio::time::Instant;
+use transport::retry::Backoff;
+
+use crate::attachment::POD_INTERFACE;
+use crate::config::BridgeConfig;
+use crate::error::{Error, if_present};
+use crate::ipam;
+use crate::record::{BridgeRecord, PodAddress};
+
+const CARRIER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The name of a sandbox's link on the host. NetworkPolicy, statistics and network managers know such links by their prefix.
+pub(crate) fn veth_name(sandbox: &str) -> String {
+    let hash = digest::digest(&digest::SHA256, sandbox.as_bytes());
+    let suffix: String = hash.as_ref()[..5].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("veth{suffix}")
+}
+
+/// A locally administered MAC address that follows from the IP address, so that neighbours' caches stay right when that is reused.
+fn mac_of(address: IpAddr) -> MacAddress {
+    let [.., a, b, c, d] = ipam::to_number(address).to_be_bytes();
+    MacAddress([0x0a, 0x58, a, b, c, d])
+}
+
+/// A veth pair that is configured, but may not pass packets yet.
+pub(crate) struct NewPort {
+    host: RouteSocket,
+    pod: RouteSocket,
+    host_links: [String; 2],
+    mac: MacAddress,
+}
+
+impl NewPort {
+    /// Creates the pair, and the bridge if it is missing. Blocks.
+    pub fn create(config: &BridgeConfig, record: &BridgeRecord, netns: &Path) -> Result<Self, Error> {
+        let namespace = File::open(netns).map_err(Error::file(netns))?;
+        let host = RouteSocket::open()?;
+        ensure_bridge(&host, config)?;
+        // IPv4 sorts first, and its addresses are the ones that are reused soon.
+        let primary = record.addresses.iter().map(|address| address.ip).min();
+        let mac = mac_of(primary.ok_or(Error::NoAddress)?);
+        let veth = &record.veth;
+        host.apply(&[Change::AddBridgedVeth(BridgedVeth {
+            name: veth.clone(),
+            bridge: config.bridge.clone(),
+            mtu: config.mtu,
+            peer: POD_INTERFACE.to_owned(),
+            peer_mac: mac,
+            peer_namespace: namespace.as_raw_fd(),
+        })])?;
+        // A bridge port needs no address, and must not take a pod for a router.
+        set_ipv6_option(veth, "disable_ipv6", 1)?;
+        host.apply(&[Change::EnableHairpin(veth.clone()), Change::SetUp(veth.clone())])?;
+        let pod = links::in_namespace(&namespace, || configure_pod(&record.addresses));
+        let pod = pod.map_err(Error::file(netns))??;
+        Ok(Self { host, pod, host_links: [veth.clone(), config.bridge.clone()], mac })
+    }
+
+    /// Waits until packets pass, then tells the neighbours who has the pod's addresses now.
+    pub async fn announce(self) -> Result<(), Error> {
+        let port = Arc::new(self);
+        let deadline = Instant::now() + CARRIER_TIMEOUT;
+        let mut backoff = Backoff::from_millis(1, 50);
+        loop {
+            let port = port.clone();
+            match small_code::spawn_blocking(move || port.try_announce()).await? {
+                Err(Error::LinkDown(_)) if Instant::now() < deadline => backoff.wait().await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn try_announce(&self) -> Result<(), Error> {
+        let [veth, bridge] = &self.host_links;
+        for (socket, link) in [(&self.pod, POD_INTERFACE), (&self.host, veth), (&self.host, bridge)] {
+            if !socket.is_running(link)? {
+                return Err(Error::LinkDown(link.to_owned()));
+            }
+        }
+        // Setting the MAC address, even to the same one, sends a gratuitous ARP and an unsolicited neighbour advertisement.
+        // They matter if the previous owner was attached by a plugin, or had another address in the other family.
+        Ok(self.pod.apply(&[Change::SetMac(POD_INTERFACE.to_owned(), self.mac)])?)
+    }
+}
+
+/// Deletes a veth pair, if it exists. Blocks.
+pub(crate) fn delete_port(veth: &str) -> Result<(), Error> {
+    Ok(RouteSocket::open()?.apply(&[Change::DeleteLink(veth.to_owned())])?)
+}
+
+fn ensure_bridge(host: &RouteSocket, config: &BridgeConfig) -> Result<(), Error> {
+    let name = &config.bridge;
+    let present = host.global_addresses(name)?;
+    if present.is_empty() {
+        // Without an address of its own, a bridge takes the lowest of its ports', which changes under the pods.
+        let mac = mac_of(ipam::gateway(config.subnets[0]));
+        host.apply(&[Change::AddBridge(name.clone()), Change::SetMac(name.clone(), mac)])?;
+        // A pod must not become the host's router (CVE-2020-10749).
+        set_ipv6_option(name, "accept_ra", 0)?;
+        // Packets are not forwarded to a new neighbour while the link-local address is tentative.
+        set_ipv6_option(name, "accept_dad", 0)?;
+    }
+    let mut changes = vec![Change::SetUp(name.clone())];
+    for subnet in &config.subnets {
+        let family = IpFamily::of(subnet.addr());
+        let forwarding = family.select("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding");
+        ensure_sysctl(forwarding, 1).map_err(Error::Sysctl)?;
+        let gateway = IpNet::new_assert(ipam::gateway(*subnet), subnet.prefix_len());
+        if present.contains(&gateway) {
+            continue;
+        }
+        if family == IpFamily::V6 {
+            set_ipv6_option(name, "disable_ipv6", 0)?;
+        }
+        // The node's earlier pod CIDR may belong to another node now.
+        let outdated = present.iter().filter(|address| IpFamily::of(address.addr()) == family);
+        changes.extend(outdated.map(|address| Change::DeleteAddress(name.clone(), *address)));
+        changes.push(Change::ReplaceSubnetAddress(name.clone(), gateway));
+    }
+    Ok(host.apply(&changes)?)
+}
+
+/// Runs in the pod's network namespace.
+fn configure_pod(addresses: &[PodAddress]) -> Result<RouteSocket, Error> {
+    let link = || POD_INTERFACE.to_owned();
+    // In hairpin mode, the pod would receive its own probes for duplicates.
+    set_ipv6_option(POD_INTERFACE, "accept_dad", 0)?;
+    let mut changes = vec![Change::SetUp("lo".to_owned()), Change::SetUp(link())];
+    for PodAddress { ip, prefix } in addresses.iter().copied() {
+        if ip.is_ipv4() {
+            ensure_sysctl(&format!("net/ipv4/conf/{POD_INTERFACE}/arp_notify"), 1).map_err(Error::Sysctl)?;
+        } else {
+            set_ipv6_option("lo", "disable_ipv6", 0)?;
+            set_ipv6_option(POD_INTERFACE, "disable_ipv6", 0)?;
+            set_ipv6_option(POD_INTERFACE, "ndisc_notify", 1)?;
+        }
+        let address = IpNet::new_assert(ip, prefix);
+        let everywhere = IpNet::new_assert(ip, 0).trunc();
+        let route = Route { destination: everywhere, gateway: ipam::gateway(address), link: link() };
+        changes.push(Change::ReplaceSubnetAddress(link(), address));
+        changes.push(Change::ReplaceRoute { route, onlink: false, protocol: PROTOCOL_BOOT });
+    }
+    let socket = RouteSocket::open()?;
+    socket.apply(&changes)?;
+    Ok(socket)
+}
+
+/// The options do not exist on a kernel without IPv6, or on a link whose MTU is too small for it.
+fn set_ipv6_option(link: &str, option: &str, value: i64) -> Result<(), Error> {
+    if_present(ensure_sysctl(&format!("net/ipv6/conf/{link}/{option}"), value)).map_err(Error::Sysctl)?;
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! The order of steps in attaching and detaching a sandbox.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use small_code::{StableSort, spawn_blocking};
+use tokio::sync::Mutex;
+
+use crate::attachment::Attachment;
+use crate::bridge::{self, NewPort};
+use crate::config::{BridgeConfig, ConfigList};
+use crate::error::Error;
+use crate::host_ports::HostPorts;
+use crate::ipam::Allocations;
+use crate::loopback;
+use crate::plugins::{self, Chain};
+use crate::port_rules::{Forward, HostPort};
+use crate::record::{BridgeRecord, PodAddress, Record};
+
+/// The node's pod network.
+pub struct Network {
+    conf_dir: PathBuf,
+    bin_dirs: Vec<PathBuf>,
+    /// Held by the blocking part of an attachment, which goes on if its caller is cancelled.
+    setup: Arc<Mutex<Setup>>,
+    host_ports: HostPorts,
+}
+
+#[derive(Default)]
+struct Setup {
+    has_reclaimed_orphans: bool,
+}
+
+impl Network {
+    /// The configuration is read for each sandbox, so it may appear or change later.
+    pub fn new(conf_dir: PathBuf, bin_dirs: Vec<PathBuf>) -> Self {
+        Self { conf_dir, bin_dirs, setup: Arc::default(), host_ports: HostPorts::new() }
+    }
+
+    /// Fails unless there is a valid configuration.
+    pub fn check_ready(&self) -> Result<(), Error> {
+        ConfigList::load(&self.conf_dir).map(drop)
+    }
+
+    /// Connects a sandbox and returns its addresses, IPv4 first. After a failure, [`Network::detach`] cleans up.
+    pub async fn attach(&self, attachment: &Attachment<'_>) -> Result<Vec<IpAddr>, Error> {
+        let config = ConfigList::load(&self.conf_dir)?;
+        let mut addresses = match config.as_own_network() {
+            Some(own) => self.attach_to_bridge(own, attachment).await?,
+            None => self.attach_with_plugins(&config, attachment).await?,
+        };
+        addresses.stable_sort_by_key(IpAddr::is_ipv6);
+        Ok(addresses)
+    }
+
+    async fn attach_to_bridge(
+        &self,
+        config: BridgeConfig,
+        attachment: &Attachment<'_>,
+    ) -> Result<Vec<IpAddr>, Error> {
+        let ports = HostPort::all_of(attachment.config)?;
+        let sandbox = attachment.id.to_owned();
+        let directory = attachment.directory.to_owned();
+        let netns = attachment.netns.to_owned();
+        let mut setup = self.setup.clone().lock_owned().await;
+        let creation = spawn_blocking(move || {
+            let record = setup.allocate(&config, &sandbox, &directory)?;
+            NewPort::create(&config, &record, &netns).map(|port| (record, port))
+        });
+        let (record, port) = creation.await??;
+        port.announce().await?;
+        let forwards = Forward::all_of(&ports, &record.addresses);
+        self.host_ports.add(attachment.id, &record.bridge, &forwards).await?;
+        Ok(record.addresses.iter().map(|address| address.ip).collect())
+    }
+
+    async fn attach_with_plugins(
+        &self,
+        config: &ConfigList,
+        attachment: &Attachment<'_>,
+    ) -> Result<Vec<IpAddr>, Error> {
+        let chain = Chain::new(config, &self.bin_dirs, attachment)?;
+        loopback::bring_up(attachment.netns).await?;
+        self.save(Record::Plugins { config: config.clone(), result: None }, attachment).await?;
+        let result = chain.add().await?;
+        let addresses = plugins::pod_addresses(&result);
+        self.save(Record::Plugins { config: config.clone(), result: Some(result) }, attachment).await?;
+        if addresses.is_empty() {
+            return Err(Error::NoAddress);
+        }
+        Ok(addresses)
+    }
+
+    async fn save(&self, record: Record, attachment: &Attachment<'_>) -> Result<(), Error> {
+        let directory = attachment.directory.to_owned();
+        let setup = self.setup.clone().lock_owned().await;
+        let writing = spawn_blocking(move || {
+            let _setup = setup;
+            record.write(&directory)
+        });
+        writing.await?
+    }
+
+    /// Undoes as much of [`Network::attach`] as has happened. Idempotent, and the network namespace may be gone.
+    pub async fn detach(&self, attachment: &Attachment<'_>) -> Result<(), Error> {
+        // Lets the blocking work of a cancelled attachment finish.
+        drop(self.setup.lock().await);
+        match Record::read(attachment.directory)? {
+            Some(Record::Bridge(record)) => self.detach_from_bridge(record, attachment).await?,
+            Some(Record::Plugins { config, result }) => {
+                Chain::new(&config, &self.bin_dirs, attachment)?.delete(result.as_ref()).await?;
+            }
+            None => {}
+        }
+        Record::remove(attachment.directory)
+    }
+
+    async fn detach_from_bridge(
+        &self,
+        record: BridgeRecord,
+        attachment: &Attachment<'_>,
+    ) -> Result<(), Error> {
+        let forwards = Forward::all_of(&HostPort::all_of(attachment.config)?, &record.addresses);
+        self.host_ports.remove(attachment.id, &record.bridge, &forwards).await?;
+        let sandbox = attachment.id.to_owned();
+        let removal = spawn_blocking(move || {
+            // An address is released only once no rule and no link uses it.
+            bridge::delete_port(&record.veth)?;
+            let failed = Error::file(&record.allocations);
+            let allocations = Allocations::lock(&record.allocations).map_err(failed)?;
+            for address in &record.addresses {
+                allocations.release(address.ip, &sandbox).map_err(failed)?;
+            }
+            Ok(())
+        });
+        removal.await?
+    }
+
+    /// Adopts a sandbox that an earlier process attached. Call it for all of them before any other method.
+    pub async fn restore(&self, attachment: &Attachment<'_>) -> Result<(), Error> {
+        if let Some(Record::Bridge(record)) = Record::read(attachment.directory)? {
+            let forwards = Forward::all_of(&HostPort::all_of(attachment.config)?, &record.addresses);
+            self.host_ports.adopt(attachment.id, &record.bridge, &forwards).await;
+        }
+        Ok(())
+    }
+
+    /// Puts the hostPort rules back whenever another program, such as a firewall, changes them. Never returns.
+    pub async fn maintain(&self) {
+        self.host_ports.maintain().await;
+    }
+}
+
+impl Setup {
+    /// Reserves an address in each subnet. The record comes first, so that a crash leaks none.
+    fn allocate(
+        &mut self,
+        config: &BridgeConfig,
+        sandbox: &str,
+        directory: &Path,
+    ) -> Result<BridgeRecord, Error> {
+        let failed = Error::file(&config.allocations);
+        let allocations = Allocations::lock(&config.allocations).map_err(failed)?;
+        let mut addresses = Vec::new();
+        for (range, subnet) in config.subnets.iter().copied().enumerate() {
+            let mut free = allocations.next_free(range, subnet).map_err(failed)?;
+            if free.is_none() || !self.has_reclaimed_orphans {
+                allocations.reclaim_orphans(directory).map_err(failed)?;
+                self.has_reclaimed_orphans = true;
+                free = allocations.next_free(range, subnet).map_err(failed)?;
+            }
+            addresses
+                .push(PodAddress { ip: free.ok_or(Error::Exhausted(subnet))?, prefix: subnet.prefix_len() });
+        }
+        let record = BridgeRecord {
+            bridge: config.bridge.clone(),
+            veth: bridge::veth_name(sandbox),
+            allocations: config.allocations.clone(),
+            addresses,
+        };
+        Record::Bridge(record.clone()).write(directory)?;
+        for (range, address) in record.addresses.iter().enumerate() {
+            allocations.reserve(range, address.ip, sandbox).map_err(failed)?;
+        }
+        Ok(record)
+    }
+}

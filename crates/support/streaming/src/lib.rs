@@ -11,5 +11,5 @@ pub mod websocket;
 
 pub use error::FrameError;
 pub use remote_command::Streams;
-pub use translation::Translation;
+pub use translation::{SPDY, SPDY_PROTOCOL, Translation};
 pub use transport::stream::{Connection, Stream};

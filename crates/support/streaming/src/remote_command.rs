@@ -221,7 +221,8 @@ async fn relay_output(
                 why = error.to_string();
                 break;
             }
-            None => break,
+            // The decoder rejects a server's attempt to open a stream.
+            Some(Ok(Frame::Open { .. })) | None => break,
         }
     }
     if !has_sent_status {

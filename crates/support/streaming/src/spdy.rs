@@ -1,7 +1,7 @@
-//! The client side of SPDY/3.1, as far as `exec` and `attach` need it: opening streams and exchanging data.
+//! SPDY/3.1, as far as Kubernetes needs it: opening streams and exchanging data.
 //!
-//! Header blocks are written but never read, so nothing is inflated. There is no flow control: Kubernetes' SPDY library
-//! has none, and TCP provides backpressure.
+//! Header blocks are not inflated here: only a server needs them. There is no flow control: Kubernetes' SPDY library has
+//! none, and TCP provides backpressure.
 
 use bytes::{Buf, BufMut, BytesMut};
 use tokio_util::codec::Decoder;
@@ -13,15 +13,29 @@ const SYN_STREAM: u16 = 1;
 const SYN_REPLY: u16 = 2;
 const RST_STREAM: u16 = 3;
 const PING: u16 = 6;
+const HEADERS: u16 = 8;
+/// The status of a reset for a stream that was not accepted.
+const REFUSED_STREAM: u32 = 3;
+/// What precedes the header block of `SYN_STREAM`: two stream IDs, a priority and a slot.
+const SYN_STREAM_FIELDS: usize = 10;
 /// The flag of the last frame of a stream's direction.
 const FIN: u8 = 1;
 const HEAD: usize = 8;
 /// The limit on control frames. Data frames are streamed and have none.
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 
-/// A frame from the server.
+/// A frame from the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
+    /// The client opens a stream.
+    Open {
+        /// The stream.
+        stream: u32,
+        /// The next part of the connection's zlib stream of header blocks.
+        headers: BytesMut,
+        /// Whether the client will send nothing on it.
+        last: bool,
+    },
     /// The server accepted a stream, which may now be written to.
     Reply(u32),
     /// The bytes of a stream that have arrived so far.
@@ -33,16 +47,17 @@ pub enum Frame {
         /// Whether no more will come.
         last: bool,
     },
-    /// The server reset a stream.
+    /// The peer reset a stream.
     Reset(u32),
     /// To be sent back.
     Ping(u32),
 }
 
-/// Reads the frames of a server.
+/// Reads frames, by default those of a server.
 #[derive(Debug, Default)]
 pub struct Frames {
     data: Option<Data>,
+    peer_is_client: bool,
 }
 
 /// A data frame whose payload is being streamed.
@@ -54,6 +69,10 @@ struct Data {
 }
 
 impl Frames {
+    /// Reads the frames of a client.
+    pub fn of_client() -> Self {
+        Self { data: None, peer_is_client: true }
+    }
     /// The available payload of the current frame.
     fn take_payload(&mut self, source: &mut BytesMut) -> Option<Frame> {
         let Data { stream, rest, last } = self.data.take()?;
@@ -107,6 +126,16 @@ impl Decoder for Frames {
             source.advance(HEAD);
             let body = source.split_to(length);
             match u16::from_be_bytes([c, d]) {
+                SYN_STREAM if self.peer_is_client => {
+                    let headers =
+                        body.get(SYN_STREAM_FIELDS..).ok_or(FrameError::Broken("truncated frame"))?;
+                    let stream = leading_id(&body)?;
+                    return Ok(Some(Frame::Open { stream, headers: headers.into(), last: flags & FIN != 0 }));
+                }
+                // Skipping a header block would corrupt those that follow.
+                SYN_REPLY | HEADERS if self.peer_is_client => {
+                    return Err(FrameError::Broken("unexpected header block"));
+                }
                 SYN_STREAM => return Err(FrameError::Broken("the server tried to open a stream")),
                 SYN_REPLY => return leading_id(&body).map(|stream| Some(Frame::Reply(stream))),
                 RST_STREAM => return leading_id(&body).map(|stream| Some(Frame::Reset(stream))),
@@ -133,20 +162,43 @@ pub fn put_streams<'a>(streams: impl Iterator<Item = (u32, [&'a str; 2])>, into:
             block.put_u32(word.len() as u32);
             block.put_slice(word.as_bytes());
         }
-        // All header blocks of a connection form one zlib stream. Each is stored uncompressed and followed by an empty
-        // block, which makes the reader flush.
-        let begin: &[u8] = if at == 0 { &[0x78, 0x01] } else { &[] };
-        let length = block.len() as u16;
-        put_head(SYN_STREAM, 0, 10 + begin.len() + 5 + block.len() + 5, into);
+        let block = store_header_block(&block, at == 0);
+        put_head(SYN_STREAM, 0, SYN_STREAM_FIELDS + block.len(), into);
         into.put_u32(stream);
         into.put_bytes(0, 6);
-        into.put_slice(begin);
-        into.put_u8(0);
-        into.put_u16_le(length);
-        into.put_u16_le(!length);
         into.put_slice(&block);
-        into.put_slice(&[0, 0, 0, 0xff, 0xff]);
     }
+}
+
+/// All header blocks of a connection form one zlib stream. Each is stored uncompressed and followed by an empty block,
+/// which makes the reader flush.
+fn store_header_block(block: &[u8], is_first: bool) -> BytesMut {
+    let mut stored = BytesMut::new();
+    if is_first {
+        stored.put_slice(&[0x78, 0x01]);
+    }
+    let length = block.len() as u16;
+    stored.put_u8(0);
+    stored.put_u16_le(length);
+    stored.put_u16_le(!length);
+    stored.put_slice(block);
+    stored.put_slice(&[0, 0, 0, 0xff, 0xff]);
+    stored
+}
+
+/// Accepts a stream, without headers. `is_first` is true for the first reply on a connection.
+pub fn put_reply(stream: u32, is_first: bool, into: &mut BytesMut) {
+    let block = store_header_block(&0_u32.to_be_bytes(), is_first);
+    put_head(SYN_REPLY, 0, 4 + block.len(), into);
+    into.put_u32(stream);
+    into.put_slice(&block);
+}
+
+/// Refuses a stream.
+pub fn put_refusal(stream: u32, into: &mut BytesMut) {
+    put_head(RST_STREAM, 0, 8, into);
+    into.put_u32(stream);
+    into.put_u32(REFUSED_STREAM);
 }
 
 /// Bytes of a stream, and whether they are the last.
@@ -157,7 +209,7 @@ pub fn put_data(stream: u32, bytes: &[u8], last: bool, into: &mut BytesMut) {
     into.put_slice(bytes);
 }
 
-/// Replies to a ping.
+/// Sends a ping, or replies to one. A client's pings have odd IDs, and a server's even ones.
 pub fn put_ping(id: u32, into: &mut BytesMut) {
     put_head(PING, 0, 4, into);
     into.put_u32(id);

@@ -15,9 +15,10 @@ use transport::stream::Stream;
 use crate::remote_command::{self, Streams};
 use crate::{port_forward, upgrade, websocket};
 
-const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
+/// The `Upgrade` header of SPDY.
+pub const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 /// The header in which SPDY peers negotiate the protocol.
-const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
+pub const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
 /// A WebSocket handshake that needs translation.
 pub struct Translation {

@@ -80,7 +80,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "stream-server",
         ],
     ),
-    ("kubelet", &["api-machinery", "api-client", "cri", "grpc", "host", "pki", "pod-rules"]),
+    ("kubelet", &["api-machinery", "api-client", "cri", "grpc", "host", "image-store", "pki", "pod-rules"]),
     ("kube-proxy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("pod-network", &["api-client", "host"]),
     ("network-policy", &["api-machinery", "api-client", "host", "pod-rules"]),

@@ -101,6 +101,21 @@ impl Client {
         self.connection.stream("/runtime.v1.RuntimeService/GetContainerEvents", GetEventsRequest {}).await
     }
 
+    /// Built-in runtime only: imports a Docker or OCI archive from the absolute path of a file or FIFO. Returns the
+    /// images' names.
+    pub async fn import_archive(&self, path: &Path) -> Result<Vec<String>, Error> {
+        let request = ImportArchiveRequest { path: path.as_os_str().as_encoded_bytes().to_vec() };
+        let response: ImportArchiveResponse =
+            self.connection.unary(IMPORT_ARCHIVE_METHOD, request, IMAGE_PULL_LIMIT).await?;
+        Ok(response.names)
+    }
+
+    /// Built-in runtime only: how far the pull of an image is. All zero if none has begun to download layers.
+    pub async fn pull_progress(&self, image: &str) -> Result<PullProgressResponse, Error> {
+        let request = PullProgressRequest { image: image.to_owned() };
+        self.connection.unary(PULL_PROGRESS_METHOD, request, READ_TIMEOUT).await
+    }
+
     /// containerd only: its native event stream.
     pub async fn subscribe_containerd(
         &self,

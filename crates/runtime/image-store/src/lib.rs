@@ -1,1 +1,36 @@
 //! Pulls, imports, unpacks and removes container images.
+//!
+//! Only unpacked layers are kept. A layer or an image exists once its record does, and a record is written after all that
+//! it names is on the disk. The modules, from the bottom:
+//!
+//! 1. Formats: `digest`, `reference`, `platform`, `manifest`, `registries`, `compression`, `tar_reader`, `archive`.
+//! 2. The disk: `file_range`, `unpack`, `records`, `catalog`, `layer_builder`.
+//! 3. The network: `registry_client`, `downloads`.
+//! 4. Operations: `pull`, `import`.
+//! 5. The interface: `store`, `service`.
+
+pub mod archive;
+mod catalog;
+mod compression;
+mod digest;
+mod downloads;
+mod error;
+mod file_range;
+mod import;
+mod layer_builder;
+pub mod manifest;
+mod platform;
+mod pull;
+mod records;
+mod reference;
+pub mod registries;
+mod registry_client;
+mod service;
+mod sharing;
+mod store;
+mod tar_reader;
+pub mod unpack;
+
+pub use catalog::Layers;
+pub use error::Error;
+pub use store::{AcquiredImage, Store};

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use host::process::{Command, LinuxRunner, ProcessError, Runner as _};
+use image_store::registries::read_text;
 use small_code::CollectBTree;
 
-use super::input::read_text;
 use super::toml_text::{self, CRI, Document, Key, dotted_key};
 
 /// Where k3s has them, below the data directory.

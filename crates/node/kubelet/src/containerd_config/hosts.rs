@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use image_store::registries::{Endpoint, Host, Registries, Tls, WILDCARD};
 use small_code::CollectBTree;
 
-use super::registries::{Endpoint, Host, Registries, Tls, WILDCARD};
 use super::rewrites;
 use super::toml_text::{CRI, Document, quote};
 
@@ -28,7 +28,7 @@ pub(super) fn render(registries: &Registries, mirrors_only: bool) -> BTreeMap<St
 
 /// containerd tries each `[host]` in order, and then the server that the top level describes.
 fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> String {
-    let mirror = registries.mirrors.get(registry).or_else(|| registries.mirrors.get(&wildcard_host()));
+    let mirror = registries.mirror_of(registry);
     let mut mirrors: Vec<&Endpoint> = Vec::new();
     for endpoint in mirror.into_iter().flat_map(|mirror| &mirror.endpoint) {
         if !mirrors.contains(&endpoint) {
@@ -37,7 +37,7 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
     }
     let last = mirrors.pop_if(|last| mirrors_only || (last.host == *registry && last.path.is_empty()));
     let mut text = String::from("# Written by skiff from registries.yaml; changes are lost.\n");
-    let tls = tls_of(registries, registry);
+    let tls = registries.tls_of(registry);
     let has_certificates = tls.is_some_and(|tls| tls.has_ca() || tls.has_client_certificate());
     match last {
         Some(last) => {
@@ -57,15 +57,6 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
     text
 }
 
-fn wildcard_host() -> Host {
-    Host(WILDCARD.to_owned())
-}
-
-fn tls_of<'a>(registries: &'a Registries, host: &Host) -> Option<&'a Tls> {
-    let tls = |host: &Host| registries.configs.get(host)?.tls.as_ref();
-    tls(host).or_else(|| tls(&wildcard_host()))
-}
-
 fn quoted_url(endpoint: &Endpoint) -> String {
     let scheme = if endpoint.is_https { "https" } else { "http" };
     quote(&format!("{scheme}://{}{}", endpoint.host.authority(), endpoint.path))
@@ -73,7 +64,7 @@ fn quoted_url(endpoint: &Endpoint) -> String {
 
 fn endpoint_settings(registries: &Registries, endpoint: &Endpoint) -> String {
     let path = if endpoint.path.is_empty() { "" } else { "override_path = true\n" };
-    let tls = tls_settings(tls_of(registries, &endpoint.host).filter(|_| endpoint.is_https));
+    let tls = tls_settings(registries.tls_of(&endpoint.host).filter(|_| endpoint.is_https));
     format!("capabilities = [\"pull\", \"resolve\"]\n{path}{tls}")
 }
 

@@ -2,8 +2,6 @@
 
 mod drop_ins;
 mod hosts;
-mod input;
-mod registries;
 mod rewrites;
 #[cfg(test)]
 mod tests;
@@ -14,11 +12,11 @@ use std::fmt;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use image_store::registries::Registries;
 use sha2::{Digest as _, Sha256};
 use small_code::CollectBTree;
 
 use self::drop_ins::{DropInSetting, SYSTEMD_CGROUP};
-use self::registries::Registries;
 pub(crate) use self::rewrites::Rewrites;
 pub(crate) use self::toml_text::quote;
 use self::toml_text::{CRI, Document};
@@ -69,6 +67,11 @@ impl ContainerdAdditions {
         let settings =
             settings.map(|all| all.into_iter().map(|one| (one.key, one.value)).collect_btree::<Document>());
         format!("{:x}", Sha256::digest(format!("{settings:?}")))
+    }
+
+    /// The first setting of the drop-ins, with its location.
+    pub(crate) fn first_drop_in(&self) -> Option<String> {
+        self.drop_ins.first().map(ToString::to_string)
     }
 
     /// Whether there is nothing to add.

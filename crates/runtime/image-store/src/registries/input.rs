@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The text of a UTF-8 or UTF-16 file, without its byte order mark.
-pub(super) fn read_text(path: &Path) -> Result<String> {
+pub fn read_text(path: &Path) -> Result<String> {
     ensure!(path.metadata()?.is_file(), "not a regular file");
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;

@@ -1,6 +1,9 @@
 //! The format of k3s's `registries.yaml`, and its validation. Values are validated while they are decoded, so that errors
 //! have their line.
 
+mod input;
+mod rewrites;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -10,18 +13,19 @@ use base64::Engine as _;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::input::read_text;
-use super::rewrites::{self, Rule};
+pub use self::input::read_text;
+pub use self::rewrites::Rule;
 
 /// The key for all registries that have no entry of their own.
-pub(super) const WILDCARD: &str = "*";
-pub(super) const DOCKER_HUB: &str = "docker.io";
+pub const WILDCARD: &str = "*";
+pub(crate) const DOCKER_HUB: &str = "docker.io";
 /// The host that serves [`DOCKER_HUB`].
 const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
 
+/// The whole file.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Registries {
+pub struct Registries {
     /// By the registry in image names.
     pub mirrors: BTreeMap<Host, Mirror>,
     /// By the host that is contacted.
@@ -31,7 +35,7 @@ pub(super) struct Registries {
 /// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Host(pub String);
+pub struct Host(pub String);
 
 impl TryFrom<String> for Host {
     type Error = anyhow::Error;
@@ -72,24 +76,31 @@ impl Host {
         }
     }
 
-    /// The host and port that containerd connects to.
+    /// The host and port to connect to.
     pub fn authority(&self) -> &str {
         if self.0 == DOCKER_HUB { DOCKER_HUB_HOST } else { &self.0 }
     }
 
+    pub(crate) fn is_loopback(&self) -> bool {
+        let (name, _) = self.split();
+        let address = name.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+        name == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    }
+
     /// Whether it is a loopback address with a port other than 443, for which containerd defaults to plain HTTP.
     pub fn defaults_to_http(&self) -> bool {
-        let (name, port) = self.split();
-        let address = name.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-        (name == "localhost" || address.is_ok_and(|address| address.is_loopback()))
-            && port.is_some_and(|port| port != "443")
+        let (_, port) = self.split();
+        self.is_loopback() && port.is_some_and(|port| port != "443")
     }
 }
 
+/// The mirrors of one registry.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Mirror {
+pub struct Mirror {
+    /// Tried in order, before the registry itself.
     pub endpoint: Vec<Endpoint>,
+    /// The first rule that matches gives a repository's path on the endpoints.
     #[serde(deserialize_with = "rewrites::valid_rules")]
     pub rewrite: Vec<Rule>,
 }
@@ -97,8 +108,10 @@ pub(super) struct Mirror {
 /// The URL of a mirror.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Endpoint {
+pub struct Endpoint {
+    /// Otherwise plain HTTP.
     pub is_https: bool,
+    /// Never the wildcard.
     pub host: Host,
     /// The root of the registry API if it is not `/v2`; otherwise empty.
     pub path: String,
@@ -130,22 +143,29 @@ impl TryFrom<String> for Endpoint {
     }
 }
 
+/// How to contact one host.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct HostConfig {
+pub struct HostConfig {
+    /// Credentials for all pods of the node.
     #[serde(deserialize_with = "valid_auth")]
     pub auth: Option<Auth>,
+    /// `None` if nothing is set.
     #[serde(deserialize_with = "valid_tls")]
     pub tls: Option<Tls>,
 }
 
+/// One kind of credentials. Empty fields are unset.
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Auth {
+pub struct Auth {
+    /// Set together with `password`.
     pub username: String,
+    /// Set together with `username`.
     pub password: String,
     /// `USERNAME:PASSWORD` in base64.
     pub auth: String,
+    /// An OAuth refresh token.
     #[serde(alias = "identitytoken")]
     pub identity_token: String,
 }
@@ -170,18 +190,24 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
 /// An empty path is unset.
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Tls {
+pub struct Tls {
+    /// CAs to trust besides the system's.
     pub ca_file: PathBuf,
+    /// The client certificate.
     pub cert_file: PathBuf,
+    /// The client certificate's unencrypted key.
     pub key_file: PathBuf,
+    /// Accepts any server certificate.
     pub insecure_skip_verify: bool,
 }
 
 impl Tls {
+    /// Whether `ca_file` is set.
     pub fn has_ca(&self) -> bool {
         !self.ca_file.as_os_str().is_empty()
     }
 
+    /// Whether `cert_file` and `key_file` are set.
     pub fn has_client_certificate(&self) -> bool {
         !self.cert_file.as_os_str().is_empty()
     }
@@ -196,6 +222,16 @@ fn valid_tls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tls>, D::Erro
 }
 
 impl Registries {
+    /// The mirrors of a registry: its own, or else the wildcard's.
+    pub fn mirror_of(&self, registry: &Host) -> Option<&Mirror> {
+        self.mirrors.get(registry).or_else(|| self.mirrors.get(&Host(WILDCARD.to_owned())))
+    }
+
+    /// The TLS settings of a host: its own, or else the wildcard's.
+    pub fn tls_of(&self, host: &Host) -> Option<&Tls> {
+        let tls = |host: &Host| self.configs.get(host)?.tls.as_ref();
+        tls(host).or_else(|| tls(&Host(WILDCARD.to_owned())))
+    }
     /// Reads and validates the file, and the certificates that it names. Relative paths start at its directory.
     pub fn read(path: &Path) -> Result<Self> {
         let text = read_text(path)?;

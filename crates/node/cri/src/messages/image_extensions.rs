@@ -1,0 +1,31 @@
+//! `skiff.runtime.v1.Images`: what the built-in runtime offers for images beyond the CRI.
+
+pub const IMPORT_ARCHIVE_METHOD: &str = "/skiff.runtime.v1.Images/ImportArchive";
+pub const PULL_PROGRESS_METHOD: &str = "/skiff.runtime.v1.Images/PullProgress";
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ImportArchiveRequest {
+    /// Bytes, because a path need not be UTF-8.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ImportArchiveResponse {
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PullProgressRequest {
+    #[prost(string, tag = "1")]
+    pub image: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct PullProgressResponse {
+    #[prost(uint64, tag = "1")]
+    pub downloaded_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+}

@@ -1,0 +1,357 @@
+//! Which images and layers exist, and who uses them. Methods that write block on the disk; lookups never wait for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use host::disk_usage::DiskUsage;
+use small_code::{CollectBTree, StableSort};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::digest::{self, Digest};
+use crate::error::{AtPath, Error, Result, check_limit};
+use crate::manifest::ImageConfig;
+use crate::records::{self, ImageRecord, LayerRecord, Layout};
+use crate::reference::Reference;
+use crate::sharing::lock;
+
+/// How long the layers and downloads of an unfinished pull wait for its next attempt.
+pub const RESUME_PERIOD: Duration = Duration::from_secs(3600);
+const MAX_SOURCES: usize = 16;
+const MAX_NAMES: u64 = 4096;
+
+pub struct Catalog {
+    pub layout: Layout,
+    /// Signalled when a layer loses its last user.
+    pub has_garbage: Notify,
+    state: Mutex<State>,
+    next_number: AtomicU64,
+    /// Held while an existing record is changed.
+    writing: Mutex<()>,
+    /// Held while layers are deleted, so that a removal waits for a sweep that took its layers.
+    sweeping: Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    images: BTreeMap<Digest, Arc<ImageRecord>>,
+    /// By chain ID.
+    layers: BTreeMap<Digest, Layer>,
+}
+
+struct Layer {
+    record: LayerRecord,
+    /// The images and [`Layers`] that have it.
+    user_count: usize,
+    /// Set until it first belongs to an image or a container.
+    keep_until: Option<Instant>,
+}
+
+impl State {
+    fn insert_layer(&mut self, record: LayerRecord) -> Option<Layer> {
+        let layer = Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) };
+        self.layers.insert(layer.record.chain_id.clone(), layer)
+    }
+
+    /// Returns the other images that lost a name to this one.
+    fn insert_image(&mut self, image: ImageRecord) -> Vec<Arc<ImageRecord>> {
+        if self.images.remove(&image.id).is_none() {
+            for chain_id in &image.layers {
+                if let Some(layer) = self.layers.get_mut(chain_id) {
+                    layer.user_count += 1;
+                    layer.keep_until = None;
+                }
+            }
+        }
+        let mut renamed = Vec::new();
+        for other in self.images.values_mut() {
+            if other.names.iter().any(|name| image.names.contains(name)) {
+                Arc::make_mut(other).names.retain(|name| !image.names.contains(name));
+                renamed.push(other.clone());
+            }
+        }
+        self.images.insert(image.id.clone(), Arc::new(image));
+        renamed
+    }
+
+    /// As in containerd: a whole ID, then a name, then the start of an ID.
+    fn find_image(&self, name_or_id: &str) -> Result<Arc<ImageRecord>> {
+        let not_found = || Error::ImageNotFound(name_or_id.to_owned());
+        let hex = name_or_id.strip_prefix(digest::PREFIX).unwrap_or(name_or_id);
+        if let Ok(id) = Digest::parse(&format!("{}{hex}", digest::PREFIX)) {
+            return self.images.get(&id).cloned().ok_or_else(not_found);
+        }
+        if let Ok(name) = Reference::parse(name_or_id).map(|reference| reference.to_string())
+            && let Some(image) = self.images.values().find(|image| image.names.contains(&name))
+        {
+            return Ok(image.clone());
+        }
+        let mut matches =
+            self.images.values().filter(|image| !hex.is_empty() && image.id.hex().starts_with(hex));
+        let image = matches.next().ok_or_else(not_found)?;
+        if matches.next().is_some() {
+            return Err(Error::AmbiguousId(hex.to_owned()));
+        }
+        Ok(image.clone())
+    }
+}
+
+impl Catalog {
+    pub fn load(layout: Layout) -> Result<Catalog> {
+        let mut state = State::default();
+        let mut layers: Vec<LayerRecord> = records::recover_records(&layout.layers)?;
+        layers.stable_sort_by_key(|layer| layer.number);
+        for layer in layers {
+            // A layer is unpacked again only after its deletion was decided.
+            if let Some(older) = state.insert_layer(layer) {
+                records::remove_with_record(&layout.layer_directory(older.record.number))?;
+            }
+        }
+        let mut images: Vec<ImageRecord> = records::recover_records(&layout.images)?;
+        images.stable_sort_by_key(|image| image.generation);
+        for image in images {
+            if image.layers.iter().all(|chain_id| state.layers.contains_key(chain_id)) {
+                save_renamed_images(&layout, state.insert_image(image));
+            } else {
+                tracing::warn!(names = ?image.names, "an image has lost a layer: pull or import it again");
+                records::remove_with_record(&layout.image_config(&image.id))?;
+            }
+        }
+        let paths = records::list_directory(&layout.layers)?;
+        let numbers = paths.iter().filter_map(|path| path.file_name()?.to_str()?.parse::<u64>().ok());
+        Ok(Catalog {
+            layout,
+            has_garbage: Notify::new(),
+            state: Mutex::new(state),
+            next_number: AtomicU64::new(numbers.max().unwrap_or(0) + 1),
+            writing: Mutex::default(),
+            sweeping: Mutex::default(),
+        })
+    }
+
+    pub fn find_image(&self, name_or_id: &str) -> Result<Arc<ImageRecord>> {
+        lock(&self.state).find_image(name_or_id)
+    }
+
+    pub fn list_images(&self) -> Vec<Arc<ImageRecord>> {
+        lock(&self.state).images.values().cloned().collect()
+    }
+
+    pub fn read_config(&self, id: &Digest) -> Result<ImageConfig> {
+        let path = self.layout.image_config(id);
+        match std::fs::read(&path) {
+            // It was removed since it was looked up.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                Err(Error::ImageNotFound(id.to_string()))
+            }
+            bytes => ImageConfig::parse(bytes.at_path(&path)?),
+        }
+    }
+
+    pub fn disk_usage(&self) -> DiskUsage {
+        let usage = |layer: &Layer| DiskUsage { bytes: layer.record.bytes, inodes: layer.record.inodes };
+        lock(&self.state).layers.values().map(usage).sum()
+    }
+
+    /// A number that no file of the store has as its name.
+    pub fn allocate_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub fn hold_layer(self: &Arc<Self>, chain_id: &Digest) -> Option<Arc<HeldLayer>> {
+        lock(&self.state).layers.get_mut(chain_id).map(|layer| self.add_user(layer))
+    }
+
+    fn add_user(self: &Arc<Self>, layer: &mut Layer) -> Arc<HeldLayer> {
+        layer.user_count += 1;
+        Arc::new(HeldLayer {
+            catalog: self.clone(),
+            chain_id: layer.record.chain_id.clone(),
+            number: layer.record.number,
+        })
+    }
+
+    /// Records a layer whose directory is complete and synced. The caller has made sure that it is new.
+    pub fn add_layer(self: &Arc<Self>, record: LayerRecord) -> Result<Arc<HeldLayer>> {
+        records::write_record(&self.layout.layer_directory(record.number), &record)?;
+        let mut layer = Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) };
+        let held = self.add_user(&mut layer);
+        lock(&self.state).layers.insert(held.chain_id.clone(), layer);
+        Ok(held)
+    }
+
+    /// Records an image, or adds names to it if it exists.
+    pub fn add_image(&self, config: &ImageConfig, layers: &Layers, names: &[Reference]) -> Result<()> {
+        let _writing = lock(&self.writing);
+        if let Ok(existing) = self.find_image(config.id.hex()) {
+            return self.save_new_names(&existing, names);
+        }
+        let path = self.layout.image_config(&config.id);
+        host::files::write_atomic(&path, &config.bytes, 0o600).at_path(&path)?;
+        let layer_bytes: u64 = layers.0.iter().map(|held| held.with_layer(|layer| layer.record.bytes)).sum();
+        let image = ImageRecord {
+            id: config.id.clone(),
+            generation: 0,
+            names: Vec::new(),
+            layers: layers.0.iter().map(|held| held.chain_id.clone()).collect(),
+            bytes: layer_bytes + config.bytes.len() as u64,
+            user: config.defaults.user().clone().unwrap_or_default(),
+        };
+        self.save_image(image, names)
+    }
+
+    /// Gives `name` to the image called `known_name`, if there is one. Returns its ID.
+    pub fn add_name(&self, known_name: &Reference, name: Reference) -> Result<Option<Digest>> {
+        let _writing = lock(&self.writing);
+        let Ok(image) = self.find_image(&known_name.to_string()) else { return Ok(None) };
+        self.save_new_names(&image, &[name])?;
+        Ok(Some(image.id.clone()))
+    }
+
+    fn save_new_names(&self, image: &ImageRecord, names: &[Reference]) -> Result<()> {
+        if names.iter().all(|name| image.names.contains(&name.to_string())) {
+            return Ok(());
+        }
+        self.save_image(image.clone(), names)
+    }
+
+    fn save_image(&self, mut image: ImageRecord, names: &[Reference]) -> Result<()> {
+        let mut seen: BTreeSet<String> = image.names.iter().cloned().collect_btree();
+        image.names.extend(names.iter().map(Reference::to_string).filter(|name| seen.insert(name.clone())));
+        check_limit("the number of an image's names", image.names.len() as u64, MAX_NAMES)?;
+        image.generation =
+            lock(&self.state).images.values().map(|other| other.generation).max().unwrap_or(0) + 1;
+        records::write_record(&self.layout.image_config(&image.id), &image)?;
+        let renamed = lock(&self.state).insert_image(image);
+        save_renamed_images(&self.layout, renamed);
+        Ok(())
+    }
+
+    /// Removes an image with all its names. Its layers stay until the next sweep.
+    pub fn remove_image(&self, name_or_id: &str) -> Result<()> {
+        let _writing = lock(&self.writing);
+        let image = match self.find_image(name_or_id) {
+            Err(Error::ImageNotFound(_)) => return Ok(()),
+            found => found?,
+        };
+        records::remove_with_record(&self.layout.image_config(&image.id))?;
+        let mut state = lock(&self.state);
+        state.images.remove(&image.id);
+        for chain_id in &image.layers {
+            if let Some(layer) = state.layers.get_mut(chain_id) {
+                layer.user_count -= 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops keeping layers for pulls that might be resumed.
+    pub fn expire_unfinished_pulls(&self) {
+        for layer in lock(&self.state).layers.values_mut() {
+            layer.keep_until = None;
+        }
+    }
+
+    /// Deletes the layers that nothing uses.
+    pub fn sweep_layers(&self) -> Result<()> {
+        let _sweeping = lock(&self.sweeping);
+        while let Some(layer) = self.take_unused_layer() {
+            records::remove_with_record(&self.layout.layer_directory(layer.record.number))?;
+        }
+        Ok(())
+    }
+
+    fn take_unused_layer(&self) -> Option<Layer> {
+        let now = Instant::now();
+        let is_unused =
+            |layer: &&Layer| layer.user_count == 0 && layer.keep_until.is_none_or(|until| until <= now);
+        let mut state = lock(&self.state);
+        let chain_id = state.layers.values().find(is_unused)?.record.chain_id.clone();
+        state.layers.remove(&chain_id)
+    }
+}
+
+/// A failure is not fatal, because generations decide whose name it is.
+fn save_renamed_images(layout: &Layout, images: Vec<Arc<ImageRecord>>) {
+    for image in images {
+        if let Err(error) = records::write_record(&layout.image_config(&image.id), &*image) {
+            tracing::warn!(%error, "failed to record that an image lost a name");
+        }
+    }
+}
+
+/// Keeps one layer on the disk.
+pub struct HeldLayer {
+    catalog: Arc<Catalog>,
+    chain_id: Digest,
+    number: u64,
+}
+
+impl HeldLayer {
+    fn with_layer<T>(&self, access: impl FnOnce(&mut Layer) -> T) -> T {
+        let mut state = lock(&self.catalog.state);
+        access(state.layers.get_mut(&self.chain_id).expect("a held layer is not swept"))
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.catalog.layout.layer_directory(self.number)
+    }
+
+    /// Notes that it is not the leftover of a pull, so it can go with its last user.
+    pub fn mark_used_by_container(&self) {
+        self.with_layer(|layer| layer.keep_until = None);
+    }
+
+    pub fn has_source(&self, source: &str) -> bool {
+        self.with_layer(|layer| layer.record.sources.iter().any(|known| known == source))
+    }
+
+    pub fn add_source(&self, source: String) -> Result<()> {
+        let _writing = lock(&self.catalog.writing);
+        let record = self.with_layer(|layer| {
+            layer.record.sources.insert(0, source);
+            layer.record.sources.truncate(MAX_SOURCES);
+            layer.record.clone()
+        });
+        records::write_record(&self.directory(), &record)
+    }
+}
+
+impl Drop for HeldLayer {
+    fn drop(&mut self) {
+        self.with_layer(|layer| {
+            layer.user_count -= 1;
+            if layer.user_count == 0 {
+                self.catalog.has_garbage.notify_one();
+            }
+        });
+    }
+}
+
+/// A stack of layers, which stay on the disk while this value lives, even if their image is removed.
+#[derive(Clone, Default)]
+pub struct Layers(
+    /// From the bottom.
+    pub(crate) Vec<Arc<HeldLayer>>,
+);
+
+impl Layers {
+    /// What `Store::retain_layers` needs to hold the same layers after a restart.
+    pub fn ids(&self) -> Vec<String> {
+        self.0.iter().map(|layer| layer.chain_id.to_string()).collect()
+    }
+
+    /// The lower directories of an overlay mount, from the top. An image has at least one.
+    pub fn directories(&self) -> Vec<PathBuf> {
+        self.0.iter().rev().map(|layer| layer.directory()).collect()
+    }
+}
+
+impl std::fmt::Debug for Layers {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.directories().fmt(formatter)
+    }
+}

@@ -1,0 +1,85 @@
+//! Imports the images of an archive in a file or a FIFO.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::time::Duration;
+
+use api_machinery::clock::Clock;
+use small_code::spawn_blocking;
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use crate::archive::read_images;
+use crate::catalog::{Catalog, Layers};
+use crate::downloads::open_for_update;
+use crate::error::{AtPath, Result, invalid_data};
+use crate::layer_builder::LayerBuilder;
+
+/// `docker save` is silent while it prepares a large image.
+const PIPE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns the images' names, and the IDs of those that have none.
+pub async fn import_archive(path: &Path, catalog: &Catalog, builder: &LayerBuilder) -> Result<Vec<String>> {
+    let cancel = CancellationToken::new();
+    let _cancel_on_drop = cancel.clone().drop_guard();
+    let mut input = open_input(path, &cancel).at_path(path)?;
+    let spool_path = catalog.layout.downloads.join(catalog.allocate_number().to_string());
+    let spool = open_for_update(&spool_path)?;
+    // Without a name, its space is released however the import ends.
+    host::remove::remove_tree(&spool_path).at_path(&spool_path)?;
+    let default_repository = format!("import-{}", Clock::system().now().strftime("%Y-%m-%d"));
+    let images =
+        spawn_blocking(move || read_images(&mut input, spool, &default_repository, &cancel)).await??;
+
+    let mut names = Vec::new();
+    for image in images {
+        let mut layers = Layers::default();
+        for (id, content) in image.config.layers.iter().zip(image.layers) {
+            builder.push_layer(&mut layers, id, Box::new(content), None).await?;
+        }
+        if image.names.is_empty() {
+            names.push(image.config.id.to_string());
+        }
+        names.extend(image.names.iter().map(ToString::to_string));
+        builder.commit_image(image.config, layers, image.names).await?;
+    }
+    Ok(names)
+}
+
+fn open_input(path: &Path, cancel: &CancellationToken) -> io::Result<Box<dyn Read + Send>> {
+    if !path.is_absolute() {
+        return Err(invalid_data("the path must be absolute"));
+    }
+    let file_type = path.metadata()?.file_type();
+    if file_type.is_file() {
+        return Ok(Box::new(File::open(path)?));
+    }
+    if !file_type.is_fifo() {
+        return Err(invalid_data("not a regular file or a FIFO"));
+    }
+    let pipe = pipe::OpenOptions::new().open_receiver(path)?;
+    Ok(Box::new(PipeReader { pipe, runtime: Handle::current(), cancel: cancel.clone() }))
+}
+
+/// Reads a FIFO on a blocking thread, which a writer that never comes cannot hold forever.
+struct PipeReader {
+    pipe: pipe::Receiver,
+    runtime: Handle,
+    cancel: CancellationToken,
+}
+
+impl Read for PipeReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = self.cancel.cancelled() => Err(io::Error::other("cancelled")),
+                count = tokio::time::timeout(PIPE_TIMEOUT, self.pipe.read(buffer)) => count?,
+            }
+        })
+    }
+}

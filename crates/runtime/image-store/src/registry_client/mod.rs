@@ -1,0 +1,229 @@
+//! The pulling half of the OCI distribution API, with Docker's token authentication.
+
+mod challenge;
+mod credentials;
+mod endpoints;
+mod transport;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cri::messages::AuthConfig;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RANGE, WWW_AUTHENTICATE};
+use http::{HeaderValue, Method, Request, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::sync::Mutex;
+
+use self::challenge::{Challenge, parse_challenges};
+use self::credentials::Credentials;
+pub use self::endpoints::{Location, locations_of};
+pub use self::transport::Response;
+use self::transport::{Transport, is_https, parse_url};
+use crate::digest::Digest;
+use crate::error::{Error, Result};
+use crate::manifest::{MANIFEST_TYPES, MAX_DOCUMENT_BYTES};
+use crate::registries::{Host, Registries};
+
+const MAX_TOKEN_RESPONSE_BYTES: u64 = 256 << 10;
+const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// One repository on one server. It lives for one pull, so no pod gets another's token.
+pub struct Repository<'a> {
+    location: &'a Location,
+    /// The registry in the image's name.
+    registry: &'a Host,
+    credentials: Credentials,
+    transport: Transport<'a>,
+    authorization: Mutex<Option<HeaderValue>>,
+}
+
+impl<'a> Repository<'a> {
+    pub fn new(
+        location: &'a Location,
+        registry: &'a Host,
+        auth: Option<&AuthConfig>,
+        registries: &'a Registries,
+        stall_timeout: Duration,
+    ) -> Result<Self> {
+        Ok(Repository {
+            location,
+            registry,
+            credentials: Credentials::for_host(&location.endpoint.host, registry, auth, registries)?,
+            transport: Transport::new(registries, location, stall_timeout),
+            authorization: Mutex::default(),
+        })
+    }
+
+    /// The digest of a manifest, if the server tells it without a download. Docker Hub does not count this as a pull.
+    /// After a refusal the caller asks for the manifest itself, and gets the reason.
+    pub async fn peek_manifest_digest(&self, tag_or_digest: &str) -> Result<Option<Digest>> {
+        let mut request = self.new_request("manifests", tag_or_digest, MANIFEST_TYPES)?;
+        *request.method_mut() = Method::HEAD;
+        let response = self.send_authorized(request).await?;
+        let digest = response.header("docker-content-digest").filter(|_| response.status.is_success());
+        Ok(digest.and_then(|digest| Digest::parse(digest).ok()))
+    }
+
+    pub async fn read_manifest(&self, tag_or_digest: &str) -> Result<Vec<u8>> {
+        let request = self.new_request("manifests", tag_or_digest, MANIFEST_TYPES)?;
+        let response = self.send_authorized(request).await?.require_success().await?;
+        response.read_body(MAX_DOCUMENT_BYTES).await
+    }
+
+    /// Requests a blob from `offset` on. The server may send all of it instead.
+    pub async fn open_blob(&self, digest: &Digest, offset: u64) -> Result<Response> {
+        let whole = self.new_request("blobs", &digest.to_string(), "*/*")?;
+        if offset > 0 {
+            let mut request = whole.clone();
+            let range =
+                HeaderValue::try_from(format!("bytes={offset}-")).expect("digits are valid in a header");
+            request.headers_mut().insert(RANGE, range);
+            let response = self.send_authorized(request).await?;
+            let is_other_range = response.status == StatusCode::PARTIAL_CONTENT
+                && !response
+                    .header("content-range")
+                    .is_some_and(|range| range.starts_with(&format!("bytes {offset}-")));
+            if !is_other_range && response.status != StatusCode::RANGE_NOT_SATISFIABLE {
+                return response.require_success().await;
+            }
+        }
+        let mut response = self.send_authorized(whole).await?.require_success().await?;
+        // Callers take 206 to mean that the body starts at `offset`.
+        response.status = StatusCode::OK;
+        Ok(response)
+    }
+
+    fn new_request(&self, collection: &str, name: &str, accept: &'static str) -> Result<Request<Bytes>> {
+        let mut url = format!("{}/{collection}/{name}", self.location.base_url());
+        // This tells a mirror of several registries which one is meant.
+        if self.location.endpoint.host != *self.registry {
+            url = format!("{url}?{}", query_pair("ns", &self.registry.0));
+        }
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = parse_url(&url)?;
+        request.headers_mut().insert(ACCEPT, HeaderValue::from_static(accept));
+        Ok(request)
+    }
+
+    /// Authenticates when the server asks for it, which it does again when a token has expired.
+    async fn send_authorized(&self, mut request: Request<Bytes>) -> Result<Response> {
+        let sent = self.authorization.lock().await.clone();
+        if let Some(value) = &sent {
+            request.headers_mut().insert(AUTHORIZATION, value.clone());
+        }
+        let mut response = self.transport.send(request.clone()).await?;
+        if response.status == StatusCode::UNAUTHORIZED && !response.is_from_other_origin {
+            let mut current = self.authorization.lock().await;
+            // Otherwise a parallel download has just renewed it.
+            if *current == sent {
+                let challenges = challenges_in(&response);
+                *current = self.respond_to_challenges(&challenges, &self.credentials).await?;
+            }
+            let Some(authorization) = current.clone() else { return Ok(response) };
+            drop(current);
+            request.headers_mut().insert(AUTHORIZATION, authorization);
+            response = self.transport.send(request.clone()).await?;
+        }
+        // The target of a redirect could name any token server, so it gets only an anonymous token.
+        if response.status == StatusCode::UNAUTHORIZED && response.is_from_other_origin {
+            let challenges = challenges_in(&response);
+            if let Some(authorization) =
+                self.respond_to_challenges(&challenges, &Credentials::Anonymous).await?
+            {
+                *request.uri_mut() = response.url;
+                request.headers_mut().insert(AUTHORIZATION, authorization);
+                return self.transport.send(request).await;
+            }
+        }
+        Ok(response)
+    }
+
+    async fn respond_to_challenges(
+        &self,
+        challenges: &[Challenge],
+        credentials: &Credentials,
+    ) -> Result<Option<HeaderValue>> {
+        let offered = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme == scheme);
+        let header = match (credentials, offered("bearer")) {
+            (Credentials::RegistryToken(token), _) => authorization_header("Bearer", token),
+            (_, Some(challenge)) => {
+                authorization_header("Bearer", &self.fetch_token(challenge, credentials).await?)
+            }
+            (Credentials::Basic(login), None) if offered("basic").is_some() => {
+                authorization_header("Basic", login)
+            }
+            _ => return Ok(None),
+        };
+        header.map(Some)
+    }
+
+    async fn fetch_token(&self, challenge: &Challenge, credentials: &Credentials) -> Result<String> {
+        let request = self.new_token_request(challenge, credentials)?;
+        let is_downgrade = self.location.endpoint.is_https && !is_https(request.uri());
+        if is_downgrade && !matches!(credentials, Credentials::Anonymous) {
+            return Err(Error::InvalidResponse(
+                "it uses HTTPS, but its token server would get the credentials unencrypted",
+            ));
+        }
+        let response = self.transport.send(request).await?.require_success().await?;
+        let body = response.read_body(MAX_TOKEN_RESPONSE_BYTES).await?;
+        // A decoding error could quote the token.
+        let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let token = ["access_token", "token"]
+            .iter()
+            .filter_map(|key| body[*key].as_str())
+            .find(|token| !token.is_empty());
+        token.map(str::to_owned).ok_or(Error::InvalidResponse("the token server sent no token"))
+    }
+
+    fn new_token_request(&self, challenge: &Challenge, credentials: &Credentials) -> Result<Request<Bytes>> {
+        let parameter = |name: &str| challenge.parameters.get(name).filter(|value| !value.is_empty());
+        let realm = parameter("realm").ok_or(Error::InvalidResponse("a bearer challenge has no realm"))?;
+        // Behind a path prefix, only the server knows the repository's full name. Some servers send a placeholder.
+        let own_scope = format!("repository:{}:pull", self.location.repository_path);
+        let mut scopes: Vec<&str> =
+            parameter("scope").into_iter().flat_map(|scope| scope.split_whitespace()).collect();
+        if !scopes.contains(&own_scope.as_str()) {
+            scopes.push(&own_scope);
+        }
+        let mut pairs: Vec<String> =
+            parameter("service").iter().map(|service| query_pair("service", service)).collect();
+        let mut request = Request::new(Bytes::new());
+        if let Credentials::IdentityToken(token) = credentials {
+            pairs.push(query_pair("scope", &scopes.join(" ")));
+            pairs.push(query_pair("client_id", "skiff"));
+            pairs.push(query_pair("grant_type", "refresh_token"));
+            pairs.push(query_pair("refresh_token", token));
+            *request.method_mut() = Method::POST;
+            *request.uri_mut() = parse_url(realm)?;
+            *request.body_mut() = pairs.join("&").into();
+            request
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            return Ok(request);
+        }
+        pairs.extend(scopes.iter().map(|scope| query_pair("scope", scope)));
+        let separator = if realm.contains('?') { '&' } else { '?' };
+        *request.uri_mut() = parse_url(&format!("{realm}{separator}{}", pairs.join("&")))?;
+        if let Credentials::Basic(login) = credentials {
+            request.headers_mut().insert(AUTHORIZATION, authorization_header("Basic", login)?);
+        }
+        Ok(request)
+    }
+}
+
+fn challenges_in(response: &Response) -> Vec<Challenge> {
+    let headers = response.headers.get_all(WWW_AUTHENTICATE).iter();
+    headers.filter_map(|header| header.to_str().ok()).flat_map(parse_challenges).collect()
+}
+
+fn query_pair(name: &str, value: &str) -> String {
+    format!("{name}={}", utf8_percent_encode(value, ESCAPED_IN_QUERY))
+}
+
+fn authorization_header(scheme: &str, secret: &str) -> Result<HeaderValue> {
+    let header = HeaderValue::try_from(format!("{scheme} {secret}"));
+    let mut header = header.map_err(|_| Error::InvalidCredentials("a token contains a control character"))?;
+    header.set_sensitive(true);
+    Ok(header)
+}

@@ -1,18 +1,14 @@
-//! Clears stale UDP conntrack entries with the `conntrack` program. TCP entries stay: those clients notice by
+//! Clears stale UDP conntrack entries. TCP entries stay: those clients notice by
 //! themselves, and may still be served.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use host::ip_family::IpFamily;
-use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
+use host::nft::conntrack as kernel;
 use small_code::CollectBTree;
 
 use crate::plan::{Backend, Changes, Frontend, Plan, PortPlan, Protocol};
-
-/// The output of `conntrack` when nothing matched, which is not a failure.
-const NO_MATCH: &str = "0 flow entries";
-/// Limit on the conntrack listing: about 400,000 entries.
-const MAX_LISTING_BYTES: usize = 64 << 20;
 
 /// Selects UDP conntrack entries to delete. Their NAT, or lack of it, would otherwise outlive the rules for as long as
 /// the client keeps sending.
@@ -64,21 +60,23 @@ pub struct Flow {
     pub reply_source: Backend,
 }
 
-/// Flows in a listing of `conntrack -L -p udp`.
-pub fn parse_flows(listing: &str) -> Vec<Flow> {
-    let flow = |line: &str| {
-        // A line has each field twice: for the original direction, and then for replies.
-        let value = |name: &'static str, occurrence: usize| {
-            line.split_whitespace().filter_map(|word| word.strip_prefix(name)).nth(occurrence)
+impl From<&kernel::Flow> for Flow {
+    fn from(flow: &kernel::Flow) -> Self {
+        Self {
+            to: (flow.destination.ip(), flow.destination.port()),
+            reply_source: (flow.reply_source.ip(), flow.reply_source.port()),
+        }
+    }
+}
+
+impl StaleFlow {
+    fn matches(&self, flow: Flow) -> bool {
+        let is_to_frontend = match self.frontend {
+            Frontend::Address(address, _, port) => flow.to == (address, port),
+            Frontend::NodePort(_, port) => flow.to.1 == port,
         };
-        let reply_address = value("src=", 1)?;
-        let reply_port = value("sport=", 1)?;
-        Some(Flow {
-            to: (value("dst=", 0)?.parse().ok()?, value("dport=", 0)?.parse().ok()?),
-            reply_source: (reply_address.parse().ok()?, reply_port.parse().ok()?),
-        })
-    };
-    listing.lines().filter_map(flow).collect()
+        is_to_frontend && self.backend.is_none_or(|backend| backend == flow.reply_source)
+    }
 }
 
 /// The entries that became stale while kube-proxy was down: those from a plan's frontend to anything but its backends.
@@ -103,38 +101,14 @@ pub fn stale_at_startup(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
 }
 
 /// Lists the UDP conntrack entries of a family.
-pub async fn list(family: IpFamily) -> Result<Vec<Flow>, ProcessError> {
-    let command = Command {
-        output_limit: MAX_LISTING_BYTES,
-        ..Command::new("conntrack").args(["-L", "-f", family.select("ipv4", "ipv6"), "-p", "udp"])
-    };
-    let output = LinuxRunner.run(&command).await?;
-    Ok(parse_flows(&String::from_utf8_lossy(&output.stdout)))
+pub async fn list(family: IpFamily) -> io::Result<Vec<Flow>> {
+    Ok(kernel::list_udp_flows(family).await?.iter().map(Flow::from).collect())
 }
 
 /// Deletes the matching conntrack entries.
-pub async fn delete_entries(family: IpFamily, flow: &StaleFlow) -> Result<(), ProcessError> {
-    let (address, port) = match flow.frontend {
-        Frontend::Address(address, _, port) => (Some(address), port),
-        Frontend::NodePort(_, port) => (None, port),
-    };
-    let mut arguments = ["-D", "-f", family.select("ipv4", "ipv6"), "-p", "udp", "--orig-port-dst"]
-        .map(str::to_owned)
-        .to_vec();
-    arguments.push(port.to_string());
-    let mut option = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
-    if let Some(address) = address {
-        option("--orig-dst", address.to_string());
-    }
-    if let Some((address, port)) = flow.backend {
-        option("--reply-src", address.to_string());
-        option("--reply-port-src", port.to_string());
-    }
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match process::run("conntrack", &arguments).await {
-        Err(ProcessError::Failed { stderr, .. }) if stderr.contains(NO_MATCH) => Ok(()),
-        outcome => outcome.map(drop),
-    }
+pub async fn delete_entries(family: IpFamily, stale: &StaleFlow) -> io::Result<()> {
+    let stale = *stale;
+    kernel::delete_flows(family, Box::new(move |flow| flow.is_udp && stale.matches(flow.into()))).await
 }
 
 #[cfg(test)]
@@ -198,14 +172,13 @@ mod tests {
 
     #[test]
     fn stale_entries_are_found_after_a_restart() {
-        let listing = "\
-udp      17 29 src=10.42.0.7 dst=10.43.0.9 sport=4000 dport=53 src=10.42.0.1 dst=10.42.0.7 sport=5353 dport=4000 [ASSURED] mark=0 use=1
-udp      17 29 src=10.42.0.7 dst=10.43.0.9 sport=4001 dport=53 [UNREPLIED] src=10.42.0.2 dst=10.42.0.7 sport=5353 dport=4001 mark=0 use=1
-udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=30053 [UNREPLIED] src=192.0.2.1 dst=192.0.2.9 sport=30053 dport=4000 mark=0 use=1
-udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=123 src=192.0.2.1 dst=192.0.2.9 sport=123 dport=4000 mark=0 use=1
-";
-        let flows = parse_flows(listing);
-        assert_eq!(flows.len(), 4);
+        let node = IpAddr::from([192, 0, 2, 1]);
+        let flows = [
+            Flow { to: (ADDRESS, 53), reply_source: pod(1) },
+            Flow { to: (ADDRESS, 53), reply_source: pod(2) },
+            Flow { to: (node, 30053), reply_source: (node, 30053) },
+            Flow { to: (node, 123), reply_source: (node, 123) },
+        ];
         let ports = BTreeMap::from([(name(Protocol::Udp), port(Protocol::Udp, &[2]))]);
         let plan = Plan { ports, ..Plan::default() };
         let address = Frontend::Address(ADDRESS, Protocol::Udp, 53);

@@ -4,6 +4,8 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use host::ip_family::IpFamily;
+use host::nft::conntrack::{self, Flow};
 use host::nft::{Nft, NftError, NftProgram};
 use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
 use small_code::CollectBTree;
@@ -22,7 +24,10 @@ pub enum Error {
     /// nftables rejected the rules, or cannot be monitored.
     #[error(transparent)]
     Nftables(#[from] NftError),
-    /// `nft` or `conntrack` failed.
+    /// The kernel did not list or delete conntrack entries.
+    #[error("failed to delete the conntrack entries of {0}: {1}")]
+    Conntrack(IpAddr, io::Error),
+    /// `nft` failed.
     #[error(transparent)]
     Program(#[from] ProcessError),
     /// The marker file could not be created or removed.
@@ -72,15 +77,9 @@ pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> anyhow::Result<()
 
 /// Keeps a pod from inheriting the established connections of the previous owner of its address.
 async fn delete_conntrack_entries(address: IpAddr) -> Result<(), Error> {
-    let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-    for role in ["--orig-src", "--reply-src"] {
-        match process::run("conntrack", &["-D", "-f", family, role, &address.to_string()]).await {
-            Ok(_) => {}
-            Err(ProcessError::Failed { stderr, .. }) if stderr.contains(" 0 flow entries") => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
+    let involves_pod = move |flow: &Flow| flow.source.ip() == address || flow.reply_source.ip() == address;
+    let deleted = conntrack::delete_flows(IpFamily::of(address), Box::new(involves_pod)).await;
+    deleted.map_err(|error| Error::Conntrack(address, error))
 }
 
 /// The table, and what was last written to it.

@@ -1,5 +1,5 @@
 //! The controller and kube-proxy on a real kernel, with real packets, in network namespaces without a route out. Needs
-//! root, nft, iptables and conntrack. The IPVS test needs the kernel that `make vm-test` boots.
+//! root, nft and iptables. The IPVS test needs the kernel that `make vm-test` boots.
 
 mod api;
 mod generated;

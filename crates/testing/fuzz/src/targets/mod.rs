@@ -1,5 +1,6 @@
 //! The fuzz targets. Each runs one parser, or the whole request path, and asserts what must hold for any input.
 
+mod images;
 mod languages;
 mod server;
 mod streams;
@@ -33,6 +34,9 @@ pub const TARGETS: &[Target] = &[
     Target { name: "field_selectors", run: languages::field_selectors },
     Target { name: "grpc_authorities", run: streams::grpc_authorities },
     Target { name: "history_files", run: streams::history_files },
+    Target { name: "image_archives", run: images::image_archives },
+    Target { name: "image_layers", run: images::image_layers },
+    Target { name: "image_manifests", run: images::image_manifests },
     Target { name: "json", run: values::json },
     Target { name: "json_patches", run: values::json_patches },
     Target { name: "key_files", run: languages::key_files },
@@ -49,9 +53,11 @@ pub const TARGETS: &[Target] = &[
     Target { name: "sign_in", run: languages::sign_in },
     Target { name: "snapshots", run: snapshots },
     Target { name: "spdy_frames", run: streams::spdy_frames },
+    Target { name: "spdy_requests", run: streams::spdy_requests },
     Target { name: "strategic_merge_patches", run: values::strategic_merge_patches },
     Target { name: "tokens", run: languages::tokens },
     Target { name: "trace_contexts", run: languages::trace_contexts },
+    Target { name: "websocket_channels", run: streams::websocket_channels },
     Target { name: "websocket_frames", run: streams::websocket_frames },
     Target { name: "yaml", run: values::yaml },
 ];

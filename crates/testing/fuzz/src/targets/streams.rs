@@ -57,6 +57,44 @@ pub fn spdy_frames(input: &[u8]) -> String {
     format!("{} {}", whole.0.len(), whole.1)
 }
 
+/// SPDY frames from clients to the runtime's streaming server, with their compressed headers.
+pub fn spdy_requests(input: &[u8]) -> String {
+    let describe = |item, output: &mut Vec<u8>| match item {
+        spdy::Frame::Data { bytes, .. } => output.extend_from_slice(&bytes),
+        other => output.extend_from_slice(format!("{other:?}").as_bytes()),
+    };
+    let whole = read(spdy::Frames::of_client(), input, input.len().max(1), describe);
+    assert_eq!(whole, read(spdy::Frames::of_client(), input, 1, describe));
+    let mut frames = spdy::Frames::of_client();
+    let mut decoder = stream_server::headers::HeaderDecoder::default();
+    let mut source = BytesMut::from(input);
+    let mut last_opened = None;
+    while let Ok(Some(frame)) = frames.decode(&mut source) {
+        if let spdy::Frame::Open { headers, .. } = frame {
+            match decoder.decode(&headers) {
+                Ok(headers) => last_opened = Some(headers),
+                Err(error) => return error.to_string(),
+            }
+        }
+    }
+    format!("{last_opened:?} {}", whole.1)
+}
+
+/// WebSocket messages to the runtime's streaming server, separated by `|`, in the binary and the base64 protocol.
+pub fn websocket_channels(input: &[u8]) -> String {
+    let count_events = |is_base64| {
+        let mut decoder = stream_server::ChannelDecoder::new(is_base64);
+        let mut events = 0;
+        for message in input.split(|byte| *byte == b'|') {
+            for (position, part) in message.chunks(7).enumerate() {
+                events += usize::from(decoder.decode(position == 0, part.into())?.is_some());
+            }
+        }
+        Ok::<_, streaming::FrameError>(events)
+    };
+    format!("{:?} {:?}", count_events(false), count_events(true))
+}
+
 /// HTTP/2 frames from node plugins to a gRPC server, after the connection preface.
 pub fn grpc_authorities(input: &[u8]) -> String {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

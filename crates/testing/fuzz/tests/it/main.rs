@@ -44,4 +44,6 @@ targets! {
     addresses apply bearer_tokens cel certificate_requests dbus_messages dns_queries field_selectors grpc_authorities json
     json_patches key_files kubeconfigs label_selectors managed_fields merge_patches objects printer_columns protobuf quantities requests
     schedules sign_in snapshots spdy_frames strategic_merge_patches tokens trace_contexts websocket_frames yaml history_files
+    image_archives image_layers image_manifests
+    spdy_requests websocket_channels
 }

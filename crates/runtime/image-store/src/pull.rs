@@ -69,13 +69,8 @@ impl Pull<'_> {
             return Ok(id);
         }
         let bytes = self.repository.read_manifest(&version).await?;
-        // Parsed first, because the digest of a schema 1 manifest is not that of its bytes.
-        let document = Document::parse(&bytes)?;
         let digest = Digest::of(&bytes);
-        if let Version::Digest(expected) = &self.image.version {
-            expected.verify(&digest)?;
-        }
-        let manifest = self.select_manifest(document).await?;
+        let manifest = self.select_manifest(Document::parse(&bytes)?).await?;
         let response = self.repository.open_blob(&manifest.config.digest, 0).await?;
         let bytes = response.read_body(MAX_DOCUMENT_BYTES).await?;
         manifest.config.verify(&bytes)?;
@@ -109,8 +104,8 @@ impl Pull<'_> {
             };
             let entry = select_for_node(&entries, depth)?;
             let bytes = self.repository.read_manifest(&entry.digest.to_string()).await?;
-            document = Document::parse(&bytes)?;
             entry.verify(&bytes)?;
+            document = Document::parse(&bytes)?;
             depth += 1;
         }
     }

@@ -21,7 +21,7 @@ pub use self::transport::Response;
 use self::transport::{Transport, is_https, parse_url};
 use crate::digest::Digest;
 use crate::error::{Error, Result};
-use crate::manifest::{MANIFEST_TYPES, MAX_DOCUMENT_BYTES};
+use crate::manifest::{Document, MANIFEST_TYPES, MAX_DOCUMENT_BYTES};
 use crate::registries::{Host, Registries};
 
 const MAX_TOKEN_RESPONSE_BYTES: u64 = 256 << 10;
@@ -60,14 +60,23 @@ impl<'a> Repository<'a> {
         let mut request = self.new_request("manifests", tag_or_digest, MANIFEST_TYPES)?;
         *request.method_mut() = Method::HEAD;
         let response = self.send_authorized(request).await?;
-        let digest = response.header("docker-content-digest").filter(|_| response.status.is_success());
-        Ok(digest.and_then(|digest| Digest::parse(digest).ok()))
+        Ok(announced_digest(&response).filter(|_| response.status.is_success()))
     }
 
+    /// Verified against the requested digest or, for a tag, the one that the server announces.
     pub async fn read_manifest(&self, tag_or_digest: &str) -> Result<Vec<u8>> {
         let request = self.new_request("manifests", tag_or_digest, MANIFEST_TYPES)?;
         let response = self.send_authorized(request).await?.require_success().await?;
-        response.read_body(MAX_DOCUMENT_BYTES).await
+        let announced = announced_digest(&response);
+        let bytes = response.read_body(MAX_DOCUMENT_BYTES).await?;
+        // The digest of a schema 1 manifest is not that of its bytes, so a mismatch would mislead.
+        if let Err(Error::Schema1) = Document::parse(&bytes) {
+            return Err(Error::Schema1);
+        }
+        if let Some(expected) = Digest::parse(tag_or_digest).ok().or(announced) {
+            expected.verify(&Digest::of(&bytes))?;
+        }
+        Ok(bytes)
     }
 
     /// Requests a blob from `offset` on. The server may send all of it instead.
@@ -210,6 +219,10 @@ impl<'a> Repository<'a> {
         }
         Ok(request)
     }
+}
+
+fn announced_digest(response: &Response) -> Option<Digest> {
+    Digest::parse(response.header("docker-content-digest")?).ok()
 }
 
 fn challenges_in(response: &Response) -> Vec<Challenge> {

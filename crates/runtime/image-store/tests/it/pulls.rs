@@ -30,6 +30,9 @@ fn the_nodes_platform_is_chosen_and_other_documents_are_explained() {
             "index" if request.contains("latest") => Response::new(200, "", &index),
             "foreign" => Response::new(200, "", index_for(&image, &["mips"])),
             "old" => Response::new(200, "", r#"{"schemaVersion": 1, "fsLayers": []}"#),
+            "altered" => {
+                Response::new(200, &format!("Docker-Content-Digest: {}", digest_of(b"")), image.manifest())
+            }
             "chart" => Response::new(200, "", chart.to_string()),
             "huge" => Response::new(200, "", vec![b' '; 9 << 20]),
             "loop" => Response::new(302, "Location: latest", ""),
@@ -43,6 +46,7 @@ fn the_nodes_platform_is_chosen_and_other_documents_are_explained() {
         for (name, phrase) in [
             ("foreign", "no match for platform in manifest"),
             (&format!("foreign@{index_digest}"), "unexpected commit digest"),
+            ("altered", "unexpected commit digest"),
             ("old", "schema 1"),
             ("chart", "not a container image"),
             ("huge", "exceeds the limit"),

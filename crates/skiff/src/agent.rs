@@ -232,19 +232,18 @@ pub fn check_component_args(node: &NodeFlags) -> Result<()> {
 
 fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Result<kubelet::config::Config> {
     let address = node.address();
-    let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
+    let mut config = node.base_kubelet_config()?;
     config.node_ips = node.addressing.node_ips();
     if !node.disable_kube_proxy {
         config.required_programs.push("nft".into());
     }
     config.default_pod = apiserver::default_pod;
     config.validate_pod = apiserver::validate_pod;
-    config.runtime_endpoint = node.container_runtime_endpoint.clone();
+    config.builtin.program = crate::node_process::program_file()?;
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = node.addressing.cluster_dns();
     config.cgroup_root = node.cgroup_root.clone();
     config.pod_mtu = pod_mtu;
-    config.external_cni = node.backend.mode().is_none();
     config.install_cni_config = !config.external_cni;
     config.pod_logs_dir = Some(POD_LOGS.into());
     node.kubelet.apply(&mut config)?;
@@ -255,7 +254,8 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.external_ips = node.registration.node_external_ip.clone();
     config.storage_dir = node.default_local_storage_path.clone();
     config.credential_providers = node.credentials.providers()?;
-    config.containerd_additions = node.registries.read(&node.data_dir)?;
+    node.registries.apply(&mut config)?;
+    node.runtime.apply(&mut config)?;
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)
 }

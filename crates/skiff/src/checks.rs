@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use clap::Parser;
+use kubelet::config::RuntimeKind;
 use pod_network::Mode;
-use preflight::{CheckConfigFlags, Node, Setup};
+use preflight::{CheckConfigFlags, Node, Runtime, Setup};
 
 use crate::cli::{self, Command, Flags};
 use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
@@ -67,13 +68,20 @@ impl AgentFlags {
 }
 
 fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
+    let runtime = match &flags.container_runtime_endpoint {
+        Some(socket) => Runtime::External(socket.clone()),
+        None => match flags.runtime.choose(&flags.base_kubelet_config()?)? {
+            RuntimeKind::Builtin => Runtime::Builtin { oci_programs: flags.runtime.oci_programs() },
+            RuntimeKind::Containerd => Runtime::Containerd,
+        },
+    };
     Ok(Node {
         name: flags.name()?,
         addresses: flags.addressing.node_ips(),
         pod_cidrs: if knows_cidrs { flags.addressing.cluster_cidrs() } else { Vec::new() },
         service_cidrs: if knows_cidrs { flags.addressing.service_cidrs() } else { Vec::new() },
         cluster_domain: flags.cluster_domain.clone(),
-        runtime_endpoint: flags.container_runtime_endpoint.clone(),
+        runtime,
         cni_plugins: flags.backend.mode().map(|_| preflight::CNI_PLUGINS_DIR.into()),
         vxlan: flags.backend.mode().is_some_and(|mode| mode != Mode::Direct),
         kube_proxy: !flags.disable_kube_proxy,

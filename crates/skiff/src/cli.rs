@@ -51,6 +51,10 @@ const COMPONENT_NAMES: [&str; 6] = [
 /// Inserts the subcommand if the binary was started under a component's name.
 pub fn insert_component_subcommand(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = words.collect();
+    // A kubelet starts its container runtime from its own file, whatever that is called.
+    if words.get(1).is_some_and(|command| command == "runtime") {
+        return words;
+    }
     let name = words.first().and_then(|program| Path::new(program).file_name());
     if let Some(name) =
         name.filter(|name| COMPONENT_NAMES.iter().any(|stock| name == stock)).map(OsStr::to_owned)
@@ -141,6 +145,8 @@ pub enum Command {
     Snapshot(Box<backup::command::SnapshotFlags>),
     /// Repair the embedded store
     Store(backup::repair::StoreFlags),
+    /// List, pull, import and remove the container images of this node
+    Images(kubelet::images_command::ImagesFlags),
     /// Create and manage multi-node clusters on this machine
     Cluster(ClusterFlags),
     /// Run only the API server
@@ -153,6 +159,8 @@ pub enum Command {
     CloudControllerManager(Box<CloudControllerManagerFlags>),
     /// Run only the kubelet
     Kubelet(Box<KubeletFlags>),
+    /// Run only the built-in container runtime
+    Runtime(Box<cri_server::options::Flags>),
     /// Run only kube-proxy
     KubeProxy(Box<KubeProxyFlags>),
     /// Run only this node's pod network and NetworkPolicy enforcement
@@ -197,6 +205,12 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
         Command::Agent(flags) => ("agent", true, flags.node, flags.join),
         _ => bail!("only `server` and `agent` can be installed"),
     };
+    // Otherwise a working service would be restarted into a refusal.
+    if has_node && origin.root == Path::new("/") {
+        let mut config = node.base_kubelet_config()?;
+        node.runtime.apply(&mut config)?;
+        kubelet::managed_runtime::choice::check_change(&config)?;
+    }
     let name = has_node.then(|| node.name()).transpose()?;
     let mut token = line.given("token").map(str::to_owned);
     let is_from_environment = line.variables.contains_key(OsStr::new("SKIFF_TOKEN"));
@@ -230,7 +244,7 @@ mod tests {
             started("/usr/local/bin/kube-scheduler --v 2"),
             "/usr/local/bin/kube-scheduler kube-scheduler --v 2"
         );
-        for own in ["/usr/local/bin/skiff server", "skiff-1.2 kubelet", "dns"] {
+        for own in ["/usr/local/bin/skiff server", "skiff-1.2 kubelet", "kubelet runtime", "dns"] {
             assert_eq!(started(own), own);
         }
     }

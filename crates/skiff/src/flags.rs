@@ -120,7 +120,9 @@ pub struct NodeFlags {
     /// Cluster DNS domain
     #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::parse_domain)]
     pub cluster_domain: String,
-    /// CRI socket of an external container runtime, such as unix:///run/crio/crio.sock; by default Skiff runs containerd
+    #[command(flatten)]
+    pub runtime: kubelet::options::RuntimeFlags,
+    /// CRI socket of an external container runtime, such as unix:///run/crio/crio.sock; by default Skiff runs one itself
     #[arg(long, value_parser = kubelet::options::parse_socket)]
     pub container_runtime_endpoint: Option<PathBuf>,
     /// Parent cgroup of the pods' cgroups
@@ -157,6 +159,14 @@ impl NodeFlags {
     pub fn name(&self) -> Result<String> {
         let name = self.node_name.clone().or_else(|| crate::node_name::registered(&self.data_dir));
         name.map_or_else(|| kubelet::options::node_name(None), Ok)
+    }
+
+    /// The kubelet's defaults, with the settings on which the choice of a container runtime depends.
+    pub fn base_kubelet_config(&self) -> Result<kubelet::Config> {
+        let mut config = kubelet::Config::new(self.name()?, &self.data_dir);
+        config.runtime_endpoint = self.container_runtime_endpoint.clone();
+        config.external_cni = self.backend.mode().is_none();
+        Ok(config)
     }
 
     /// The node's primary address.

@@ -36,6 +36,10 @@ use tokio_util::sync::CancellationToken;
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
+    // A process that creates a container must have no threads and no log of its own.
+    if let Some(exit_code) = cri_server::run_if_launcher() {
+        return exit_code;
+    }
     let (line, sources) = cli::stock_command_line(std::env::args_os());
     let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     crate::logging::init(&flags.logging, &line);
@@ -54,6 +58,8 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
     let mut runtime = match command {
         // More threads would take CPU time from the server under test.
         Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
+        // It mostly waits, and its heavy work is on the blocking pool.
+        Command::Runtime(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     runtime
@@ -81,43 +87,7 @@ fn run(command: Command) -> Result<()> {
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
         let shutdown = CancellationToken::new();
         let signals = shut_down_on_signal(shutdown.clone())?;
-        let outcome = match command {
-            Command::Server(flags) => server::run(flags, shutdown).await,
-            Command::Agent(flags) => agent::run(flags, shutdown).await,
-            Command::Etcd(flags) => managed_etcd::command::run(flags).await,
-            Command::Certificate(flags) => rotation::command::certificate(flags).await,
-            Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
-            Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
-            Command::Store(flags) => backup::repair::run(flags, shutdown).await,
-            Command::Token(flags) => join::token_command::run(flags).await,
-            Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
-            Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,
-            Command::KubeScheduler(flags) => {
-                components::control_plane::kube_scheduler(*flags, shutdown).await
-            }
-            Command::CloudControllerManager(flags) => {
-                components::control_plane::cloud_controller_manager(*flags, shutdown).await
-            }
-            Command::KubeControllerManager(flags) => {
-                components::control_plane::kube_controller_manager(*flags, shutdown).await
-            }
-            Command::Kubelet(flags) => components::kubelet::run(*flags, shutdown).await,
-            Command::KubeProxy(flags) => components::kube_proxy::run(*flags, shutdown).await,
-            Command::PodNetwork(flags) => components::pod_network::run(flags, shutdown).await,
-            Command::Announcer(flags) => components::announcer::run(flags, shutdown).await,
-            Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
-            Command::Bench(flags) => bench::run(flags, shutdown).await,
-            Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
-            Command::History(flags) => {
-                ::why::history::command::run(flags, settings::config_file::data_dir).await
-            }
-            Command::CheckConfig(flags) => checks::run(flags).await,
-            Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
-            Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
-            Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
-            Command::Uninstall(flags) => installer::uninstall::run(flags).await,
-            Command::Tool(_) => unreachable!("run above"),
-        };
+        let outcome = run_async_command(command, shutdown).await;
         signals.abort();
         outcome
     });
@@ -130,6 +100,47 @@ fn run(command: Command) -> Result<()> {
     // Do not wait for the thread that blocks on the agent's lock.
     runtime.shutdown_background();
     outcome
+}
+
+async fn run_async_command(command: Command, shutdown: CancellationToken) -> Result<()> {
+    match command {
+        Command::Runtime(flags) => cri_server::run(*flags, shutdown).await,
+        Command::Images(flags) => {
+            let command = kubelet::images_command::run(flags, settings::config_file::data_dir);
+            shutdown.run_until_cancelled(command).await.context("interrupted")?
+        }
+        Command::Server(flags) => server::run(flags, shutdown).await,
+        Command::Agent(flags) => agent::run(flags, shutdown).await,
+        Command::Etcd(flags) => managed_etcd::command::run(flags).await,
+        Command::Certificate(flags) => rotation::command::certificate(flags).await,
+        Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
+        Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
+        Command::Store(flags) => backup::repair::run(flags, shutdown).await,
+        Command::Token(flags) => join::token_command::run(flags).await,
+        Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
+        Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,
+        Command::KubeScheduler(flags) => components::control_plane::kube_scheduler(*flags, shutdown).await,
+        Command::CloudControllerManager(flags) => {
+            components::control_plane::cloud_controller_manager(*flags, shutdown).await
+        }
+        Command::KubeControllerManager(flags) => {
+            components::control_plane::kube_controller_manager(*flags, shutdown).await
+        }
+        Command::Kubelet(flags) => components::kubelet::run(*flags, shutdown).await,
+        Command::KubeProxy(flags) => components::kube_proxy::run(*flags, shutdown).await,
+        Command::PodNetwork(flags) => components::pod_network::run(flags, shutdown).await,
+        Command::Announcer(flags) => components::announcer::run(flags, shutdown).await,
+        Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
+        Command::Bench(flags) => bench::run(flags, shutdown).await,
+        Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
+        Command::History(flags) => ::why::history::command::run(flags, settings::config_file::data_dir).await,
+        Command::CheckConfig(flags) => checks::run(flags).await,
+        Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
+        Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
+        Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
+        Command::Uninstall(flags) => installer::uninstall::run(flags).await,
+        Command::Tool(_) => unreachable!("run above"),
+    }
 }
 
 /// The first SIGTERM or SIGINT starts a graceful shutdown.

@@ -106,7 +106,7 @@ pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &
 }
 
 /// The path of this executable. After an upgrade it holds the new binary, from which the agent then starts.
-fn program_file() -> Result<PathBuf> {
+pub fn program_file() -> Result<PathBuf> {
     let executable = std::env::current_exe().context("cannot find the running executable")?;
     if executable.exists() {
         return Ok(executable);

@@ -28,8 +28,12 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let process_dir = data_dir_of(rest)
         .or_else(|| configured_data_dir(process, command, rest))
         .unwrap_or_else(|| DATA_DIR.into());
-    let in_role =
-        if role.is_empty() { !matches!(command.as_str(), "uninstall" | "stop") } else { command == role };
+    // The container runtime is stopped after its pods, and has no --data-dir to be recognized by.
+    let in_role = if role.is_empty() {
+        !matches!(command.as_str(), "uninstall" | "stop" | "runtime")
+    } else {
+        command == role
+    };
     let process_dir = Path::new(&format!("/proc/{}/cwd", process.pid)).join(process_dir);
     let resolved = process_dir.canonicalize().ok().zip(data_dir.canonicalize().ok());
     in_role && (process_dir == data_dir || resolved.is_some_and(|(process_dir, ours)| process_dir == ours))

@@ -12,6 +12,8 @@ use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use host::process::ProcessError;
 use join::skew::{self, Skew};
+use kubelet::config::RuntimeKind;
+use kubelet::managed_runtime::choice::RuntimeChoice;
 use serde_json::Value;
 use settings::command_line::Origin;
 
@@ -40,6 +42,20 @@ pub struct UpgradeFlags {
     /// Only take the snapshot of the running server, as the Debian package does before it restarts it
     #[arg(long, conflicts_with_all = ["binary", "no_snapshot"])]
     pub snapshot_only: bool,
+}
+
+/// Refuses a binary from before the built-in runtime on a node that uses it. It would start every pod again in containerd.
+async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
+    let choice = RuntimeChoice::read(data_dir)?;
+    if choice.runtime == Some(RuntimeKind::Builtin) && choice.endpoint.is_none() {
+        host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await.with_context(|| {
+            format!(
+                "{} has no built-in runtime; first move this node to --container-runtime containerd",
+                binary.display()
+            )
+        })?;
+    }
+    Ok(())
 }
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
@@ -81,6 +97,7 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     );
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
     service.check_version_skew(&to).await?;
+    check_container_runtime(&new, &service.data_dir).await?;
     if let Some(installation) = service.installation.clone().filter(|_| !flags.no_snapshot) {
         installation
             .save_before_upgrade()

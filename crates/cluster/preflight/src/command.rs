@@ -8,7 +8,7 @@ use api_machinery::terminal::escape;
 use clap::Args;
 
 use crate::finding::{Finding, Status};
-use crate::setup::{CNI_PLUGINS_DIR, Node, Setup};
+use crate::setup::{CNI_PLUGINS_DIR, Node, Runtime, Setup};
 use crate::{cgroups, firewall, kernel, names, ports, privileges, programs, ranges};
 
 /// Flags of `skiff check-config`.
@@ -104,8 +104,9 @@ pub async fn at_start(setup: &Setup) -> Result<()> {
 }
 
 /// The programs that the nodes of `skiff cluster` need. They have their own ports, addresses and rules.
-pub fn check_local_cluster(etcd: bool) -> Vec<Finding> {
-    let node = Node { cni_plugins: Some(CNI_PLUGINS_DIR.into()), kube_proxy: true, ..Node::default() };
+pub fn check_local_cluster(etcd: bool, runtime: Runtime) -> Vec<Finding> {
+    let node =
+        Node { runtime, cni_plugins: Some(CNI_PLUGINS_DIR.into()), kube_proxy: true, ..Node::default() };
     let mut findings = programs::check(&Setup { etcd, node: Some(node), ..Setup::default() });
     let tools = ["unshare", "nsenter", "setsid"];
     findings.extend(tools.map(|name| programs::check_program(name, "util-linux", true, "no node can start")));

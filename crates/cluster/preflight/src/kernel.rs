@@ -4,10 +4,12 @@ use std::io::Read;
 use std::path::Path;
 
 use crate::finding::{Finding, or_passed};
-use crate::setup::{Node, Setup};
+use crate::setup::{Node, Runtime, Setup};
 
 /// The oldest kernel on which upstream supports kube-proxy's nftables mode.
 const MIN_KERNEL_VERSION: (u32, u32) = (5, 13);
+/// The first kernel with `mount_setattr`.
+const MIN_BUILTIN_KERNEL_VERSION: (u32, u32) = (5, 12);
 /// Limit on the decompressed kernel configuration.
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
@@ -25,7 +27,8 @@ const CONTAINERS: [Feature; 9] = [
     ("BRIDGE", "bridge"),
     ("BRIDGE_NETFILTER", "br_netfilter"),
 ];
-const SERVICES: [Feature; 8] = [
+const SERVICES: [Feature; 9] = [
+    ("NF_CT_NETLINK", "nf_conntrack_netlink"),
     ("NF_TABLES", "nf_tables"),
     ("NF_CONNTRACK", "nf_conntrack"),
     ("NF_NAT", "nf_nat"),
@@ -35,6 +38,7 @@ const SERVICES: [Feature; 8] = [
     ("NFT_NUMGEN", "nft_numgen"),
     ("NFT_REJECT", "nft_reject"),
 ];
+const HOST_PORTS: Feature = ("NFT_FIB_INET", "nft_fib_inet");
 const VXLAN: Feature = ("VXLAN", "vxlan");
 
 pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
@@ -44,6 +48,7 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     let mut needed = CONTAINERS.to_vec();
     needed.extend(SERVICES.into_iter().filter(|_| node.kube_proxy));
     needed.extend(node.vxlan.then_some(VXLAN));
+    needed.extend(matches!(node.runtime, Runtime::Builtin { .. }).then_some(HOST_PORTS));
     match read_config(release) {
         Some(config) => {
             let index =
@@ -61,17 +66,45 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     {
         findings.extend(check_ipv6());
     }
-    if node.runtime_endpoint.is_none() {
+    if !matches!(node.runtime, Runtime::External(_)) {
         let existing = setup.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-        findings.extend(host::mount::filesystem_of(existing).ok().and_then(|kind| check_file_system(&kind)));
+        let file_system = host::mount::filesystem_of(existing).ok();
+        findings.extend(file_system.as_deref().and_then(check_file_system));
+        if matches!(node.runtime, Runtime::Builtin { .. }) {
+            findings.extend(check_builtin_runtime(release, file_system.as_deref()));
+        }
     }
     findings
 }
 
-fn check_version(release: &str) -> Finding {
+fn check_builtin_runtime(release: &str, file_system: Option<&str>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if parse_version(release).is_some_and(|version| version < MIN_BUILTIN_KERNEL_VERSION) {
+        findings.push(Finding::failure(
+            format!(
+                "the built-in runtime needs Linux {}.{}",
+                MIN_BUILTIN_KERNEL_VERSION.0, MIN_BUILTIN_KERNEL_VERSION.1
+            ),
+            "Upgrade the kernel, or use --container-runtime containerd.",
+        ));
+    }
+    if file_system == Some("overlay") {
+        findings.push(Finding::failure(
+            "the data directory is on overlayfs, where the built-in runtime cannot create containers",
+            "Mount a volume there, or use --container-runtime containerd.",
+        ));
+    }
+    findings
+}
+
+fn parse_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers =
         release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().ok());
-    match numbers.next().flatten().zip(numbers.next().flatten()) {
+    numbers.next().flatten().zip(numbers.next().flatten())
+}
+
+fn check_version(release: &str) -> Finding {
+    match parse_version(release) {
         Some(found) if found >= MIN_KERNEL_VERSION => Finding::passed(format!("Linux {release}")),
         Some(_) => Finding::warning(
             format!(

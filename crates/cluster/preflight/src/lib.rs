@@ -18,4 +18,4 @@ mod setup;
 
 pub use command::{CheckConfigFlags, at_start, check_config, check_local_cluster};
 pub use finding::{Finding, Status};
-pub use setup::{CNI_PLUGINS_DIR, Node, Setup};
+pub use setup::{CNI_PLUGINS_DIR, Node, Runtime, Setup};

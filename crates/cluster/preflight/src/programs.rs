@@ -7,7 +7,7 @@ use std::path::Path;
 use host::access::{find_program, is_executable};
 
 use crate::finding::Finding;
-use crate::setup::{Node, Setup};
+use crate::setup::{Node, Runtime, Setup};
 
 /// The CNI plugins that every pod needs.
 const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
@@ -18,15 +18,20 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         findings.push(check_program("etcd", "etcd-server", true, "the server cannot run its etcd member"));
     }
     let Some(node) = &setup.node else { return findings };
-    match &node.runtime_endpoint {
-        Some(socket) => findings.push(check_external_runtime(socket)),
-        None => findings.extend(check_own_runtime(node)),
+    match &node.runtime {
+        Runtime::Builtin { oci_programs } => findings.extend(check_builtin_runtime(oci_programs)),
+        Runtime::Containerd => findings.extend(check_containerd(node)),
+        Runtime::External(socket) => findings.push(check_external_runtime(socket)),
     }
-    findings.extend([
-        check_program("nft", "nftables", node.kube_proxy, "Services and NetworkPolicies do not work"),
-        check_program("iptables", "iptables", false, "pods with a hostPort do not start"),
-        check_program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
-    ]);
+    if !matches!(node.runtime, Runtime::Builtin { .. }) {
+        findings.push(check_program("iptables", "iptables", false, "pods with a hostPort do not start"));
+    }
+    findings.push(check_program(
+        "nft",
+        "nftables",
+        node.kube_proxy,
+        "Services and NetworkPolicies do not work",
+    ));
     // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
     findings.push(Finding::passed(match find_program("mount.nfs") {
         Some(path) => path.display().to_string(),
@@ -50,7 +55,19 @@ pub fn check_program(name: &str, package: &str, required: bool, consequence: &st
     }
 }
 
-fn check_own_runtime(node: &Node) -> Vec<Finding> {
+fn check_builtin_runtime(oci_programs: &[String]) -> Vec<Finding> {
+    let mut findings = vec![Finding::passed("the built-in container runtime")];
+    findings.extend(oci_programs.iter().map(|program| match find_program(program) {
+        Some(path) => Finding::passed(path.display().to_string()),
+        None => Finding::failure(
+            format!("the OCI runtime {program} is not installed, so its pods cannot start"),
+            "Install it, or remove it from --oci-runtime and --runtime-handler.",
+        ),
+    }));
+    findings
+}
+
+fn check_containerd(node: &Node) -> Vec<Finding> {
     const SHIM: &str = "containerd-shim-runc-v2";
     const NO_PODS: &str = "no pod can start";
     // containerd also looks beside its own file.
@@ -92,7 +109,7 @@ fn check_external_runtime(socket: &Path) -> Finding {
     };
     Finding::failure(
         format!("--container-runtime-endpoint: {}: {problem}", socket.display()),
-        "Start that runtime, or omit the flag to have Skiff run containerd.",
+        "Start that runtime, or omit the flag to have Skiff run one.",
     )
 }
 

@@ -35,8 +35,8 @@ pub struct Node {
     pub service_cidrs: Vec<Range>,
     /// `--cluster-domain`.
     pub cluster_domain: String,
-    /// The socket of an external container runtime.
-    pub runtime_endpoint: Option<PathBuf>,
+    /// Its container runtime.
+    pub runtime: Runtime,
     /// The directory of CNI plugins, unless another pod network provides them.
     pub cni_plugins: Option<PathBuf>,
     /// Whether Skiff's pod network uses VXLAN.
@@ -45,6 +45,21 @@ pub struct Node {
     pub kube_proxy: bool,
     /// The routing protocol number of the routes to other nodes' pods.
     pub route_protocol: u8,
+}
+
+/// The container runtime of a node.
+#[derive(Clone, Debug, Default)]
+pub enum Runtime {
+    /// The built-in one.
+    Builtin {
+        /// The external OCI runtimes that it is told to use.
+        oci_programs: Vec<String>,
+    },
+    /// A containerd that Skiff runs.
+    #[default]
+    Containerd,
+    /// Another runtime, with its socket.
+    External(PathBuf),
 }
 
 /// A port that Skiff listens on.

@@ -19,7 +19,7 @@ use crate::containerd::Layout;
 use crate::events::EventRecorder;
 use crate::image_archives::{ArchiveImporter, ImageLoader, ImportedNames};
 use crate::network;
-use crate::runtime::{Runtime, snapshotter};
+use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
@@ -61,12 +61,7 @@ impl ExternalRuntimeManager {
     }
 
     async fn import_images(&self, runtime_name: &str, info: &StringMap) {
-        // Docker measures its whole directory for this call.
-        let filesystems = match runtime_name {
-            "containerd" => self.runtime.filesystems().await.ok(),
-            _ => None,
-        };
-        let loader = ImageLoader::of(runtime_name, &self.socket, filesystems.and_then(snapshotter));
+        let loader = ImageLoader::detect(self.runtime.as_ref(), runtime_name, &self.socket).await;
         if info.get("config").is_some_and(|config| config.contains(PAUSE_IMAGE))
             && let Err(error) = self.import_pause_image(&loader).await
         {

@@ -21,3 +21,21 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     paths.stable_sort();
     Ok(paths)
 }
+
+/// Reads a JSON record whose field `format` must have this value; `None` if the file is missing.
+pub(crate) fn read_versioned<T: serde::de::DeserializeOwned>(
+    path: &Path,
+    format: u32,
+) -> io::Result<Option<T>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => bytes?,
+    };
+    let record: serde_json::Value = serde_json::from_slice(&bytes)?;
+    if record["format"] != format {
+        let message =
+            format!("it has format {}, and this version of Skiff reads format {format}", record["format"]);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(Some(serde_json::from_value(record)?))
+}

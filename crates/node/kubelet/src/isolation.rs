@@ -11,6 +11,7 @@ use cri::messages::{
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use crate::config::RuntimeKind;
 use crate::events::EventRecorder;
 use crate::lifecycle::NodeFacts;
 use crate::node_info::NodeInfo;
@@ -48,7 +49,7 @@ pub(crate) struct IsolationResolver {
     pub node: Arc<NodeInfo>,
     pub events: EventRecorder,
     pub paths: Paths,
-    pub own_containerd: bool,
+    pub managed_runtime: Option<RuntimeKind>,
 }
 
 impl IsolationResolver {
@@ -89,16 +90,18 @@ impl IsolationResolver {
             let mapping = self.id_mapping(pod, &handler, features.user_namespaces);
             id_mappings.push(mapping.map_err(IsolationError::Failed)?);
         }
-        // Skiff's own containerd confines only pods that ask for a label: the others may rely on unlabelled host paths.
-        let confined = !self.own_containerd
+        // A runtime that Skiff runs confines only pods that ask for a label: the others may rely on unlabelled host paths.
+        let confined = self.managed_runtime.is_none()
             || selinux_options(pod, None).is_some()
             || all_containers(pod).any(has_label);
         let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
+        // containerd would invent a label for a pod without one. The built-in runtime does not, and may refuse any label.
+        let needs_default_label = !confined && self.managed_runtime == Some(RuntimeKind::Containerd);
         Ok(PodIsolation {
             id_mappings,
             recursive_read_only: features.recursive_read_only_mounts,
             relabel: self.node.facts.selinux && confined,
-            default_label: (self.node.facts.selinux && !confined).then_some(unconfined),
+            default_label: (self.node.facts.selinux && needs_default_label).then_some(unconfined),
         })
     }
 
@@ -112,8 +115,8 @@ impl IsolationResolver {
             bail!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces");
         }
         let failed = |error| anyhow!("create user namespace: {error}");
-        if self.own_containerd {
-            user_namespaces::allow_traversal(&self.paths.data_dir).map_err(failed)?;
+        if let Some(runtime) = self.managed_runtime {
+            user_namespaces::allow_traversal(&self.paths.data_dir, runtime).map_err(failed)?;
         }
         user_namespaces::mapping(&self.paths.pods_dir(), uid(pod)).map_err(failed)
     }

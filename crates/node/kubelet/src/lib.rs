@@ -14,17 +14,20 @@
 //!    pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
+//!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
 //!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `server`, `cloud_disks`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
-//! 7. `kubelet`, which constructs and starts all of these, and `options`, which turns flags into a [`Config`].
+//! 7. `kubelet`, which constructs and starts all of these, `options`, which turns flags into a [`Config`], and
+//!    `images_command`.
 
 mod admission;
 mod allocation;
 mod api;
 pub mod archive;
+pub mod builtin_runtime;
 mod cgroups;
 mod cloud_disks;
 pub mod config;
@@ -45,6 +48,7 @@ mod host_ports;
 mod host_setup;
 mod image_archives;
 mod images;
+pub mod images_command;
 mod isolation;
 mod keyed_lock;
 mod kubelet;
@@ -53,6 +57,7 @@ mod local_path;
 pub mod log_links;
 mod log_reader;
 mod log_rotation;
+pub mod managed_runtime;
 mod metrics;
 pub mod network;
 pub mod network_gate;
@@ -73,6 +78,7 @@ pub mod podspec;
 mod probes;
 mod runtime;
 mod runtime_class;
+pub mod runtime_daemon;
 mod runtime_manager;
 mod server;
 mod static_pods;
@@ -90,6 +96,6 @@ mod worker_registry;
 mod fake_api;
 
 pub use config::Config;
-pub use host_setup::check as check_host;
-pub use kubelet::{Error, run};
+
+pub use kubelet::{Error, check_host, run};
 pub use server::ServerError;

@@ -111,6 +111,15 @@ pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent")
 }
 
+pub(crate) fn builtin_runtime_dir_in(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/runtime")
+}
+
+/// The directory with the CNI configuration of Skiff's pod network.
+pub(crate) fn cni_config_dir_in(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/cni/net.d")
+}
+
 /// Upstream's default `--root-dir`, which the manifests of drivers and plugins assume.
 pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// The directories below it that CSI and DRA drivers use. Skiff keeps them in the agent directory.

@@ -10,7 +10,10 @@ use anyhow::{Context as _, Result};
 use api_machinery::terminal::escape;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
+use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
+use kubelet::managed_runtime::choice::RuntimeChoice;
+use kubelet::managed_runtime::daemon_of;
 
 /// Flags of a command that runs a stock program.
 #[derive(Args)]
@@ -43,8 +46,16 @@ pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<(
 
 /// Runs ctr on Skiff's containerd, in the namespace of Kubernetes' containers, unless the user selects others.
 pub fn ctr(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let program = find_program("ctr", "install containerd")?;
     let directory = std::path::absolute(flags.data_dir.map_or_else(data_dir, Ok)?).context("--data-dir")?;
+    // A user who may not read the record gets ctr's own error about the socket.
+    let is_builtin = RuntimeChoice::read(&directory)
+        .is_ok_and(|choice| choice.runtime == Some(RuntimeKind::Builtin) && choice.endpoint.is_none());
+    anyhow::ensure!(
+        !is_builtin,
+        "this node runs the built-in runtime, not containerd; use `skiff images`, or crictl with unix://{}",
+        daemon_of(RuntimeKind::Builtin, &directory).socket.display()
+    );
+    let program = find_program("ctr", "install containerd")?;
     let socket = Layout::under(&directory).socket;
     let mut env = vec![("CONTAINERD_ADDRESS", socket.into()), ("CONTAINERD_NAMESPACE", "k8s.io".into())];
     env.retain(|(name, _)| var_os(name).is_none_or(|value| value.is_empty()));

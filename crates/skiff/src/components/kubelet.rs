@@ -21,7 +21,8 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };
-    let config = with_external_hooks(flags.to_config(&file, serving)?);
+    let mut config = with_external_hooks(flags.to_config(&file, serving)?);
+    config.builtin.program = crate::node_process::program_file()?;
     if let Some(address) = flags.healthz_address(&file) {
         Server::bind(address, None).await?.with_component(Component::Kubelet).start(&context, None);
     }

@@ -31,6 +31,9 @@ pub struct CreateFlags {
     /// Image archives to import into every node
     #[arg(long)]
     image: Vec<PathBuf>,
+    /// Container runtime of the nodes; defaults to containerd if that is installed with runc and the CNI plugins
+    #[arg(long, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME", value_parser = ["builtin", "containerd"])]
+    container_runtime: Option<String>,
     /// Pod network backend
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pod_network: PodNetwork,
@@ -51,7 +54,12 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
             flags.nodes
         );
     }
-    requirements::check_programs(flags.servers > 1)?;
+    let runtime = match flags.container_runtime.as_deref() {
+        Some("containerd") => preflight::Runtime::Containerd,
+        // Without the flag, nodes use containerd only if nothing that it needs is missing.
+        _ => preflight::Runtime::Builtin { oci_programs: Vec::new() },
+    };
+    requirements::check_programs(flags.servers > 1, runtime)?;
     if flags.internet && !Path::new(RESOLVER).exists() {
         bail!("--internet requires {RESOLVER}");
     }
@@ -80,6 +88,7 @@ async fn create_nodes(layout: &Layout, flags: &CreateFlags) -> Result<()> {
         servers,
         pod_network: flags.pod_network,
         internet: flags.internet,
+        container_runtime: flags.container_runtime.clone(),
     };
     let text = serde_json::to_vec_pretty(&description).context("cannot encode cluster.json")?;
     host::files::write_atomic(&layout.description_file(), &text, 0o600)

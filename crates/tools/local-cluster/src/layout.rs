@@ -46,6 +46,9 @@ pub struct Description {
     /// Whether the cluster has egress.
     #[serde(default)]
     pub internet: bool,
+    /// The nodes' `--container-runtime`; without it each uses its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_runtime: Option<String>,
 }
 
 fn one() -> usize {

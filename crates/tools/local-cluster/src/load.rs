@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use host::process::{LinuxRunner, Runner};
 
-use crate::layout::{DATA_DIR, Layout};
+use crate::layout::{DATA_DIR, Layout, PROGRAM};
 use crate::nodes;
 
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -20,7 +20,12 @@ pub async fn load(layout: &Layout, all_nodes: &[String], file: &Path) -> Result<
         if let Some(init) = nodes::init_process(layout, node)? {
             let inside = format!("{DATA_DIR}/agent/images/{name}.new");
             let socket = format!("{DATA_DIR}/agent/containerd/containerd.sock");
-            let words = ["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside];
+            // A node without this record may still run a version of Skiff that has no `skiff images`.
+            let words = if layout.data_dir(node).join("agent/container-runtime.json").exists() {
+                vec![PROGRAM, "images", "--data-dir", DATA_DIR, "import", &inside]
+            } else {
+                vec!["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside]
+            };
             let command = host::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT);
             if let Err(error) = LinuxRunner.run(&command).await {
                 std::fs::remove_file(&copy_path)

@@ -167,7 +167,8 @@ async fn run_skiff(
         &network,
     ];
     let words = [PROGRAM.to_owned()].into_iter().chain(role_arguments(description, number));
-    let words = words.chain(common_flags.map(str::to_owned)).collect();
+    let runtime_flag = description.container_runtime.iter().map(|name| format!("--container-runtime={name}"));
+    let words = words.chain(common_flags.map(str::to_owned)).chain(runtime_flag).collect();
     let log = format!("{DATA_DIR}/{LOG}");
     run_daemon(init, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
 }

@@ -17,8 +17,8 @@ pub fn check_privileges() -> Result<()> {
 }
 
 /// Refuses at once what would otherwise end in a timeout, with nodes that are not ready.
-pub fn check_programs(etcd: bool) -> Result<()> {
-    let findings = preflight::check_local_cluster(etcd);
+pub fn check_programs(etcd: bool, runtime: preflight::Runtime) -> Result<()> {
+    let findings = preflight::check_local_cluster(etcd, runtime);
     let failures = findings.iter().filter(|finding| finding.status == Status::Failure);
     let failures: Vec<String> = failures.map(ToString::to_string).collect();
     if !failures.is_empty() {

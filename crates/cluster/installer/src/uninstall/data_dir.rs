@@ -8,9 +8,15 @@ use host::mount::{LinuxMounts, Mounts, unmount_under};
 /// Everything that Skiff creates at the top of a data directory.
 const OWN_ENTRIES: [&str; 6] =
     ["agent", "cpu_manager_state", "device-plugins", "pod-resources", "server", "storage"];
-/// Mounts below these belong to pods and containerd. Any other mount is the user's.
-const OWN_MOUNT_PARENTS: [&str; 4] =
-    ["agent/pods", "agent/plugins", "agent/containerd/root", "agent/containerd/state"];
+/// Mounts below these belong to pods and their runtime. Any other mount is the user's.
+const OWN_MOUNT_PARENTS: [&str; 6] = [
+    "agent/pods",
+    "agent/plugins",
+    "agent/containerd/root",
+    "agent/containerd/state",
+    "agent/runtime/containers",
+    "agent/runtime/sandboxes",
+];
 
 /// A data directory, resolved once.
 pub struct DataDir {

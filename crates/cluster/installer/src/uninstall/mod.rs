@@ -18,8 +18,10 @@ use host::cgroup::{Driver, Groups, Hierarchy};
 use host::links::{self, Change};
 use host::process::Identity;
 use ipnet::IpNet;
-use kubelet::containerd::{Containerd, Layout};
+use kubelet::config::RuntimeKind;
+use kubelet::containerd::Layout;
 use kubelet::log_links::{self, POD_LOGS};
+use kubelet::managed_runtime::{ManagedRuntime, is_pod_process};
 use kubelet::podspec::PodCgroupNames;
 use serde_json::Value;
 use settings::cluster::ClusterSettings;
@@ -112,7 +114,8 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
     let layout = Layout::under(data_dir);
     terminate_all(|process| is_runtime_process(process, data_dir)).await?;
     on_disk.unmount_own()?;
-    remove_cgroups(&flags.cgroup_root, layout.cgroup_driver()).await?;
+    let driver = ManagedRuntime::as_last_started(data_dir)?.map(|runtime| runtime.cgroup_driver());
+    remove_cgroups(&flags.cgroup_root, driver.unwrap_or(Driver::Cgroupfs)).await?;
     // An agent may have its pod CIDRs from the server.
     let adopted = ClusterSettings::read_copy(data_dir);
     let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
@@ -125,17 +128,6 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
         Some(directory) => data_dir::remove_tree(directory),
         None => Ok(()),
     }
-}
-
-/// Skiff's own containerd as it was last configured, if this machine has run it.
-fn own_containerd(data_dir: &Path) -> Result<Option<Containerd>> {
-    let layout = Layout::under(data_dir);
-    if !layout.config_file().exists() {
-        return Ok(None);
-    }
-    let usual = kubelet::Config::new("", data_dir);
-    let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
-    Ok(Some(containerd.with_cgroup_driver(layout.cgroup_driver()).with_existing_configuration()))
 }
 
 fn remove_installed_files(root: &Path) -> Result<()> {
@@ -154,8 +146,11 @@ fn remove_installed_files(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether it is containerd, a shim or runc with a path below the data directory among its arguments.
+/// Whether it is a container's monitor, or containerd, a shim or runc with a path below the data directory among its arguments.
 fn is_runtime_process(process: &Identity, data_dir: &Path) -> bool {
+    if is_pod_process(RuntimeKind::Builtin, data_dir, process) {
+        return true;
+    }
     let socket = Layout::under(data_dir).socket;
     let program =
         process.program().and_then(|program| Some(program.file_name()?.to_string_lossy().into_owned()));
@@ -176,15 +171,18 @@ fn remove_pod_logs(uid: &str) -> Result<()> {
         .context("cannot remove container log symlinks")
 }
 
-/// Removes all pod sandboxes, and with them their networks and mounts, then stops containerd.
+/// Removes all pod sandboxes, and with them their networks and mounts, then stops the runtime.
 async fn remove_containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
     kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
-    let Some(containerd) = own_containerd(data_dir)? else { return Ok(()) };
-    let running =
-        containerd.ensure_running().await.context("cannot start containerd to remove its containers")?;
-    let client = cri::Client::new(&layout.socket);
+    let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };
+    let daemon = runtime.daemon();
+    let running = runtime
+        .ensure_running()
+        .await
+        .with_context(|| format!("cannot start {} to remove its containers", daemon.name))?;
+    let client = cri::Client::new(&daemon.socket);
     let pods = client
         .list_pod_sandbox(ListPodSandboxRequest::default())
         .await
@@ -193,7 +191,7 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
     for pod in &pods {
         match remove_sandbox(&client, &pod.id).await {
             // Such plugins often need the API server, which is gone. The containers have stopped by then.
-            Err(error) if layout.has_external_cni() => {
+            Err(error) if runtime.has_external_cni() => {
                 tracing::warn!("{error:#}; its CNI plugin may leave state")
             }
             removed => removed?,
@@ -203,7 +201,7 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
     if !pods.is_empty() {
         println!("removed {} pods", pods.len());
     }
-    containerd.stop(running).await?;
+    daemon.stop(running).await?;
     Ok(())
 }
 

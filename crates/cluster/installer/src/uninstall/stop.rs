@@ -1,16 +1,14 @@
 //! `skiff stop`: stops everything that Skiff runs on this machine, and deletes nothing. The next start is like one after a reboot.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result};
 use clap::Args;
 use cri::messages::{
     ListContainersRequest, ListPodSandboxRequest, StopContainerRequest, StopPodSandboxRequest,
 };
-use kubelet::containerd::{Containerd, Layout};
+use kubelet::managed_runtime::ManagedRuntime;
 
 use super::data_dir::DataDir;
-use super::{InstallationFlags, own_containerd, release_host, stop_processes};
+use super::{InstallationFlags, release_host, stop_processes};
 
 /// Flags of `skiff stop`.
 #[derive(Args, Clone, Debug)]
@@ -33,23 +31,25 @@ pub async fn run(flags: StopFlags) -> Result<()> {
     let on_disk = DataDir::resolve(&data_dir)?;
     stop_processes(&data_dir, &["stop"]).await?;
     managed_etcd::command::uninstall(&data_dir, false).await?;
-    let Some(containerd) = own_containerd(&data_dir)? else {
+    let Some(runtime) = ManagedRuntime::as_last_started(&data_dir)? else {
         // The mounts, cgroups and rules of another runtime's containers are still in use.
-        println!("Skiff was stopped. It runs no containerd here, so no containers were stopped");
+        println!("Skiff was stopped. It runs no container runtime here, so no containers were stopped");
         return Ok(());
     };
-    let pods = stop_pods(&containerd, &data_dir, flags.grace_period).await?;
+    let pods = stop_pods(&runtime, flags.grace_period).await?;
     release_host(&data_dir, &on_disk, &flags.installation).await?;
     println!("Skiff was stopped, with {pods} pods");
     Ok(())
 }
 
-/// Stops all pods and then containerd. Their containers are kept, for logs and restart counts.
-async fn stop_pods(containerd: &Containerd, data_dir: &Path, grace_period: u16) -> Result<usize> {
-    let layout = Layout::under(data_dir);
-    let running =
-        containerd.ensure_running().await.context("cannot start containerd to stop its containers")?;
-    let client = cri::Client::new(&layout.socket);
+/// Stops all pods and then the runtime. Their containers are kept, for logs and restart counts.
+async fn stop_pods(runtime: &ManagedRuntime, grace_period: u16) -> Result<usize> {
+    let daemon = runtime.daemon();
+    let running = runtime
+        .ensure_running()
+        .await
+        .with_context(|| format!("cannot start {} to stop its containers", daemon.name))?;
+    let client = cri::Client::new(&daemon.socket);
     let containers =
         client.list_containers(ListContainersRequest::default()).await.context("cannot list containers")?;
     let stops = containers.containers.into_iter().map(|container| {
@@ -64,7 +64,7 @@ async fn stop_pods(containerd: &Containerd, data_dir: &Path, grace_period: u16) 
     for sandbox in &sandboxes.items {
         match client.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() }).await {
             // Such plugins often need the API server, which is gone.
-            Err(error) if layout.has_external_cni() => {
+            Err(error) if runtime.has_external_cni() => {
                 tracing::warn!("{error}; the CNI plugin may leave state")
             }
             stopped => {
@@ -72,6 +72,6 @@ async fn stop_pods(containerd: &Containerd, data_dir: &Path, grace_period: u16) 
             }
         }
     }
-    containerd.stop(running).await?;
+    daemon.stop(running).await?;
     Ok(sandboxes.items.len())
 }

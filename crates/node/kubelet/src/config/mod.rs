@@ -5,6 +5,7 @@ mod endpoints;
 pub mod eviction;
 pub mod image_gc;
 mod machine;
+mod runtime;
 pub mod shutdown;
 mod timing;
 
@@ -21,11 +22,12 @@ use self::cpu_manager::CpuManagerSettings;
 use self::eviction::EvictionSettings;
 use self::image_gc::ImageSettings;
 use crate::credentials::Provider;
-use crate::paths::Paths;
+use crate::paths::{Paths, builtin_runtime_dir_in};
 use crate::podspec::PodCgroupNames;
 
 pub use self::endpoints::EnabledEndpoints;
 pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
+pub use self::runtime::{BuiltinSettings, RuntimeHandler, RuntimeKind};
 pub use self::timing::Timing;
 pub use crate::cpu_set::CpuSet;
 
@@ -75,8 +77,12 @@ pub struct Config {
     pub container_log_max_size: u64,
     /// `containerLogMaxFiles`: the number of files per container log, including the current one.
     pub container_log_max_files: usize,
-    /// The socket of an external container runtime. Without it the kubelet runs its own containerd.
+    /// The socket of an external container runtime. Without it the kubelet runs `runtime_kind`.
     pub runtime_endpoint: Option<PathBuf>,
+    /// The runtime that the kubelet runs.
+    pub runtime_kind: RuntimeKind,
+    /// The settings of the built-in runtime.
+    pub builtin: BuiltinSettings,
     /// The containerd executable.
     pub containerd: PathBuf,
     /// Registry settings and drop-ins for that containerd.
@@ -180,6 +186,8 @@ impl Config {
             container_log_max_size: 10 << 20,
             container_log_max_files: 5,
             runtime_endpoint: None,
+            runtime_kind: RuntimeKind::Containerd,
+            builtin: BuiltinSettings::default(),
             containerd: "containerd".into(),
             containerd_additions: Default::default(),
             required_programs: Vec::new(),
@@ -230,6 +238,24 @@ impl Config {
         self.configured_data_dir = std::path::absolute(&self.data_dir)?;
         self.data_dir = host::paths::resolve(&self.data_dir)?;
         Ok(())
+    }
+
+    /// The runtime that the kubelet runs; `None` with an external one.
+    pub fn managed_runtime(&self) -> Option<RuntimeKind> {
+        self.runtime_endpoint.is_none().then_some(self.runtime_kind)
+    }
+
+    /// Whether the kubelet runs the built-in runtime.
+    pub fn runs_builtin_runtime(&self) -> bool {
+        self.managed_runtime() == Some(RuntimeKind::Builtin)
+    }
+
+    /// Each image store has its own records of who may use its images, so that none is lost when a node changes its runtime.
+    pub(crate) fn pull_records_file(&self) -> PathBuf {
+        if self.runs_builtin_runtime() {
+            return builtin_runtime_dir_in(&self.data_dir).join("pulled-images.json");
+        }
+        self.paths().pulled_images()
     }
 
     pub(crate) fn paths(&self) -> Paths {

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use host::cgroup::Driver;
 
 use crate::containerd_config::quote;
-
-/// The limit of a Unix socket path, less the terminating zero and the `.ttrpc` that containerd appends.
-const MAX_SOCKET_PATH: usize = 108 - ".ttrpc".len() - 1;
+use crate::paths::cni_config_dir_in;
+use crate::runtime_daemon::{RuntimeDaemon, socket_path};
 
 /// The setting that selects the systemd cgroup driver.
 const SYSTEMD: &str = "SystemdCgroup = true";
@@ -25,19 +24,25 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The layout under `data_dir`. A data directory whose path is too long for a socket gets its socket under
-    /// `/run/skiff`, in a directory named after the data directory.
+    /// The layout under `data_dir`.
     #[must_use]
     pub fn under(data_dir: &Path) -> Self {
         let directory = data_dir.join("agent/containerd");
-        let near = directory.join("containerd.sock");
-        let socket = if near.as_os_str().len() <= MAX_SOCKET_PATH {
-            near
-        } else {
-            let name = crc32fast::hash(data_dir.as_os_str().as_encoded_bytes());
-            PathBuf::from(format!("/run/skiff/{name:08x}/containerd.sock"))
-        };
-        Self { directory, socket, cni_config: data_dir.join("agent/cni/net.d") }
+        let socket = socket_path(data_dir, &directory, "containerd.sock");
+        Self { directory, socket, cni_config: cni_config_dir_in(data_dir) }
+    }
+
+    /// Its daemon.
+    #[must_use]
+    pub fn daemon(&self) -> RuntimeDaemon {
+        RuntimeDaemon {
+            name: "containerd",
+            directory: self.directory.clone(),
+            socket: self.socket.clone(),
+            pid_file: self.pid_file(),
+            log_file: self.log_file(),
+            identifying_argument: self.config_file(),
+        }
     }
 
     /// Its configuration file.
@@ -196,7 +201,7 @@ mod tests {
     fn a_long_data_directory_still_gets_a_socket() {
         let long = PathBuf::from(format!("/tmp/{}", "x".repeat(120)));
         let socket = Layout::under(&long).socket;
-        assert!(socket.as_os_str().len() <= MAX_SOCKET_PATH, "{}", socket.display());
+        assert!(socket.as_os_str().len() <= crate::runtime_daemon::MAX_SOCKET_PATH, "{}", socket.display());
         let other = PathBuf::from(format!("/tmp/{}", "y".repeat(120)));
         assert_ne!(socket, Layout::under(&other).socket);
     }

@@ -14,8 +14,9 @@ use host::mount::LinuxMounts;
 use host::process::{self, Identity};
 use tracing::{debug, warn};
 
-use super::{Containerd, ContainerdError, Layout};
+use super::{Containerd, Layout};
 use crate::files;
+use crate::runtime_daemon::DaemonError;
 
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
@@ -35,10 +36,10 @@ impl Containerd {
     }
 
     /// Kills the shims of containers that containerd does not know, and returns their IDs.
-    pub async fn kill_leaked_shims(&self) -> Result<Vec<String>, ContainerdError> {
+    pub async fn kill_leaked_shims(&self) -> Result<Vec<String>, DaemonError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
-        let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
+        let fail = |cause| DaemonError::File { path: "/proc".into(), cause };
         let mut leaked = Vec::new();
         // One list saves a call for each running pod.
         let sandboxes = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?.items;
@@ -96,9 +97,9 @@ impl SandboxNetworks {
     }
 
     /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
-    pub(super) async fn release_leaked(self, client: &cri::Client) -> Result<(), ContainerdError> {
+    pub(super) async fn release_leaked(self, client: &cri::Client) -> Result<(), DaemonError> {
         let mut used = Vec::new();
-        for process in process::all().map_err(ContainerdError::file(Path::new("/proc")))? {
+        for process in process::all().map_err(DaemonError::file(Path::new("/proc")))? {
             used.extend(
                 std::fs::metadata(format!("/proc/{}/ns/net", process.pid)).map(|metadata| metadata.ino()),
             );
@@ -107,8 +108,8 @@ impl SandboxNetworks {
             let Ok(metadata) = std::fs::metadata(path) else { continue };
             if !used.contains(&metadata.ino()) {
                 warn!(path = %path.display(), "removing a leaked network namespace");
-                host::mount::unmount_under(&LinuxMounts, path).map_err(ContainerdError::file(path))?;
-                std::fs::remove_file(path).map_err(ContainerdError::file(path))?;
+                host::mount::unmount_under(&LinuxMounts, path).map_err(DaemonError::file(path))?;
+                std::fs::remove_file(path).map_err(DaemonError::file(path))?;
             }
         }
         for (path, contents) in self.addresses {
@@ -119,7 +120,7 @@ impl SandboxNetworks {
             match known {
                 Err(error) if error.is_not_found() && unchanged() => {
                     warn!(path = %path.display(), "releasing a leaked pod IP address");
-                    std::fs::remove_file(&path).map_err(ContainerdError::file(&path))?;
+                    std::fs::remove_file(&path).map_err(DaemonError::file(&path))?;
                 }
                 Err(error) if !error.is_not_found() => return Err(error.into()),
                 _ => {}

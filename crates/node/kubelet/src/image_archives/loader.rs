@@ -5,9 +5,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use host::process::Command;
 
+use crate::config::RuntimeKind;
+use crate::runtime::{Runtime, snapshotter};
+
 /// How archives reach a runtime's image store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ImageLoader {
+    /// The built-in runtime, which reads archives itself.
+    Builtin { socket: PathBuf },
     /// `ctr`, with containerd's socket and the snapshotter that its CRI plugin uses.
     Ctr { socket: PathBuf, snapshotter: Option<String> },
     /// A program with a `load` command: `docker`, or `podman`, which shares CRI-O's store.
@@ -18,9 +23,19 @@ pub(crate) enum ImageLoader {
 
 impl ImageLoader {
     /// The loader for a runtime, by the name that the runtime reports.
-    pub fn of(runtime_name: &str, socket: &Path, snapshotter: Option<String>) -> Self {
+    pub async fn detect(runtime: &dyn Runtime, runtime_name: &str, socket: &Path) -> Self {
+        // Docker measures its whole directory for this call.
+        let filesystems = match runtime_name {
+            "containerd" => runtime.filesystems().await.ok(),
+            _ => None,
+        };
+        Self::of(runtime_name, socket, filesystems.and_then(snapshotter))
+    }
+
+    fn of(runtime_name: &str, socket: &Path, snapshotter: Option<String>) -> Self {
         match runtime_name {
             "containerd" => Self::Ctr { socket: socket.to_owned(), snapshotter },
+            name if name == RuntimeKind::Builtin.cri_name() => Self::Builtin { socket: socket.to_owned() },
             "docker" => Self::Load("docker"),
             "cri-o" => Self::Load("podman"),
             other => Self::Unknown(other.to_owned()),
@@ -35,6 +50,7 @@ impl ImageLoader {
                 let input = file.into_iter().flat_map(|file| [Path::new("--input"), file]);
                 Ok(Command::new(*program).args(["load", "--quiet"]).args(input))
             }
+            Self::Builtin { .. } => bail!("the built-in runtime imports only files"),
             Self::Unknown(name) => {
                 bail!("archives cannot be imported into the container runtime {name:?}; use its own tools")
             }

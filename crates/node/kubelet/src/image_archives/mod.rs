@@ -149,8 +149,8 @@ impl ArchiveImporter {
                 previous => previous.map_or(0, |failure| failure.attempts),
             };
             match import_file(&self.loader, &path).await {
-                Ok(output) => {
-                    self.names.send_modify(|names| names.extend(loader::loaded_names(&output.stdout)));
+                Ok(loaded) => {
+                    self.names.send_modify(|names| names.extend(loaded));
                     tracing::info!(archive = ?path, "imported an image archive");
                     self.imported.insert(path, fingerprint);
                     imported_any = true;
@@ -202,13 +202,25 @@ fn fingerprint_of(path: &Path) -> String {
     fingerprint.unwrap_or_else(|error| error.to_string())
 }
 
-async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
+async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Vec<String>> {
     ensure!(
         has_suffix(path, &SUPPORTED),
         "unsupported format; the name must end in {}",
         SUPPORTED.join(", ")
     );
+    import_archive(loader, path).await
+}
+
+/// Imports the archive at an absolute path. Returns the names of its images, unless the runtime is containerd.
+pub(crate) async fn import_archive(loader: &ImageLoader, path: &Path) -> Result<Vec<String>> {
     ensure!(path.metadata()?.is_file(), "not a regular file");
+    match loader {
+        ImageLoader::Builtin { socket } => Ok(cri::Client::new(socket).import_archive(path).await?),
+        _ => Ok(loader::loaded_names(&run_loader_program(loader, path).await?.stdout)),
+    }
+}
+
+async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output> {
     let Some(compression) = Compression::of(path)? else {
         let input = io::BufReader::with_capacity(1 << 16, std::fs::File::open(path)?);
         if let Some(digest) = small_code::spawn_blocking(|| damaged_blob(input)).await? {

@@ -24,7 +24,7 @@ use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
 use crate::containerd_config::Rewrites;
-use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig, repository_of};
+use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
 use crate::events::EventRecorder;
 use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
@@ -114,7 +114,7 @@ pub(crate) fn with_tag(image: &str) -> String {
 }
 
 /// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
-fn is_valid_reference(name: &str) -> bool {
+pub(crate) fn is_valid_reference(name: &str) -> bool {
     let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
     let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_valid_digest =
@@ -148,7 +148,7 @@ fn is_valid_reference(name: &str) -> bool {
 }
 
 /// As upstream, names the most common mistake, with the repository as Docker Hub would have it.
-fn invalid_reference_reason(name: &str) -> String {
+pub(crate) fn invalid_reference_reason(name: &str) -> String {
     let is_registry = |first: &str| {
         first == "localhost" || first.contains(['.', ':']) || first.contains(char::is_uppercase)
     };
@@ -183,7 +183,7 @@ impl ImageManager {
             docker_config: NodeDockerConfig::of_node(&config.data_dir),
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pull_rate: RateLimiter::new(config.timing.pull_rate),
-            pull_records: PullRecords::open(config.paths().pulled_images())?,
+            pull_records: PullRecords::open(config.pull_records_file())?,
             rewritten: RewrittenPulls::new(config),
             backoffs: Mutex::default(),
             locks: KeyedLock::default(),
@@ -410,7 +410,7 @@ impl ImageManager {
                 return response.map(drop);
             }
             delay *= 2;
-            match self.runtime.progress(&repository_of(name)).await {
+            match self.runtime.progress(name).await {
                 Ok(Some(progress)) => report(progress),
                 Ok(None) => {}
                 // The pull continues regardless.

@@ -28,11 +28,13 @@ pub(super) struct RewrittenPulls {
 
 impl RewrittenPulls {
     pub fn new(config: &Config) -> Self {
-        Self {
-            rewrites: config.containerd_additions.rewrites.clone(),
-            socket: Layout::under(&config.data_dir).socket,
-            locks: KeyedLock::default(),
-        }
+        // The built-in runtime rewrites names itself.
+        let rewrites = if config.runs_builtin_runtime() {
+            Rewrites::default()
+        } else {
+            config.containerd_additions.rewrites.clone()
+        };
+        Self { rewrites, socket: Layout::under(&config.data_dir).socket, locks: KeyedLock::default() }
     }
 
     /// CRI has no calls for names.

@@ -189,7 +189,7 @@ impl Kubelet {
         cgroups: &Arc<CgroupManager>,
     ) -> RuntimeManager {
         let Self { context, config, runtime, events, .. } = self;
-        let own_containerd = config.runtime_endpoint.is_none();
+        let managed_runtime = config.managed_runtime();
         let classes =
             Arc::new(RuntimeClassManager { client: context.client.clone(), handlers: Mutex::default() });
         let api = Api::all(context.client.clone());
@@ -201,7 +201,7 @@ impl Kubelet {
                 node: node.clone(),
                 events: events.clone(),
                 paths: config.paths(),
-                own_containerd,
+                managed_runtime,
             },
             env: EnvResolver {
                 objects: objects.clone(),
@@ -224,7 +224,7 @@ impl Kubelet {
             user_namespaced: self.user_namespaced.clone(),
             network_gate: config.network_gate.clone(),
             resolv_conf: config.resolv_conf.clone(),
-            own_containerd,
+            managed_runtime,
         }
     }
 }

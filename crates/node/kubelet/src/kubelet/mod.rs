@@ -20,14 +20,14 @@ use tokio::sync::watch;
 use transport::retry::Backoff;
 
 use crate::config::Config;
-use crate::containerd::manager::ContainerdManager;
-use crate::containerd::{Containerd, ContainerdError};
 use crate::cpu_manager::CpuManager;
 use crate::eviction::{self, Conditions};
 use crate::external_runtime::ExternalRuntimeManager;
 use crate::host_ports::HostPortRestorer;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
+use crate::managed_runtime::manager::RuntimeSupervisor;
+use crate::managed_runtime::{ManagedRuntime, choice, runtime_socket};
 use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
 use crate::paths::POD_RESOURCES_DIR;
@@ -35,6 +35,7 @@ use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
 use crate::pod_workers::{self, NodeConditions, SyncLoop};
 use crate::podspec::{ClusterFacts, NodeResources};
+use crate::runtime_daemon::DaemonError;
 use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
 use crate::stats::Stats;
@@ -59,9 +60,9 @@ pub enum Error {
     /// The host contradicts the configuration.
     #[error("{0}")]
     Host(anyhow::Error),
-    /// Skiff's own containerd cannot be set up.
+    /// The container runtime cannot be set up.
     #[error(transparent)]
-    Containerd(#[from] ContainerdError),
+    Runtime(#[from] DaemonError),
     /// The kubelet's server cannot be started.
     #[error(transparent)]
     Server(#[from] ServerError),
@@ -73,9 +74,15 @@ impl Error {
     }
 }
 
+/// Fails if the host, or what runs on it, contradicts the configuration. Changes nothing.
+pub fn check_host(config: &Config) -> anyhow::Result<()> {
+    host_setup::check(config)?;
+    choice::check_change(config)
+}
+
 /// Runs the kubelet until `context.shutdown`. Containers keep running. Fails only during startup.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
-    host_setup::check(&config).map_err(Error::Host)?;
+    check_host(&config).map_err(Error::Host)?;
     host_setup::configure_process(&config);
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
@@ -89,17 +96,9 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         Some((address, tls)) => Some(server::bind(*address, tls, &config.tls).await?),
         None => None,
     };
-    let (socket, containerd) = match &config.runtime_endpoint {
-        Some(socket) => (socket.clone(), None),
-        None => {
-            let program = config.containerd.clone();
-            let plugins = config.cni_plugins.clone();
-            let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
-            let containerd = containerd.with_additions(config.containerd_additions.clone());
-            let containerd = if config.external_cni { containerd.with_external_cni() } else { containerd };
-            (containerd.layout().socket.clone(), Some(containerd.with_cgroup_driver(config.cgroup_driver)))
-        }
-    };
+    choice::remember(&config).await?;
+    let managed = ManagedRuntime::configure(&config)?;
+    let socket = runtime_socket(&config);
     let shutdown = context.shutdown.clone();
     let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
     let runtime = Arc::new(runtime);
@@ -110,7 +109,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     if kubelet.config.host.iptables_util_chains {
         kubelet.spawn(host_setup::sync_iptables_chains());
     }
-    shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
+    shutdown.run_until_cancelled(kubelet.run(managed, bound)).await.unwrap_or(Ok(()))
 }
 
 fn node_addresses(config: &Config) -> Vec<IpAddr> {
@@ -121,20 +120,19 @@ fn node_addresses(config: &Config) -> Vec<IpAddr> {
 }
 
 impl Kubelet {
-    async fn run(self, containerd: Option<Containerd>, bound: Option<BoundServer>) -> Result<(), Error> {
+    async fn run(self, managed: Option<ManagedRuntime>, bound: Option<BoundServer>) -> Result<(), Error> {
         let Self { context, config, runtime, workers, .. } = &self;
         crate::metrics::create_series();
         let addresses = node_addresses(config);
         let (pod_cidr, pod_cidr_updates) = watch::channel(config.pod_cidr.clone());
         let own_node = node::informer(context, &config.node_name);
-        let paths = config.paths();
         if config.pod_cidr.is_none() {
             network::watch_pod_cidr(&own_node, pod_cidr.clone());
         }
         self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
-        let mut imported = match containerd {
-            Some(containerd) => self.start_containerd(containerd, pod_cidr_updates),
+        let mut imported = match managed {
+            Some(managed) => self.start_managed_runtime(managed, pod_cidr_updates),
             None => self.start_external_runtime(pod_cidr_updates),
         };
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
@@ -183,7 +181,7 @@ impl Kubelet {
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
         node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
-        let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
+        let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
         let conditions = NodeConditions { pressure, shutting_down };
         SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
         Ok(())
@@ -214,14 +212,17 @@ impl Kubelet {
         ));
     }
 
-    /// Starts Skiff's own containerd. Returns whether its images are imported.
-    fn start_containerd(
+    /// Starts the node's own runtime. Returns whether its images are imported.
+    fn start_managed_runtime(
         &self,
-        containerd: Containerd,
+        runtime: ManagedRuntime,
         pod_cidr: watch::Receiver<Option<String>>,
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
-        if !self.config.external_cni {
+        // The built-in runtime restores its hostPort rules itself.
+        if let ManagedRuntime::Containerd(containerd) = &runtime
+            && !self.config.external_cni
+        {
             let restorer = HostPortRestorer {
                 runtime: self.runtime.clone(),
                 plugins: self.config.cni_plugins.clone(),
@@ -236,8 +237,8 @@ impl Kubelet {
                 }
             });
         }
-        let manager = ContainerdManager {
-            containerd,
+        let manager = RuntimeSupervisor {
+            runtime,
             events: self.events.clone(),
             paths: self.config.paths(),
             pod_mtu: self.config.pod_mtu,

@@ -74,7 +74,7 @@ pub(crate) struct NodeStatusManager {
     pub addresses: Vec<IpAddr>,
     pub runtime: std::sync::Arc<dyn Runtime>,
     pub health: watch::Receiver<RuntimeHealth>,
-    /// Whether Skiff's own containerd has imported its first images.
+    /// Whether the runtime that the kubelet runs has imported its first images.
     pub imported: Option<watch::Receiver<bool>>,
     pub events: EventRecorder,
     pub pressure: watch::Receiver<Conditions>,

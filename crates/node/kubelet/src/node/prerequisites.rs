@@ -11,8 +11,7 @@ use serde_json::Value;
 
 use crate::archive::PAUSE_IMAGE;
 use crate::config::Config;
-
-const RUNC_SHIM: &str = "containerd-shim-runc-v2";
+use crate::containerd::programs::runc_shim;
 
 /// Why the node cannot run pods. `status` is the runtime's verbose status, and `imported` whether the first imports of
 /// Skiff's containerd are done.
@@ -27,6 +26,10 @@ pub(super) fn unmet(
     // An external runtime may see other files than the kubelet does.
     match status {
         _ if config.runtime_endpoint.is_some() => {}
+        _ if config.runs_builtin_runtime() => {
+            programs.extend(config.builtin.oci_runtime.iter().map(PathBuf::from));
+            problems.extend(read_only_cgroups());
+        }
         None => programs.push(config.containerd.clone()),
         Some(status) => {
             programs.extend(runtime_programs(&status_info(status, "config"), &config.containerd));
@@ -59,11 +62,8 @@ fn runtime_programs(config: &Value, containerd: &Path) -> Vec<PathBuf> {
         return Vec::new();
     }
     let path = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(PathBuf::from);
-    // containerd also looks beside its own file.
-    let beside = find_program(containerd).and_then(|file| file.canonicalize().ok());
-    let beside = beside.map(|file| file.with_file_name(RUNC_SHIM)).filter(|shim| is_executable(shim));
     vec![
-        path(&handler["runtimePath"]).or(beside).unwrap_or_else(|| RUNC_SHIM.into()),
+        path(&handler["runtimePath"]).unwrap_or_else(|| runc_shim(containerd)),
         path(&handler["options"]["BinaryName"]).unwrap_or_else(|| "runc".into()),
     ]
 }
@@ -98,6 +98,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::containerd::programs::RUNC_SHIM;
 
     #[test]
     fn the_programs_are_those_of_the_default_handler() {

@@ -160,9 +160,9 @@ fn node_info(config: &Config, facts: &NodeObservation, old: &NodeStatus) -> Node
     let known = old.node_info.as_ref().map(|info| info.container_runtime_version.clone());
     let runtime = match &facts.runtime {
         Ok((version, _)) => format!("{}://{}", version.runtime_name, version.runtime_version),
-        Err(_) => {
-            known.filter(|known| !known.is_empty()).unwrap_or_else(|| "containerd://Unknown".to_owned())
-        }
+        Err(_) => known
+            .filter(|known| !known.is_empty())
+            .unwrap_or_else(|| format!("{}://Unknown", config.runtime_kind.cri_name())),
     };
     NodeSystemInfo {
         architecture: machine.architecture.clone(),

@@ -12,6 +12,7 @@ use clap::builder::PossibleValue;
 
 use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;
+use super::runtime::RuntimeFlags;
 use super::self_signed;
 use super::shared::SharedFlags;
 use super::values::{node_name, override_with, parse_socket};
@@ -29,9 +30,11 @@ pub struct KubeletFlags {
     /// Directory of the kubelet's certificates
     #[arg(long, default_value = "/var/lib/kubelet/pki")]
     pub cert_dir: PathBuf,
-    /// CRI socket, such as unix:///run/containerd/containerd.sock; by default the kubelet runs containerd
+    /// CRI socket, such as unix:///run/containerd/containerd.sock; by default the kubelet runs a runtime itself
     #[arg(long)]
     pub container_runtime_endpoint: Option<String>,
+    #[command(flatten)]
+    runtime: RuntimeFlags,
     /// Node name; defaults to the hostname
     #[arg(long)]
     pub hostname_override: Option<String>,
@@ -134,6 +137,7 @@ impl KubeletFlags {
         self.cloud.apply(&mut config);
         config.provider_id = config.provider_id.or_else(|| file.provider_id.clone());
         config.credential_providers = self.credentials.providers()?;
+        self.runtime.apply(&mut config)?;
         config.server = self.server(file, serving)?;
         Ok(config)
     }

@@ -21,21 +21,30 @@ pub struct RegistryFlags {
 }
 
 impl RegistryFlags {
-    /// Reads `registries.yaml` and the drop-ins. Only the default file may be missing.
-    pub fn read(&self, data_dir: &Path) -> Result<ContainerdAdditions> {
+    /// `registries.yaml`. Only the default file may be missing.
+    fn file(&self) -> Option<&Path> {
         let path = self.private_registry.as_path();
         let is_absent = path == Path::new(DEFAULT_REGISTRIES)
             && path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
-        if is_absent && self.disable_default_registry_endpoint {
+        (!is_absent).then_some(path)
+    }
+
+    /// Applies the flags and the drop-ins, for whichever runtime the node runs.
+    pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+        config.containerd_additions = self.read(&config.data_dir)?;
+        config.builtin.registries_file = self.file().map(std::path::absolute).transpose()?;
+        config.builtin.mirrors_only = self.disable_default_registry_endpoint;
+        Ok(())
+    }
+
+    /// Reads `registries.yaml` and the drop-ins.
+    pub fn read(&self, data_dir: &Path) -> Result<ContainerdAdditions> {
+        if self.file().is_none() && self.disable_default_registry_endpoint {
             bail!(
                 "--disable-default-registry-endpoint needs mirrors, but {DEFAULT_REGISTRIES} does not exist"
             );
         }
-        ContainerdAdditions::read(
-            (!is_absent).then_some(path),
-            self.disable_default_registry_endpoint,
-            data_dir,
-        )
+        ContainerdAdditions::read(self.file(), self.disable_default_registry_endpoint, data_dir)
     }
 
     /// Validates the files, with containerd's help, and logs the settings that have no effect.
@@ -43,7 +52,7 @@ impl RegistryFlags {
         let additions = self.read(data_dir)?;
         if external_runtime && !additions.is_empty() {
             bail!(
-                "{} and containerd drop-ins only apply to Skiff's own containerd; with --container-runtime-endpoint, \
+                "{} and containerd drop-ins only apply to a runtime that Skiff runs; with --container-runtime-endpoint, \
                  configure that runtime instead",
                 self.private_registry.display()
             );

@@ -11,6 +11,7 @@ mod images;
 mod layers;
 mod node_settings;
 mod reservations;
+mod runtime;
 mod self_signed;
 mod shared;
 #[cfg(test)]
@@ -22,5 +23,6 @@ pub use config_file::KubeletConfiguration;
 pub use credential_providers::CredentialFlags;
 pub use flags::{CloudNodeFlags, KubeletFlags};
 pub use images::RegistryFlags;
+pub use runtime::RuntimeFlags;
 pub use shared::PROGRAM;
 pub use values::{node_name, parse_socket};

@@ -205,7 +205,7 @@ impl PodWorker {
 
     fn unreachable_sandbox(&self, runtime: &RuntimePod) -> Option<String> {
         let paths = &self.deps.setup.paths;
-        let config_dir = crate::containerd::Layout::under(&paths.data_dir).cni_config;
+        let config_dir = crate::paths::cni_config_dir_in(&paths.data_dir);
         let is_outdated = |ips| crate::network::has_outdated_address(ips, &config_dir, &paths.ipam_dir());
         runtime.ready_sandbox().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
     }

@@ -99,8 +99,8 @@ pub trait Runtime: Send + Sync {
     }
     async fn image(&self, name: &str) -> Result<Option<Image>, Error>;
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error>;
-    /// The progress of a pull from a repository; `None` if the runtime does not report it.
-    async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error>;
+    /// The progress of an image's pull; `None` if the runtime does not report it.
+    async fn progress(&self, image: &str) -> Result<Option<Progress>, Error>;
     async fn images(&self) -> Result<Vec<Image>, Error>;
     async fn remove_image(&self, id: &str) -> Result<(), Error>;
     /// The layer directories of an image, topmost first, kept until the view is removed. `None` if the runtime mounts
@@ -261,8 +261,8 @@ impl Runtime for cri::Client {
         Ok(self.pull_image(request).await?.image_ref)
     }
 
-    async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error> {
-        pull_progress::query(self, repository).await
+    async fn progress(&self, image: &str) -> Result<Option<Progress>, Error> {
+        pull_progress::query(self, image).await
     }
 
     async fn images(&self) -> Result<Vec<Image>, Error> {

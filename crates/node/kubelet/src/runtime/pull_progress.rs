@@ -1,9 +1,11 @@
 //! Image pull progress. The CRI has none, but containerd's content API has the manifest first, and then the downloaded
-//! size of each layer. Other runtimes report no progress.
+//! size of each layer. The built-in runtime has a call for it. Other runtimes report no progress.
 
 use cri::Error;
 use cri::messages::{ContentInfo, Ingest, ListIngestsRequest};
 use serde::Deserialize;
+
+use crate::credentials::repository_of;
 
 /// The label in which containerd records a blob's repository; the registry's name follows.
 const SOURCE_LABEL_PREFIX: &str = "containerd.io/distribution.source.";
@@ -69,9 +71,20 @@ fn registry_host(registry: &str) -> &str {
     port.map_or(registry, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// The progress of the pull from a repository such as `docker.io/library/nginx`; `None` if it is unknown or no layer is
-/// being fetched.
-pub(crate) async fn query(client: &cri::Client, repository: &str) -> Result<Option<Progress>, Error> {
+/// The progress of an image's pull; `None` if it is unknown or no layer is being fetched.
+pub(crate) async fn query(client: &cri::Client, image: &str) -> Result<Option<Progress>, Error> {
+    match client.pull_progress(image).await {
+        Ok(response) if response.total_bytes == 0 => Ok(None),
+        Ok(response) => {
+            Ok(Some(Progress { downloaded: response.downloaded_bytes, total: response.total_bytes }))
+        }
+        Err(error) if error.is_unimplemented() => query_containerd(client, &repository_of(image)).await,
+        Err(error) => Err(error),
+    }
+}
+
+/// The same for a repository such as `docker.io/library/nginx`.
+async fn query_containerd(client: &cri::Client, repository: &str) -> Result<Option<Progress>, Error> {
     let Some((registry, path)) = repository.split_once('/') else { return Ok(None) };
     let ingests = match client.list_ingests(ListIngestsRequest::default()).await {
         Err(error) if error.is_unimplemented() => return Ok(None),

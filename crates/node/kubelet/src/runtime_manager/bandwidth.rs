@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
 use super::RuntimeManager;
+use crate::config::RuntimeKind;
 use crate::pod::is_host_network;
 
 const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
@@ -35,7 +36,7 @@ impl RuntimeManager {
         if is_host_network(pod) {
             bail!("the pod uses the host's network");
         }
-        if !self.own_containerd {
+        if self.managed_runtime.is_none() {
             // The runtime passes the annotations to the administrator's CNI plugins.
             let info = self.runtime.status(true).await?.info;
             let has_plugin = info.get("cniconfig").is_some_and(|config| config.contains("\"bandwidth\""));
@@ -43,8 +44,11 @@ impl RuntimeManager {
             return Ok(());
         }
         let info = self.runtime.sandbox_info(sandbox).await?;
-        let (host_interface, namespace) =
-            info.get("info").and_then(|info| veth_pair(info)).context("the pod has no veth pair")?;
+        let info = info.get("info").context("the runtime reports no details of the sandbox")?;
+        let (host_interface, namespace) = match self.managed_runtime {
+            Some(RuntimeKind::Builtin) => veth_pair_of_process(info).await?,
+            _ => veth_pair(info).context("the pod has no veth pair")?,
+        };
         if let Some(rate) = ingress {
             install_token_bucket(Command::new("tc"), &host_interface, rate).await?;
         }
@@ -75,6 +79,20 @@ fn veth_pair(info: &str) -> Option<(String, String)> {
     let interfaces = info.pointer("/cniResult/Interfaces")?.as_object()?;
     let host = interfaces.keys().find(|name| name.starts_with("veth"))?;
     Some((host.clone(), interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned()))
+}
+
+/// The same from the sandbox's process. `ip` comes in one package with `tc`.
+async fn veth_pair_of_process(info: &str) -> anyhow::Result<(String, String)> {
+    let info: Value = serde_json::from_str(info)?;
+    let pid = info["pid"].as_u64().context("the sandbox has no process")?;
+    let namespace = format!("/proc/{pid}/ns/net");
+    let arguments = [&format!("--net={namespace}"), "ip", "-json", "link", "show", POD_INTERFACE];
+    let pod_links: Value = serde_json::from_slice(&host::process::run("nsenter", &arguments).await?.stdout)?;
+    let host_links = host::process::run("ip", &["-json", "link", "show", "type", "veth"]).await?;
+    let host_links: Vec<Value> = serde_json::from_slice(&host_links.stdout)?;
+    let peer = host_links.iter().find(|link| link["ifindex"] == pod_links[0]["link_index"]);
+    let name = peer.and_then(|link| link["ifname"].as_str()).context("the pod has no veth pair")?;
+    Ok((name.to_owned(), namespace))
 }
 
 async fn install_token_bucket(tc: Command, interface: &str, rate: i64) -> anyhow::Result<()> {

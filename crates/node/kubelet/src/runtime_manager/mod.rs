@@ -69,8 +69,8 @@ pub(crate) struct RuntimeManager {
     pub network_gate: Option<Arc<dyn NetworkGate>>,
     /// The resolver configuration that pods inherit.
     pub resolv_conf: PathBuf,
-    /// The kubelet runs its own containerd, with its own CNI configuration.
-    pub own_containerd: bool,
+    /// The runtime that the kubelet runs, with its own CNI configuration.
+    pub managed_runtime: Option<crate::config::RuntimeKind>,
 }
 
 impl RuntimeManager {

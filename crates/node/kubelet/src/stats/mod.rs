@@ -27,8 +27,8 @@ use tokio::sync::Mutex;
 use self::disks::writable_layer_usage;
 use self::external::ExternalVolumes;
 use crate::config::Config;
-use crate::containerd::Layout;
 use crate::csi::CsiManager;
+use crate::managed_runtime::runtime_socket;
 use crate::pod::uid;
 use crate::podspec::PodCgroupNames;
 use crate::runtime::Runtime;
@@ -108,10 +108,7 @@ impl Stats {
             pods,
             workers,
             runtime,
-            runtime_socket: config
-                .runtime_endpoint
-                .clone()
-                .unwrap_or_else(|| Layout::under(&config.configured_data_dir).socket),
+            runtime_socket: runtime_socket(config),
             csi,
             external: ExternalVolumes::default(),
             samples: Mutex::default(),

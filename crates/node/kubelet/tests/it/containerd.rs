@@ -31,7 +31,8 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
             assert!(status.network.expect("an address").ip.starts_with("10.42.0."));
 
             let shutdown = CancellationToken::new();
-            let supervisor = ours.supervise(first, shutdown.clone());
+            let managed = kubelet::managed_runtime::ManagedRuntime::Containerd(ours.clone());
+            let supervisor = managed.supervise(first, shutdown.clone());
             let watch = async {
                 first.kill().expect("killed");
                 first.exited().await.expect("gone");
@@ -80,7 +81,7 @@ fn only_leaked_networks_are_released() {
                 names.map(|entry| entry.file_name()).collect::<std::collections::BTreeSet<_>>()
             };
             let before = (names(&addresses), names(&namespaces));
-            ours.stop(running).await.expect("ended");
+            ours.layout().daemon().stop(running).await.expect("ended");
             std::fs::write(addresses.join("10.42.0.200"), "nobody\r\neth0").expect("an address");
             let lost = namespaces.join("cni-lost");
             std::fs::write(&lost, "").expect("a file");

@@ -27,7 +27,7 @@ fn allowed_cpus(status: &Value) -> Vec<usize> {
 /// The CFS quota of a Guaranteed pod's cgroup, or of its container's; `None` if there is none.
 fn quota(machine: &Machine, path: &str, container: &str) -> Option<u64> {
     let uid = machine.api.get(path).expect("a pod")["metadata"]["uid"].as_str().expect("a UID").to_owned();
-    let container = container.trim_start_matches("containerd://");
+    let container = container.rsplit('/').next().expect("an ID");
     let group = format!("{}/kubepods/pod{uid}/{container}", machine.config.cgroup_root);
     let text = std::fs::read_to_string(format!("/sys/fs/cgroup/cpu{group}/cpu.cfs_quota_us"))
         .or_else(|_| std::fs::read_to_string(format!("/sys/fs/cgroup{group}/cpu.max")));

@@ -1,15 +1,15 @@
-//! Security contexts and volume permissions, as containers see them on containerd 1.6 and 2.
+//! Security contexts and volume permissions, as containers see them on the built-in runtime and on containerd 1.6 and 2.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use cri::messages::ExecSyncRequest;
 use host::mount::{LinuxMounts, Mounts};
-use kubelet::containerd::Layout;
+use kubelet::config::RuntimeKind;
 use serde_json::{Value, json};
 
 use crate::machine::{Machine, is_ready, restarts, until};
-use crate::pods::{FOREVER, shell};
+use crate::pods::{FOREVER, container_id, pid_of, shell};
 use crate::sandbox::{block_on, command, data_dir, isolated};
 
 /// Creates a pod whose container mounts each volume at `/<name>`, unless `fields` has mounts of its own.
@@ -170,18 +170,17 @@ async fn bandwidth(machine: &Machine) {
         json!({"kubernetes.io/ingress-bandwidth": "3M", "kubernetes.io/egress-bandwidth": "5M"});
     let spec = json!({"nodeName": "node-1", "containers": [shell(FOREVER)]});
     machine.api.put(path, json!({"metadata": {"annotations": annotations}, "spec": spec}));
-    machine.status(path, "ready", is_ready).await;
+    let pid = pid_of(container_id(&machine.status(path, "ready", is_ready).await));
     let rates = |script: &str| {
-        let namespaces = Layout::under(&machine.config.data_dir).network_namespaces();
-        let output = command("sh").args(["-c", script]).current_dir(namespaces).output().expect("tc runs");
+        let output = command("sh").args(["-c", script]).output().expect("tc runs");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.split(' ').filter(|word| word.ends_with("bit")).collect::<String>()
     };
     assert_eq!(rates("tc qdisc"), "3Mbit", "{:?}", machine.events());
-    assert_eq!(rates("for pod in *; do nsenter --net=$pod tc qdisc; done"), "5Mbit");
+    assert_eq!(rates(&format!("nsenter --target {pid} --net tc qdisc")), "5Mbit");
 }
 
-/// A machine with containerd 2 and a runc that can idmap mounts.
+/// A machine whose containerd is version 2, with a runc that can idmap mounts.
 pub fn newer_machine(data: &Path) -> Machine {
     let mut machine = Machine::new(data);
     machine.prefer(&["containerd-2/usr/bin", "runc/bin"]);
@@ -189,8 +188,8 @@ pub fn newer_machine(data: &Path) -> Machine {
 }
 
 #[test]
-fn containerd_2_isolates_users_groups_and_mounts() {
-    isolated("isolation::containerd_2_isolates_users_groups_and_mounts", || {
+fn users_groups_and_mounts_are_isolated() {
+    isolated("isolation::users_groups_and_mounts_are_isolated", || {
         block_on(async {
             let (_guard, data) = data_dir();
             host::files::set_mode(&data, 0o700).expect("a private data directory");
@@ -203,7 +202,11 @@ fn containerd_2_isolates_users_groups_and_mounts() {
             assert_eq!(node["status"]["features"]["supplementalGroupsPolicy"], true);
             tokio::join!(recursive_read_only(&machine), stop_signal(&machine), bandwidth(&machine));
             user_namespaces(&mut machine).await;
-            for private in ["agent/containerd/root", "agent/containerd/containerd.log", "agent/images"] {
+            let runtime_files = match machine.config.runtime_kind {
+                RuntimeKind::Builtin => ["agent/runtime/images", "agent/runtime/runtime.log"],
+                RuntimeKind::Containerd => ["agent/containerd/root", "agent/containerd/containerd.log"],
+            };
+            for private in runtime_files.into_iter().chain(["agent/images"]) {
                 assert_eq!(data.join(private).metadata().expect("it exists").mode() & 0o007, 0, "{private}");
             }
             delete_all(machine).await;

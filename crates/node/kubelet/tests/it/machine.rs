@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::FakeApi;
-use crate::sandbox::external_runtime;
+use crate::sandbox::{external_runtime, selected_runtime, skiff_binary};
 
 /// The image that the tests' pods run.
 pub const IMAGE: &str = "test.local/busybox:1";
@@ -43,6 +43,10 @@ impl Machine {
         let name = data.file_name().unwrap_or_default().to_string_lossy();
         config.cgroup_root = format!("/skiff-test-{name}");
         config.runtime_endpoint = external_runtime(data);
+        config.runtime_kind = selected_runtime().unwrap_or(config.runtime_kind);
+        if config.runs_builtin_runtime() {
+            config.builtin.program = skiff_binary();
+        }
         config.install_cni_config = true;
         let images = data.join("agent/images");
         std::fs::create_dir_all(&images).expect("a directory");
@@ -65,8 +69,7 @@ impl Machine {
 
     /// A client of the machine's container runtime.
     pub fn runtime(&self) -> cri::Client {
-        let own = kubelet::containerd::Layout::under(&self.config.data_dir).socket;
-        cri::Client::new(self.config.runtime_endpoint.as_ref().unwrap_or(&own))
+        cri::Client::new(&kubelet::managed_runtime::runtime_socket(&self.config))
     }
 
     /// Starts the kubelet.

@@ -1,4 +1,4 @@
-//! The kubelet against a real containerd. Each test runs in network, mount and PID namespaces of its own, without a
+//! The kubelet against the built-in runtime and containerd. Each test runs in network, mount and PID namespaces of its own, without a
 //! route out; what it started dies with it. They need root.
 //! docs/setup/runtimes.md shows how to run them against another runtime.
 

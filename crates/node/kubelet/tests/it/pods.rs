@@ -211,18 +211,20 @@ fn a_runtime_restart_loses_no_pod() {
             let pid = pid_of(container_id(&before));
             machine.stop().await;
 
-            // The same containerd as an external runtime, which the kubelet does not restart.
-            let layout = kubelet::containerd::Layout::under(&data);
-            machine.config.runtime_endpoint = Some(layout.socket.clone());
+            // The same daemon as an external runtime, which the kubelet does not restart.
+            let runtime = kubelet::managed_runtime::daemon_of(machine.config.runtime_kind, &data);
+            machine.config.runtime_endpoint = Some(runtime.socket.clone());
             machine.start();
             machine.node_ready(true).await;
-            end_containerd(&layout).await;
+            let process = host::process::Identity::read(&runtime.pid_file).expect("it was noted");
+            let arguments = process.arguments();
+            process.kill().expect("killed");
+            within(process.exited(), "its end").await.expect("gone");
             let words = machine.node_ready(false).await;
             assert!(words.starts_with("container runtime is down"), "{words}");
             assert_eq!(pid_of(container_id(&before)), pid);
-            let config = layout.config_file();
-            host::process::Daemon::new("containerd", layout.log_file())
-                .args(["--config".as_ref(), config.as_os_str()])
+            host::process::Daemon::new(&arguments[0], runtime.log_file)
+                .args(&arguments[1..])
                 .spawn()
                 .expect("started");
             assert_eq!(machine.node_ready(true).await, "kubelet is posting ready status");
@@ -296,12 +298,6 @@ async fn skip_frequent_relisting() {
     tokio::time::advance(Duration::from_secs(11)).await;
     tokio::time::resume();
     until("the last frequent relist", || relists() > before).await;
-}
-
-async fn end_containerd(layout: &kubelet::containerd::Layout) {
-    let identity = host::process::Identity::read(&layout.pid_file()).expect("it was noted");
-    identity.kill().expect("killed");
-    within(identity.exited(), "its end").await.expect("gone");
 }
 
 async fn responds(client: cri::Client) {

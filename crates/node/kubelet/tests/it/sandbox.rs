@@ -3,21 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use kubelet::config::RuntimeKind;
+
 const INSIDE: &str = "SKIFF_TEST_INSIDE";
+/// `builtin` or `containerd`: the only runtime to test, in place of both.
+const RUNTIME: &str = "SKIFF_TEST_RUNTIME";
 /// The CRI socket of the runtime to test, in place of Skiff's own containerd.
 const ENDPOINT: &str = "SKIFF_RUNTIME_ENDPOINT";
 /// A shell command that runs that runtime inside each test's namespaces, with its state in `$DATA`.
 const COMMAND: &str = "SKIFF_RUNTIME_COMMAND";
-/// Parts of the names of tests that are about containerd itself. They always run Skiff's own.
-const ABOUT_CONTAINERD: [&str; 5] = [
-    "containerd",
-    "dra::",
-    "a_runtime_that_goes_away",
-    "image_volumes_are_read_only",
-    "pod_settings_take_effect",
-];
+/// Parts of the names of tests that run once: they are about containerd itself, or start no runtime.
+const ONLY_CONTAINERD: [&str; 4] =
+    ["containerd", "a_hundred_layers", "removal_stops_at", "sub_path_mounts_resist"];
+/// Parts of the names of further tests that never run on an external runtime.
+const ONLY_MANAGED: [&str; 5] =
+    ["dra::", "a_runtime_restart", "image_volumes_are_read_only", "pod_settings_take_effect", "are_isolated"];
 
-/// Runs `body` inside fresh namespaces. `name` is the test's full name, as the test binary knows it.
+/// Runs `body` inside fresh namespaces, on each runtime. `name` is the test's full name, as the test binary knows it.
 pub fn isolated(name: &str, body: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         prepare();
@@ -25,22 +27,57 @@ pub fn isolated(name: &str, body: impl FnOnce()) {
         return;
     }
     require_root_and_runtime();
-    let mut unshare = command("unshare");
-    if ABOUT_CONTAINERD.iter().any(|part| name.contains(part)) {
-        unshare.env_remove(ENDPOINT);
-    } else if std::env::var_os(ENDPOINT).is_some() && std::env::var_os(COMMAND).is_none() {
+    let is_among = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+    let is_external =
+        std::env::var_os(ENDPOINT).is_some() && !is_among(&ONLY_CONTAINERD) && !is_among(&ONLY_MANAGED);
+    if is_external && std::env::var_os(COMMAND).is_none() {
         // A runtime that is already running must see the kubelet's mounts and network.
         return body();
     }
-    let program = std::env::current_exe().expect("a test binary knows itself");
-    let status = unshare
+    let runtimes = match selected_runtime() {
+        _ if is_external || is_among(&ONLY_CONTAINERD) => vec![RuntimeKind::Containerd],
+        Some(runtime) => vec![runtime],
+        None => vec![RuntimeKind::Builtin, RuntimeKind::Containerd],
+    };
+    // Side by side, because the tests mostly wait.
+    std::thread::scope(|scope| {
+        for runtime in runtimes {
+            scope.spawn(move || run_in_namespaces(name, runtime, is_external));
+        }
+    });
+}
+
+fn run_in_namespaces(name: &str, runtime: RuntimeKind, is_external: bool) {
+    let mut unshare = command("unshare");
+    if !is_external {
+        unshare.env_remove(ENDPOINT);
+    }
+    let output = unshare
         .args(["--net", "--mount", "--pid", "--ipc", "--fork", "--mount-proc", "--kill-child"])
-        .arg(program)
+        .arg(std::env::current_exe().expect("a test binary knows itself"))
         .args(["--exact", name, "--nocapture", "--test-threads=1"])
         .env(INSIDE, "1")
-        .status()
+        .env(RUNTIME, runtime.to_string())
+        .output()
         .expect("unshare starts");
-    assert!(status.success(), "inside its namespaces the test failed: {status}");
+    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(
+        output.status.success() && log.contains("1 passed"),
+        "{log}\nthe test failed on {runtime}: {}",
+        output.status
+    );
+}
+
+/// The runtime of `SKIFF_TEST_RUNTIME`, which is always set inside a test's namespaces.
+pub fn selected_runtime() -> Option<RuntimeKind> {
+    Some(clap::ValueEnum::from_str(&std::env::var(RUNTIME).ok()?, false).expect(RUNTIME))
+}
+
+/// The binary with the built-in runtime: `SKIFF_BINARY`, or the one that `make build` writes.
+pub fn skiff_binary() -> PathBuf {
+    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../out/bin/skiff");
+    let binary = std::env::var_os("SKIFF_BINARY").map_or(built, PathBuf::from);
+    binary.canonicalize().expect("this test needs out/bin/skiff; run `make build`")
 }
 
 fn require_root_and_runtime() {

@@ -37,11 +37,21 @@ fn image_volumes_are_read_only() {
                 .status(&path, "ready or over", |status| is_ready(status) || status["phase"] == "Failed")
                 .await;
             assert!(is_ready(&status), "{status:#}");
-            let views = || snapshots(&data).lines().filter(|line| line.contains("volume-")).count();
-            assert_eq!(views(), 1, "{}", snapshots(&data));
+            // The built-in runtime mounts image volumes itself, without a view that the kubelet must release.
+            let assert_views = |expected: usize| {
+                if !machine.config.runs_builtin_runtime() {
+                    let listed = snapshots(&data);
+                    assert_eq!(
+                        listed.lines().filter(|line| line.contains("volume-")).count(),
+                        expected,
+                        "{listed}"
+                    );
+                }
+            };
+            assert_views(1);
             machine.api.delete_pod(&path, 1);
             machine.gone(&path).await;
-            assert_eq!(views(), 0, "{}", snapshots(&data));
+            assert_views(0);
             machine.end().await;
         });
     });

@@ -1,4 +1,4 @@
-//! Runs Skiff's own containerd: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
+//! Runs the node's container runtime: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
 //! the archives in the images directory.
 
 use host::process::{Identity, LinuxRunner};
@@ -6,17 +6,18 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
-use super::Containerd;
+use super::ManagedRuntime;
+use crate::containerd::Containerd;
 use crate::events::EventRecorder;
 use crate::image_archives::{ArchiveImporter, ImageLoader};
 use crate::network;
-use crate::paths::Paths;
+use crate::paths::{Paths, cni_config_dir_in};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
-pub(crate) struct ContainerdManager {
-    pub containerd: Containerd,
+pub(crate) struct RuntimeSupervisor {
+    pub runtime: ManagedRuntime,
     pub events: EventRecorder,
     pub paths: Paths,
     pub pod_mtu: Option<u32>,
@@ -29,30 +30,36 @@ pub(crate) struct ContainerdManager {
     pub ready: watch::Sender<bool>,
 }
 
-impl ContainerdManager {
+impl RuntimeSupervisor {
     pub async fn run(self, shutdown: CancellationToken) {
         self.write_cni_config();
         let running = self.start().await;
-        let containerd = self.containerd.clone();
+        let clean_up_leaks = async {
+            if let ManagedRuntime::Containerd(containerd) = &self.runtime {
+                containerd.clean_up_leaks().await;
+            }
+        };
         tokio::join!(
-            containerd.supervise(running, shutdown),
-            containerd.clean_up_leaks(),
-            host::daemon_log::keep_rotating(containerd.layout.log_file()),
+            self.runtime.supervise(running, shutdown),
+            clean_up_leaks,
+            host::daemon_log::keep_rotating(self.runtime.daemon().log_file),
             self.import_images(),
             self.sync_cni_config()
         );
     }
 
     async fn import_images(&self) {
-        let Containerd { layout, facts, .. } = &self.containerd;
-        let loader = ImageLoader::Ctr {
-            socket: layout.socket.clone(),
-            snapshotter: Some(facts.snapshotter.to_owned()),
+        let daemon = self.runtime.daemon();
+        let loader = match &self.runtime {
+            ManagedRuntime::Builtin(_) => ImageLoader::Builtin { socket: daemon.socket },
+            ManagedRuntime::Containerd(containerd) => {
+                Self::import_pause_image_with_retries(containerd).await;
+                containerd.image_loader()
+            }
         };
-        // Beside containerd's data, so that both are removed together.
-        let record = Some(layout.directory.join("imported"));
+        // Beside the runtime's data, so that both are removed together.
+        let record = Some(daemon.directory.join("imported"));
         let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());
-        self.import_pause_image_with_retries().await;
         archives.run(&self.ready, &self.workers).await;
     }
 
@@ -68,9 +75,8 @@ impl ContainerdManager {
     fn write_cni_config(&self) {
         let Some(pod_cidr) = self.pod_cidr.borrow().clone().filter(|_| !self.external_cni) else { return };
         let addresses = self.paths.ipam_dir();
-        if let Err(error) =
-            network::write(&self.containerd.layout().cni_config, &pod_cidr, self.pod_mtu, &addresses)
-        {
+        let directory = cni_config_dir_in(&self.paths.data_dir);
+        if let Err(error) = network::write(&directory, &pod_cidr, self.pod_mtu, &addresses) {
             tracing::error!(%error, "failed to write the CNI configuration");
         }
     }
@@ -78,18 +84,20 @@ impl ContainerdManager {
     async fn start(&self) -> Identity {
         let mut backoff = RETRY;
         loop {
-            match self.containerd.ensure_running().await {
+            match self.runtime.ensure_running().await {
                 Ok(identity) => return identity,
-                Err(error) => tracing::error!(%error, "failed to start containerd; retrying"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to start {}; retrying", self.runtime.daemon().name)
+                }
             }
             backoff.wait().await;
         }
     }
 
-    async fn import_pause_image_with_retries(&self) {
-        let client = cri::Client::new(&self.containerd.layout().socket);
+    async fn import_pause_image_with_retries(containerd: &Containerd) {
+        let client = cri::Client::new(&containerd.layout().socket);
         let mut backoff = RETRY;
-        while let Err(error) = self.containerd.ensure_pause_image(&client, &LinuxRunner).await {
+        while let Err(error) = containerd.ensure_pause_image(&client, &LinuxRunner).await {
             tracing::error!(%error, "failed to import the sandbox image; retrying");
             backoff.wait().await;
         }

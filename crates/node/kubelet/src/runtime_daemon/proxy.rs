@@ -1,4 +1,4 @@
-//! The proxy variables of containerd, which it reads only at its start.
+//! The proxy variables of a container runtime, which it reads only at its start.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -11,15 +11,15 @@ const VARIABLES: [&str; 6] =
 
 type Variables = BTreeMap<&'static str, OsString>;
 
-/// What containerd should get. As in k3s, `CONTAINERD_NAME` sets `NAME` for containerd alone.
-pub(super) fn desired_variables() -> Variables {
+/// What the runtime should get. As in k3s, `CONTAINERD_NAME` sets `NAME` for the runtime alone.
+pub(crate) fn desired_variables() -> Variables {
     collect_variables(|name| {
         std::env::var_os(format!("CONTAINERD_{name}")).or_else(|| std::env::var_os(name))
     })
 }
 
 /// Whether the process has the wanted variables; also true if its environment cannot be read.
-pub(super) fn is_current(pid: i32) -> bool {
+pub(crate) fn is_current(pid: i32) -> bool {
     let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     environment.is_empty() || parse_environ(&environment) == desired_variables()
 }

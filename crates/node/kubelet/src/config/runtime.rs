@@ -1,0 +1,67 @@
+//! The container runtimes that a kubelet can start, and the settings of the built-in one.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// A container runtime that the kubelet starts and supervises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RuntimeKind {
+    /// The runtime in this binary
+    Builtin,
+    /// The installed containerd, with runc and the CNI plugins
+    Containerd,
+}
+
+impl RuntimeKind {
+    /// The name that the runtime reports, which also prefixes its container IDs.
+    pub(crate) const fn cri_name(self) -> &'static str {
+        match self {
+            Self::Builtin => "skiff",
+            Self::Containerd => "containerd",
+        }
+    }
+
+    pub(crate) fn other(self) -> Self {
+        match self {
+            Self::Builtin => Self::Containerd,
+            Self::Containerd => Self::Builtin,
+        }
+    }
+}
+
+/// As `--container-runtime` takes it.
+impl fmt::Display for RuntimeKind {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Builtin => "builtin",
+            Self::Containerd => "containerd",
+        })
+    }
+}
+
+/// An external OCI runtime that a RuntimeClass can name.
+#[derive(Debug, Clone)]
+pub struct RuntimeHandler {
+    /// The RuntimeClass's `handler`.
+    pub name: String,
+    /// A name in `PATH`, or an absolute path.
+    pub program: String,
+}
+
+/// What the kubelet passes on to `skiff runtime`.
+#[derive(Debug, Clone, Default)]
+pub struct BuiltinSettings {
+    /// The `skiff` executable.
+    pub program: PathBuf,
+    /// The external OCI runtime of pods without a RuntimeClass.
+    pub oci_runtime: Option<String>,
+    /// The external OCI runtimes of RuntimeClasses.
+    pub handlers: Vec<RuntimeHandler>,
+    /// `registries.yaml`, if there is one.
+    pub registries_file: Option<PathBuf>,
+    /// A registry that has mirrors is never contacted itself.
+    pub mirrors_only: bool,
+}

@@ -1,0 +1,182 @@
+//! Which container runtime a node uses: the default, the record of it in the data directory, and changing it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use host::mount::{LinuxMounts, Mounts as _};
+use serde::{Deserialize, Serialize};
+
+use super::{daemon_of, is_pod_process, runtime_socket};
+use crate::builtin_runtime::POD_STATE_DIRS;
+use crate::config::{Config, RuntimeKind};
+use crate::containerd::{self, Layout};
+use crate::files;
+use crate::runtime_daemon::{DaemonError, write_private};
+
+const FILE: &str = "agent/container-runtime.json";
+const FORMAT: u32 = 1;
+
+/// What a node used at its last start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuntimeChoice {
+    format: u32,
+    /// The runtime that Skiff last ran here. It stays recorded while an external one is in use.
+    pub runtime: Option<RuntimeKind>,
+    /// The socket of the external runtime, if one is in use.
+    pub endpoint: Option<PathBuf>,
+}
+
+impl RuntimeChoice {
+    /// Reads the record. Versions of Skiff that wrote none ran only containerd.
+    pub fn read(data_dir: &Path) -> Result<Self, DaemonError> {
+        let path = data_dir.join(FILE);
+        let recorded = files::read_versioned(&path, FORMAT).map_err(DaemonError::file(&path))?;
+        Ok(recorded.unwrap_or_else(|| {
+            let has_containerd_data = Layout::under(data_dir).directory.exists();
+            Self {
+                format: FORMAT,
+                runtime: has_containerd_data.then_some(RuntimeKind::Containerd),
+                endpoint: None,
+            }
+        }))
+    }
+
+    /// The node's CRI socket; `None` if no node has run in this data directory.
+    pub fn socket(&self, data_dir: &Path) -> Option<PathBuf> {
+        self.endpoint.clone().or_else(|| Some(daemon_of(self.runtime?, data_dir).socket))
+    }
+
+    fn write(&self, data_dir: &Path) -> Result<(), DaemonError> {
+        let path = data_dir.join(FILE);
+        let text = serde_json::to_vec(self).map_err(io::Error::other).map_err(DaemonError::file(&path))?;
+        write_private(&path, &text)
+    }
+}
+
+/// The runtime that a node ran before. For a user who may not look, as in `skiff check-config`, the node counts as new.
+fn remembered_runtime(data_dir: &Path) -> Result<Option<RuntimeKind>, DaemonError> {
+    use io::ErrorKind::{NotADirectory, PermissionDenied};
+    match RuntimeChoice::read(data_dir) {
+        // The checks of the data directory report both, with their remedies.
+        Err(DaemonError::File { cause, .. }) if matches!(cause.kind(), PermissionDenied | NotADirectory) => {
+            Ok(None)
+        }
+        choice => Ok(choice?.runtime),
+    }
+}
+
+/// The runtime of a node without `--container-runtime`.
+pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonError> {
+    Ok(match remembered_runtime(&config.data_dir)? {
+        Some(remembered) => remembered,
+        None if containerd::programs::are_installed(config) => RuntimeKind::Containerd,
+        None => RuntimeKind::Builtin,
+    })
+}
+
+/// Refuses to leave a runtime whose pods still run: each of them would run twice, on the same volumes.
+pub fn check_change(config: &Config) -> anyhow::Result<()> {
+    let data_dir = std::path::absolute(&config.configured_data_dir)?;
+    let Some(previous) = remembered_runtime(&data_dir)? else { return Ok(()) };
+    let daemon = daemon_of(previous, &data_dir);
+    let is_unchanged = match config.managed_runtime() {
+        Some(kind) => kind == previous,
+        // Nodes have always been free to leave containerd for an external runtime.
+        None => previous == RuntimeKind::Containerd || runtime_socket(config) == daemon.socket,
+    };
+    if is_unchanged {
+        return Ok(());
+    }
+    let name = daemon.name;
+    if has_running_pods(previous, &data_dir)
+        .with_context(|| format!("cannot tell whether {name} has containers"))?
+    {
+        bail!(
+            "cannot change the container runtime while {name} has containers. Run `skiff stop --data-dir {}` and start \
+             again, or keep --container-runtime {previous}",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Asks the kernel, because the daemon may be down while its containers run.
+fn has_running_pods(kind: RuntimeKind, data_dir: &Path) -> io::Result<bool> {
+    let state_dirs: &[&str] = match kind {
+        RuntimeKind::Builtin => &POD_STATE_DIRS,
+        RuntimeKind::Containerd => &["state"],
+    };
+    for name in state_dirs {
+        let directory = host::paths::resolve(&daemon_of(kind, data_dir).directory.join(name))?;
+        if LinuxMounts.under(&directory)?.iter().any(|mount| *mount != directory) {
+            return Ok(true);
+        }
+    }
+    Ok(host::process::all()?.iter().any(|process| is_pod_process(kind, data_dir, process)))
+}
+
+/// Records the runtime of a starting kubelet, and retires the one that it replaces. [`check_change`] must have passed.
+pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
+    let data_dir = &config.configured_data_dir;
+    let previous = RuntimeChoice::read(data_dir)?;
+    let current = RuntimeChoice {
+        format: FORMAT,
+        runtime: config.managed_runtime().or(previous.runtime),
+        endpoint: config.runtime_endpoint.clone(),
+    };
+    if let Some(replaced) = previous.runtime.filter(|kind| current.runtime == Some(kind.other())) {
+        let daemon = daemon_of(replaced, data_dir);
+        if let Some(running) = daemon.find_running().await? {
+            daemon.stop(running).await?;
+        }
+        // After a reboot its sandboxes still hold their addresses, and nothing would release them.
+        if previous.endpoint.is_none() {
+            let addresses = Layout::under(data_dir).ipam_dir();
+            host::remove::remove_tree(&addresses).map_err(DaemonError::file(&addresses))?;
+        }
+        tracing::warn!(
+            directory = %daemon.directory.display(),
+            "this node no longer uses {}; images are not carried over, and its directory may be deleted",
+            daemon.name
+        );
+    }
+    // A kubelet must also start on a full disk.
+    if current == previous {
+        return Ok(());
+    }
+    current.write(data_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_stays_on_its_runtime() {
+        let data = tempfile::tempdir().expect("a directory");
+        let mut config = Config::new("node-1", data.path());
+        config.containerd = "/no/containerd".into();
+        assert_eq!(default_runtime(&config).expect("a new node"), RuntimeKind::Builtin);
+        std::fs::create_dir_all(Layout::under(data.path()).directory).expect("a directory");
+        assert_eq!(default_runtime(&config).expect("an upgraded node"), RuntimeKind::Containerd);
+
+        config.runtime_kind = RuntimeKind::Builtin;
+        check_change(&config).expect("containerd has no pods");
+        remember(&config).await.expect("recorded");
+        config.runtime_kind = RuntimeKind::Containerd;
+        config.runtime_endpoint = Some("/run/crio/crio.sock".into());
+        remember(&config).await.expect("recorded");
+        assert_eq!(default_runtime(&config).expect("a record"), RuntimeKind::Builtin);
+
+        let fixture = include_str!("../../../../testing/e2e/fixtures/node-state/container-runtime.json");
+        let file = data.path().join(FILE);
+        assert_eq!(std::fs::read_to_string(&file).expect("a record"), fixture.trim_end());
+        assert_eq!(
+            RuntimeChoice::read(data.path()).expect("a record").socket(data.path()),
+            config.runtime_endpoint
+        );
+        std::fs::write(&file, r#"{"format": 2}"#).expect("a file");
+        assert!(default_runtime(&config).expect_err("a newer format").to_string().contains("has format 2"));
+    }
+}

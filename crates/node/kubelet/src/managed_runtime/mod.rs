@@ -1,0 +1,153 @@
+//! The container runtime that Skiff runs on a node, whichever of the two it is.
+
+pub mod choice;
+pub(crate) mod manager;
+
+use std::path::{Path, PathBuf};
+
+use host::cgroup::Driver;
+use host::process::Identity;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use transport::retry::Backoff;
+
+use crate::builtin_runtime::{self, BuiltinRuntime};
+use crate::config::{Config, RuntimeKind};
+use crate::containerd::{Containerd, Layout};
+use crate::runtime_daemon::{DaemonError, RuntimeDaemon};
+
+const RESTART_BACKOFF: Backoff = Backoff::from_millis(20, 30_000);
+
+/// A configured runtime, which may not be running.
+#[derive(Debug, Clone)]
+pub enum ManagedRuntime {
+    /// `skiff runtime`.
+    Builtin(BuiltinRuntime),
+    /// Skiff's own containerd.
+    Containerd(Containerd),
+}
+
+/// The daemon of a runtime under a data directory.
+pub fn daemon_of(kind: RuntimeKind, data_dir: &Path) -> RuntimeDaemon {
+    match kind {
+        RuntimeKind::Builtin => builtin_runtime::daemon_under(data_dir),
+        RuntimeKind::Containerd => Layout::under(data_dir).daemon(),
+    }
+}
+
+/// The CRI socket that a kubelet uses.
+pub fn runtime_socket(config: &Config) -> PathBuf {
+    let own = || daemon_of(config.runtime_kind, &config.configured_data_dir).socket;
+    config.runtime_endpoint.clone().unwrap_or_else(own)
+}
+
+/// Whether this is a process that a runtime keeps for a pod: a shim of containerd, or a monitor of the built-in runtime.
+pub fn is_pod_process(kind: RuntimeKind, data_dir: &Path, process: &Identity) -> bool {
+    let daemon = daemon_of(kind, data_dir);
+    let arguments = process.arguments();
+    let Some(program) = arguments.first() else { return false };
+    match kind {
+        RuntimeKind::Builtin => {
+            let resolved = daemon.directory.canonicalize().ok();
+            resolved.iter().chain([&daemon.directory]).any(|root| Path::new(program).starts_with(root))
+        }
+        RuntimeKind::Containerd => {
+            program.contains("containerd-shim")
+                && arguments.iter().any(|word| Path::new(word) == daemon.socket)
+        }
+    }
+}
+
+impl ManagedRuntime {
+    /// The runtime of a kubelet; `None` if it uses an external one.
+    pub(crate) fn configure(config: &Config) -> Result<Option<Self>, DaemonError> {
+        match config.managed_runtime() {
+            None => Ok(None),
+            Some(RuntimeKind::Builtin) => Ok(Some(Self::Builtin(BuiltinRuntime::new(config)?))),
+            Some(RuntimeKind::Containerd) => {
+                let program = config.containerd.clone();
+                let plugins = config.cni_plugins.clone();
+                let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?
+                    .with_additions(config.containerd_additions.clone())
+                    .with_cgroup_driver(config.cgroup_driver);
+                let containerd =
+                    if config.external_cni { containerd.with_external_cni() } else { containerd };
+                Ok(Some(Self::Containerd(containerd)))
+            }
+        }
+    }
+
+    /// The runtime that a node last ran, as it was configured then; `None` if it has run none.
+    pub fn as_last_started(data_dir: &Path) -> Result<Option<Self>, DaemonError> {
+        let layout = Layout::under(data_dir);
+        match choice::RuntimeChoice::read(data_dir)?.runtime {
+            Some(RuntimeKind::Builtin) => Ok(BuiltinRuntime::as_last_started(data_dir)?.map(Self::Builtin)),
+            Some(RuntimeKind::Containerd) if layout.config_file().exists() => {
+                let defaults = Config::new("", data_dir);
+                let containerd = Containerd::new(data_dir, defaults.containerd, defaults.cni_plugins)?
+                    .with_cgroup_driver(layout.cgroup_driver())
+                    .with_existing_configuration();
+                Ok(Some(Self::Containerd(containerd)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Its daemon.
+    pub fn daemon(&self) -> RuntimeDaemon {
+        match self {
+            Self::Builtin(builtin) => builtin.daemon.clone(),
+            Self::Containerd(containerd) => containerd.layout().daemon(),
+        }
+    }
+
+    /// The cgroup driver of its containers.
+    pub fn cgroup_driver(&self) -> Driver {
+        match self {
+            Self::Builtin(builtin) => builtin.cgroup_driver(),
+            Self::Containerd(containerd) => containerd.layout().cgroup_driver(),
+        }
+    }
+
+    /// Whether its pods are in another pod network than Skiff's.
+    pub fn has_external_cni(&self) -> bool {
+        match self {
+            Self::Builtin(builtin) => builtin.has_external_cni(),
+            Self::Containerd(containerd) => containerd.layout().has_external_cni(),
+        }
+    }
+
+    /// Adopts the running daemon if its configuration is current, or starts one. Returns when it responds.
+    pub async fn ensure_running(&self) -> Result<Identity, DaemonError> {
+        match self {
+            Self::Builtin(builtin) => builtin.ensure_running().await,
+            Self::Containerd(containerd) => containerd.ensure_running().await,
+        }
+    }
+
+    /// Restarts the daemon whenever it exits, until `shutdown`. It is then left running.
+    pub async fn supervise(&self, first: Identity, shutdown: CancellationToken) {
+        let name = self.daemon().name;
+        let mut running = first;
+        let mut backoff = RESTART_BACKOFF;
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                result = running.exited() => if let Err(error) = result {
+                    warn!(%error, pid = running.pid, "failed to watch the process of {name}");
+                },
+            }
+            warn!(pid = running.pid, "{name} exited; restarting it");
+            running = loop {
+                tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    () = backoff.wait() => {}
+                }
+                match self.ensure_running().await {
+                    Ok(identity) => break identity,
+                    Err(error) => warn!(%error, "failed to start {name}; retrying"),
+                }
+            };
+        }
+    }
+}

@@ -1,27 +1,35 @@
-//! Builds the pause program: a static executable of a few hundred bytes of code that becomes the sandbox image.
-//! It is compiled here rather than shipped, so that the repository holds its source and no binary.
+//! Builds the two small static programs that Skiff carries: `pause`, which holds a sandbox, and the monitor of a container.
+//! They are compiled here rather than shipped, so that the repository holds their source and no binary.
 
 use std::path::PathBuf;
 use std::process::Command;
 
-#[expect(clippy::disallowed_methods, reason = "a build script runs the compiler, not a host program")]
 fn main() {
-    println!("cargo::rerun-if-changed=pause/pause.rs");
-    println!("cargo::rerun-if-changed=build.rs");
+    for source in ["build.rs", "pause", "monitor", "src/containers/protocol.rs"] {
+        println!("cargo::rerun-if-changed={source}");
+    }
+    compile("pause", "pause/pause.rs", &["-Clink-arg=-nostartfiles", "-Clink-arg=-nostdlib"]);
+    compile("monitor", "monitor/main.rs", &["-Clto=fat"]);
+}
+
+#[expect(clippy::disallowed_methods, reason = "a build script runs the compiler, not a host program")]
+fn compile(name: &str, source: &str, flags: &[&str]) {
     let compiler = std::env::var_os("RUSTC").expect("cargo names the compiler");
     let target = std::env::var("TARGET").expect("cargo names the target");
     let out =
-        PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo names the output directory")).join("pause");
+        PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo names the output directory")).join(name);
     let status = Command::new(compiler)
-        .args(["--edition=2024", "--crate-type=bin", "--crate-name=pause", "--target", &target])
+        .args(["--edition=2024", "--crate-type=bin", "--crate-name", name, "--target", &target])
+        // Without relocations, all processes share nearly all pages.
         .args(["-Cpanic=abort", "-Copt-level=s", "-Cstrip=symbols", "-Crelocation-model=static"])
-        .args(["-Ctarget-feature=+crt-static", "-Clink-arg=-nostartfiles", "-Clink-arg=-nostdlib"])
+        .arg("-Ctarget-feature=+crt-static")
+        .args(flags)
         .args(["-Clink-arg=-static", "-Clink-arg=-Wl,--build-id=none,-z,noseparate-code"])
         .args(std::env::var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}")))
         .arg("-o")
         .arg(&out)
-        .arg("pause/pause.rs")
+        .arg(source)
         .status()
         .expect("the compiler that builds this crate can be started");
-    assert!(status.success(), "building pause/pause.rs failed: {status}");
+    assert!(status.success(), "building {source} failed: {status}");
 }

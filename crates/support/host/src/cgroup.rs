@@ -9,9 +9,11 @@ use crate::mount;
 use crate::process::Identity;
 
 mod groups;
+mod scopes;
 mod usage;
 
 pub use groups::{Driver, Groups};
+pub use scopes::{record_scope_limits, start_scope, stop_scope};
 pub use usage::{Cpu, Io, Memory, Usage};
 
 /// Controllers that limit or measure the kubelet's cgroups. The runtime creates cgroups under the others.
@@ -267,7 +269,7 @@ mod tests {
 
     fn mounted(at: &str, kind: &str, options: &[&str]) -> mount::Mount {
         let options = options.iter().map(|option| (*option).to_owned()).collect();
-        mount::Mount { at: at.into(), kind: kind.into(), options }
+        mount::Mount { at: at.into(), kind: kind.into(), options, is_shared: false, is_slave: false }
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod access;
 pub mod arp;
 pub mod build_id;
 pub mod cgroup;
+pub mod containers;
 pub mod daemon_log;
 pub mod dbus;
 pub mod disk_usage;

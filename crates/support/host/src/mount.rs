@@ -134,6 +134,10 @@ pub struct Mount {
     pub kind: String,
     /// Options of the file system itself.
     pub options: Vec<String>,
+    /// Mounts propagate to and from its peers.
+    pub is_shared: bool,
+    /// Mounts propagate to it from its master.
+    pub is_slave: bool,
 }
 
 /// The mount table of this process.
@@ -148,7 +152,8 @@ pub fn filesystem_of(path: &Path) -> io::Result<String> {
     mount_containing(path).map(|mount| mount.kind)
 }
 
-fn mount_containing(path: &Path) -> io::Result<Mount> {
+/// The mount that contains `path`.
+pub fn mount_containing(path: &Path) -> io::Result<Mount> {
     let path = path.canonicalize()?;
     let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
     // Of several mounts on one mount point, the last is visible.
@@ -162,7 +167,10 @@ fn parse_line(line: &str) -> Option<Mount> {
     let mut right = right.split(' ');
     let kind = right.next()?.to_owned();
     let options = right.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();
-    Some(Mount { at: PathBuf::from(unescape(at)), kind, options })
+    let has_tag = |tag: &str| left.split(' ').skip(6).any(|field| field.starts_with(tag));
+    let is_shared = has_tag("shared:");
+    let is_slave = has_tag("master:");
+    Some(Mount { at: PathBuf::from(unescape(at)), kind, options, is_shared, is_slave })
 }
 
 /// The table writes blanks and backslashes as three octal digits.

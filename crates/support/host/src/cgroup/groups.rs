@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::{Hierarchy, Limits};
 use crate::dbus::{Bus, MethodError, Target, Value};
 
+pub(super) const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const MANAGER: Target<'_> = Target {
     name: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
@@ -77,7 +78,7 @@ impl Groups {
     /// Uses `driver` on `hierarchy`.
     #[must_use]
     pub fn new(hierarchy: Hierarchy, driver: Driver) -> Self {
-        Self { hierarchy, driver, systemd: "/run/systemd/private".into() }
+        Self { hierarchy, driver, systemd: PRIVATE_SOCKET.into() }
     }
 
     /// Creates the cgroup at `path` and its parents if needed, and sets its limits.
@@ -89,9 +90,7 @@ impl Groups {
         let unified = matches!(self.hierarchy, Hierarchy::V2(_));
         let mut systemd = Systemd::connect(&self.systemd).await?;
         if !systemd.start(name, unified, limits).await? {
-            let properties = Value::Structures("sv", limit_properties(unified, limits));
-            let call = vec![Value::Text(name.to_owned()), Value::Bool(true), properties];
-            systemd.0.call(MANAGER, "SetUnitProperties", call).await?;
+            systemd.set_properties(name, limit_properties(unified, limits)).await?;
         }
         // systemd applies limits asynchronously, and a container may start before that.
         self.hierarchy.set_limits(path, limits)
@@ -116,16 +115,16 @@ impl Groups {
     }
 }
 
-fn slice_name(path: &str) -> io::Result<&str> {
+pub(super) fn slice_name(path: &str) -> io::Result<&str> {
     let name = path.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));
     name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {path}")))
 }
 
 /// A connection to systemd's private socket, which serves root without a message bus.
-struct Systemd(Bus);
+pub(super) struct Systemd(Bus);
 
 impl Systemd {
-    async fn connect(socket: &Path) -> io::Result<Self> {
+    pub(super) async fn connect(socket: &Path) -> io::Result<Self> {
         let connected = Bus::connect_to_peer(socket).await;
         connected.map(Self).map_err(|error| io::Error::new(error.kind(), format!("systemd: {error}")))
     }
@@ -135,13 +134,24 @@ impl Systemd {
         let mut wanted = limit_properties(unified, limits);
         wanted.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
         wanted.push(property("DefaultDependencies", Value::Bool(false)));
+        self.start_unit(name, wanted).await
+    }
+
+    /// Changes a unit's properties until the next boot.
+    pub(super) async fn set_properties(&mut self, name: &str, properties: Vec<Vec<Value>>) -> io::Result<()> {
+        let call = vec![Value::Text(name.to_owned()), Value::Bool(true), Value::Structures("sv", properties)];
+        self.0.call(MANAGER, "SetUnitProperties", call).await.map(drop)
+    }
+
+    /// Starts a transient unit and returns whether it is new.
+    pub(super) async fn start_unit(&mut self, name: &str, properties: Vec<Vec<Value>>) -> io::Result<bool> {
         let arguments = [name, "fail"].map(|word| Value::Text(word.to_owned()));
-        let lists = [Value::Structures("sv", wanted), Value::Structures("sa(sv)", Vec::new())];
+        let lists = [Value::Structures("sv", properties), Value::Structures("sa(sv)", Vec::new())];
         self.run_job("StartTransientUnit", arguments.into_iter().chain(lists).collect(), "UnitExists").await
     }
 
     /// Stops a slice, if it exists.
-    async fn stop(&mut self, name: &str) -> io::Result<()> {
+    pub(super) async fn stop(&mut self, name: &str) -> io::Result<()> {
         let arguments = [name, "replace"].map(|word| Value::Text(word.to_owned()));
         self.run_job("StopUnit", arguments.into(), "NoSuchUnit").await.map(drop)
     }
@@ -175,12 +185,12 @@ fn is_method_error(error: &io::Error, name: &str) -> bool {
     refusal.is_some_and(|refusal| refusal.name.rsplit('.').next() == Some(name))
 }
 
-fn property(name: &str, value: Value) -> Vec<Value> {
+pub(super) fn property(name: &str, value: Value) -> Vec<Value> {
     vec![Value::Text(name.to_owned()), Value::Variant(Box::new(value))]
 }
 
 /// Limits as systemd properties; unlimited is the maximum value.
-fn limit_properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
+pub(super) fn limit_properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
     let mut found: Vec<_> =
         ACCOUNTING[usize::from(!unified)].map(|name| property(name, Value::Bool(true))).into();
     let mut add =

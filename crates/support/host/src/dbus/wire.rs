@@ -44,6 +44,10 @@ pub enum Value {
     Variant(Box<Value>),
     /// An array of structs with this signature. Encoded only: no reply that Skiff reads contains one.
     Structures(&'static str, Vec<Vec<Value>>),
+    /// An array of `BYTE`. Encoded only.
+    Bytes(Vec<u8>),
+    /// An array of `UINT32`. Encoded only.
+    Numbers(Vec<u32>),
 }
 
 impl Value {
@@ -58,6 +62,8 @@ impl Value {
             Self::U64(_) => "t",
             Self::Descriptor(_) => "h",
             Self::Variant(_) => "v",
+            Self::Bytes(_) => "ay",
+            Self::Numbers(_) => "au",
             Self::Structures(types, _) => return format!("a({types})").into(),
         };
         code.into()
@@ -240,6 +246,14 @@ fn put_value(bytes: &mut Vec<u8>, value: &Value) {
         Value::Variant(value) => {
             put_value(bytes, &Value::Signature(value.code().into_owned()));
             put_value(bytes, value);
+        }
+        Value::Bytes(items) => {
+            put_value(bytes, &Value::U32(items.len() as u32));
+            bytes.extend(items);
+        }
+        Value::Numbers(items) => {
+            put_value(bytes, &Value::U32(size_of_val(items.as_slice()) as u32));
+            items.iter().for_each(|item| put_value(bytes, &Value::U32(*item)));
         }
         Value::Structures(_, structures) => {
             number(bytes, [0; 4]);

@@ -1,1 +1,20 @@
-//! Starts the processes of containers, with libcontainer.
+//! The built-in OCI runtime: a short-lived, single-threaded run of Skiff's binary that starts one process from a bundle,
+//! with runc's command line. It runs the specs that `cri-server` writes, and is not meant for others.
+//!
+//! libcontainer sets up namespaces, the root file system, AppArmor, capabilities and seccomp, and libcgroups the limits.
+//! Their builders differ from runc in ways that weaken isolation, so this crate calls the steps itself. ADR 40 has the list.
+
+pub mod cgroup;
+mod command;
+pub mod executable;
+mod launch;
+pub mod mount_attributes;
+mod mounts;
+pub mod namespaces;
+mod process;
+mod seccomp;
+
+pub use command::{SUBCOMMAND, run_if_launcher};
+
+/// The spec in a bundle.
+pub const SPEC_FILE: &str = "config.json";

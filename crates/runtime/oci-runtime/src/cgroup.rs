@@ -1,0 +1,183 @@
+//! A container's cgroup. Its path in the spec is absolute, and ends in `.scope` if systemd is to create it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use host::cgroup::{Hierarchy, Limits};
+use host::containers::device_filter::{self, AllowedDevice, DeviceKind};
+use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager, ControllerOpt, FreezerState};
+use oci_spec::runtime::{LinuxDeviceType, LinuxResources, Spec};
+
+/// Where libcgroups expects the hierarchies.
+pub const MOUNT_POINT: &str = "/sys/fs/cgroup";
+/// The character devices that runc allows every container: null, zero, full, random, urandom, tty, ptmx and tun.
+const STANDARD_DEVICES: [(i32, i32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200)];
+const PSEUDO_TERMINAL_MAJOR: i32 = 136;
+
+pub(crate) fn is_unified() -> bool {
+    Path::new(MOUNT_POINT).join("cgroup.controllers").exists()
+}
+
+/// The root of each hierarchy.
+pub(crate) fn hierarchies() -> io::Result<Vec<PathBuf>> {
+    if is_unified() {
+        return Ok(vec![MOUNT_POINT.into()]);
+    }
+    let mut roots = Vec::new();
+    for entry in std::fs::read_dir(MOUNT_POINT)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() && entry.path().join("cgroup.procs").exists() {
+            roots.push(entry.path());
+        }
+    }
+    Ok(roots)
+}
+
+pub(crate) fn path_of(spec: &Spec) -> Option<&str> {
+    spec.linux().as_ref()?.cgroups_path().as_ref()?.to_str()
+}
+
+/// The directory of the cgroup `path` in the hierarchy at `root`.
+pub fn directory(root: impl AsRef<Path>, path: &str) -> PathBuf {
+    root.as_ref().join(path.trim_start_matches('/'))
+}
+
+pub(crate) fn config(path: &str) -> CgroupConfig {
+    CgroupConfig { cgroup_path: path.into(), systemd_cgroup: false, container_name: String::new() }
+}
+
+fn resources_of(spec: &Spec) -> Result<&LinuxResources> {
+    spec.linux().as_ref().and_then(|linux| linux.resources().as_ref()).context("the spec has no resources")
+}
+
+/// Creates the cgroup with its limits, and moves this process into it.
+pub(crate) fn create_and_join(spec: &Spec) -> Result<()> {
+    let Some(path) = path_of(spec) else { return Ok(()) };
+    let resources = resources_of(spec)?;
+    let devices = allowed_devices(resources)?;
+    if path.ends_with(".scope") {
+        block_on(host::cgroup::start_scope(path, devices.as_deref().filter(|_| !is_unified())))?;
+    }
+    let manager = libcgroups::common::create_cgroup_manager(config(path))?;
+    manager.add_task(nix::unistd::getpid())?;
+    // libcgroups leaves out systemd's hierarchies, where the container would count as a part of Skiff's service.
+    for root in hierarchies()? {
+        let directory = directory(root, path);
+        if !directory.exists() {
+            std::fs::create_dir_all(&directory)?;
+            join_directory(&directory)?;
+        }
+    }
+    apply(&manager, path, resources, devices.as_deref())?;
+    // In a user namespace no filter can be attached, and no device node can be created.
+    if let Some(devices) = devices
+        && is_unified()
+        && !libcontainer::utils::is_in_new_userns()?
+    {
+        device_filter::attach(&directory(MOUNT_POINT, path), &devices)
+            .context("failed to restrict devices")?;
+    }
+    Ok(())
+}
+
+/// Moves this process into the cgroup of a running container.
+pub(crate) fn join(spec: &Spec, init_pid: i32) -> Result<()> {
+    let Some(path) = path_of(spec) else { return Ok(()) };
+    for root in hierarchies()? {
+        match join_directory(&directory(&root, path)) {
+            // A container that runs systemd or Docker has created children, and only leaves take processes.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                let cgroups = std::fs::read_to_string(format!("/proc/{init_pid}/cgroup"))?;
+                let leaf = cgroups.lines().find_map(|line| line.strip_prefix("0::")).ok_or(error)?;
+                join_directory(&directory(&root, leaf))?;
+            }
+            joined => joined?,
+        }
+    }
+    Ok(())
+}
+
+fn join_directory(directory: &Path) -> io::Result<()> {
+    std::fs::write(directory.join("cgroup.procs"), "0")
+}
+
+/// Changes the limits of a running container.
+pub(crate) fn update(spec: &Spec, resources: &LinuxResources) -> Result<()> {
+    let path = path_of(spec).context("it has no cgroup")?;
+    let devices = allowed_devices(resources_of(spec)?)?;
+    let manager = libcgroups::common::create_cgroup_manager(config(path))?;
+    if is_unified() || devices.is_none() {
+        return apply(&manager, path, resources, devices.as_deref());
+    }
+    // The container must not run while `apply` has the device rules open.
+    manager.freeze(FreezerState::Frozen)?;
+    let applied = apply(&manager, path, resources, devices.as_deref());
+    manager.freeze(FreezerState::Thawed)?;
+    applied
+}
+
+fn apply(
+    manager: &AnyCgroupManager,
+    path: &str,
+    resources: &LinuxResources,
+    devices: Option<&[AllowedDevice]>,
+) -> Result<()> {
+    let options =
+        ControllerOpt { resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
+    let applied = manager.apply(&options);
+    // On cgroup v1, libcgroups always allows the host's console, which a container could then open through mknod.
+    let is_console = |device: &AllowedDevice| device.major == Some(5) && device.minor == Some(1);
+    if !is_unified() && devices.is_some_and(|devices| !devices.iter().any(is_console)) {
+        let directory = directory(Path::new(MOUNT_POINT).join("devices"), path);
+        std::fs::write(directory.join("devices.deny"), "c 5:1 rwm")?;
+    }
+    applied?;
+    if path.ends_with(".scope") {
+        let cpu = resources.cpu().clone().unwrap_or_default();
+        let limits = Limits {
+            cpu_shares: cpu.shares(),
+            cpu_quota: cpu.quota(),
+            cpu_period: cpu.period().unwrap_or(0),
+            memory: resources.memory().and_then(|memory| memory.limit()),
+            pids: None,
+        };
+        block_on(host::cgroup::record_scope_limits(&Hierarchy::detect()?, path, &limits))?;
+    }
+    Ok(())
+}
+
+/// The standard devices and those of the spec; `None` if all are allowed.
+fn allowed_devices(resources: &LinuxResources) -> Result<Option<Vec<AllowedDevice>>> {
+    let mknod = |kind| AllowedDevice { kind, major: None, minor: None, access: "m".to_owned() };
+    let usable = |major, minor| AllowedDevice {
+        kind: DeviceKind::Character,
+        major: Some(major),
+        minor,
+        access: "rwm".to_owned(),
+    };
+    let mut allowed =
+        vec![mknod(DeviceKind::Block), mknod(DeviceKind::Character), usable(PSEUDO_TERMINAL_MAJOR, None)];
+    allowed.extend(STANDARD_DEVICES.map(|(major, minor)| usable(major, Some(minor))));
+    for (index, rule) in resources.devices().iter().flatten().enumerate() {
+        let kind = match (rule.allow(), rule.typ().unwrap_or(LinuxDeviceType::A)) {
+            (false, LinuxDeviceType::A) if index == 0 => continue,
+            (true, LinuxDeviceType::A) => return Ok(None),
+            (true, LinuxDeviceType::B) => DeviceKind::Block,
+            (true, LinuxDeviceType::C) => DeviceKind::Character,
+            _ => bail!("unsupported device rule {rule:?}"),
+        };
+        allowed.push(AllowedDevice {
+            kind,
+            major: rule.major().map(i32::try_from).transpose()?,
+            minor: rule.minor().map(i32::try_from).transpose()?,
+            access: rule.access().clone().unwrap_or_default(),
+        });
+    }
+    Ok(Some(allowed))
+}
+
+/// Starts no thread, so the process can still fork.
+fn block_on(call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(call)
+}

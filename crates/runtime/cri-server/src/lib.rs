@@ -1,1 +1,33 @@
-//! The built-in container runtime's CRI server.
+//! `skiff runtime`: the built-in container runtime, as a CRI server.
+//!
+//! It can be killed at any moment. Each container belongs to a monitor process and each sandbox to a pause process, and
+//! everything else is in a directory for each of them. Modules by layer, with imports pointing down:
+//!
+//! - assembly: `daemon`, `service`, `recovery`
+//! - operations: `sandboxes`, `containers`, `streams`, `stats`, `status`
+//! - shared state: `runtime`, `state`
+//! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`
+//! - formats: `records`, `signals`, `error`
+
+mod containers;
+mod daemon;
+mod error;
+mod handlers;
+mod monitor;
+mod node;
+pub mod options;
+mod records;
+mod recovery;
+mod rootfs;
+mod runtime;
+mod sandboxes;
+mod service;
+mod signals;
+mod spec;
+mod state;
+mod stats;
+mod status;
+mod streams;
+
+pub use oci_runtime::run_if_launcher;
+pub use options::run;

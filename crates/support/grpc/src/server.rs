@@ -25,8 +25,8 @@ use crate::codec::{self, BytesCodec};
 
 /// Limit on a request, the same as in grpc-go.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
-/// Limit on concurrent connections; further clients wait.
-const MAX_CONNECTIONS: usize = 128;
+/// Limit on concurrent connections; further clients wait. critest alone keeps over 200 open.
+const MAX_CONNECTIONS: usize = 512;
 
 /// A method that takes and returns encoded messages.
 enum Method {

@@ -122,6 +122,8 @@ pub struct LinuxContainerSecurityContext {
     pub apparmor_profile: String,
     #[prost(message, optional, tag = "4")]
     pub selinux_options: Option<SeLinuxOption>,
+    #[prost(string, tag = "10")]
+    pub seccomp_profile_path: String,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -293,6 +295,8 @@ pub struct Container {
     pub labels: StringMap,
     #[prost(btree_map = "string, string", tag = "9")]
     pub annotations: StringMap,
+    #[prost(string, tag = "10")]
+    pub image_id: String,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -345,6 +349,10 @@ pub struct ContainerStatus {
     pub user: Option<ContainerUser>,
     #[prost(int32, tag = "19")]
     pub stop_signal: i32,
+    #[prost(message, optional, tag = "16")]
+    pub resources: Option<ContainerResources>,
+    #[prost(string, tag = "17")]
+    pub image_id: String,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -459,4 +467,10 @@ pub struct LinuxContainerUser {
     pub gid: i64,
     #[prost(int64, repeated, tag = "3")]
     pub supplemental_groups: Vec<i64>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ContainerResources {
+    #[prost(message, optional, tag = "1")]
+    pub linux: Option<LinuxContainerResources>,
 }

@@ -1,6 +1,6 @@
-//! Container resource usage.
+//! Resource usage of containers and sandboxes.
 
-use super::{ContainerMetadata, FilesystemUsage, StringMap, UInt64Value};
+use super::{ContainerMetadata, FilesystemUsage, PodSandboxMetadata, StringMap, UInt64Value};
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ContainerStatsRequest {
@@ -82,4 +82,106 @@ pub struct MemoryUsage {
     pub usage_bytes: Option<UInt64Value>,
     #[prost(message, optional, tag = "5")]
     pub rss_bytes: Option<UInt64Value>,
+    #[prost(message, optional, tag = "6")]
+    pub page_faults: Option<UInt64Value>,
+    #[prost(message, optional, tag = "7")]
+    pub major_page_faults: Option<UInt64Value>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PodSandboxStatsRequest {
+    #[prost(string, tag = "1")]
+    pub pod_sandbox_id: String,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PodSandboxStatsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stats: Option<PodSandboxStats>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PodSandboxStatsFilter {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub label_selector: StringMap,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ListPodSandboxStatsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub filter: Option<PodSandboxStatsFilter>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ListPodSandboxStatsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub stats: Vec<PodSandboxStats>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PodSandboxAttributes {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(message, optional, tag = "2")]
+    pub metadata: Option<PodSandboxMetadata>,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub labels: StringMap,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub annotations: StringMap,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PodSandboxStats {
+    #[prost(message, optional, tag = "1")]
+    pub attributes: Option<PodSandboxAttributes>,
+    #[prost(message, optional, tag = "2")]
+    pub linux: Option<LinuxPodSandboxStats>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct LinuxPodSandboxStats {
+    #[prost(message, optional, tag = "1")]
+    pub cpu: Option<CpuUsage>,
+    #[prost(message, optional, tag = "2")]
+    pub memory: Option<MemoryUsage>,
+    #[prost(message, optional, tag = "3")]
+    pub network: Option<NetworkUsage>,
+    #[prost(message, optional, tag = "4")]
+    pub process: Option<ProcessUsage>,
+    #[prost(message, repeated, tag = "5")]
+    pub containers: Vec<ContainerStats>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NetworkUsage {
+    #[prost(int64, tag = "1")]
+    pub timestamp: i64,
+    #[prost(message, optional, tag = "2")]
+    pub default_interface: Option<NetworkInterfaceUsage>,
+    #[prost(message, repeated, tag = "3")]
+    pub interfaces: Vec<NetworkInterfaceUsage>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NetworkInterfaceUsage {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(message, optional, tag = "2")]
+    pub rx_bytes: Option<UInt64Value>,
+    #[prost(message, optional, tag = "3")]
+    pub rx_errors: Option<UInt64Value>,
+    #[prost(message, optional, tag = "4")]
+    pub tx_bytes: Option<UInt64Value>,
+    #[prost(message, optional, tag = "5")]
+    pub tx_errors: Option<UInt64Value>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ProcessUsage {
+    #[prost(int64, tag = "1")]
+    pub timestamp: i64,
+    #[prost(message, optional, tag = "2")]
+    pub process_count: Option<UInt64Value>,
 }

@@ -1,0 +1,196 @@
+//! The OCI runtimes that RuntimeClasses can name, and their command lines.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use cri::messages::{RuntimeHandler, RuntimeHandlerFeatures};
+use host::containers::protocol::{PID_FILE, Status};
+use host::process::{Command, LinuxRunner, Runner};
+use oci_runtime::executable::{OWN_BINARY, ProtectedExecutable};
+
+use crate::monitor::Connection;
+use crate::records::{Instance, Layout};
+
+/// These are handlers of the same name wherever they are installed.
+const WELL_KNOWN: [&str; 3] = ["crun", "runc", "runsc"];
+const START_TIMEOUT: Duration = Duration::from_secs(230);
+/// The process of an exec, in its directory.
+pub const PROCESS_FILE: &str = "process.json";
+
+pub struct Handler {
+    /// None for the built-in OCI runtime.
+    pub program: Option<String>,
+    pub features: RuntimeHandlerFeatures,
+}
+
+pub struct Handlers {
+    by_name: BTreeMap<String, Handler>,
+    own_binary: PathBuf,
+    monitor: PathBuf,
+    external_state: PathBuf,
+}
+
+/// A process for a monitor to start.
+pub enum Start<'a> {
+    Sandbox,
+    Container { log: &'a str, oom_events: Option<PathBuf>, stdin: bool, terminal: bool },
+    Exec { directory: &'a Path, stdin: bool, terminal: bool },
+    ExecSync { directory: &'a Path },
+}
+
+impl Handlers {
+    pub async fn new(layout: &Layout, configured: Vec<(String, PathBuf)>) -> Result<Self> {
+        let features = RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces: true };
+        let mut by_name = BTreeMap::from([(String::new(), Handler { program: None, features })]);
+        for name in WELL_KNOWN {
+            if let Some(program) = host::access::find_program(name) {
+                by_name.insert(name.to_owned(), external_handler(&program).await?);
+            }
+        }
+        for (name, program) in configured {
+            let found = host::access::find_program(&program);
+            let found =
+                found.with_context(|| format!("the OCI runtime {} is not installed", program.display()))?;
+            by_name.insert(name, external_handler(&found).await?);
+        }
+        let own_binary = mountable_binary(layout)?;
+        Ok(Self { by_name, own_binary, monitor: layout.monitor(), external_state: layout.oci_state() })
+    }
+
+    pub fn get(&self, name: &str) -> Result<&Handler> {
+        self.by_name
+            .get(name)
+            .with_context(|| format!("no runtime for {name:?} is configured; see --runtime-handler"))
+    }
+
+    pub fn describe(&self) -> Vec<RuntimeHandler> {
+        let all = self.by_name.iter();
+        all.map(|(name, handler)| RuntimeHandler { name: name.clone(), features: Some(handler.features) })
+            .collect()
+    }
+
+    /// The program with its global flags. The built-in one is valid for as long as the executable is kept.
+    fn command(&self, instance: &Instance, bundle: &Path) -> Result<(Command, Option<ProtectedExecutable>)> {
+        let Some(program) = &instance.program else {
+            let executable = ProtectedExecutable::new(&self.own_binary)?;
+            let command =
+                Command::new(executable.path()).args([oci_runtime::SUBCOMMAND, "--bundle"]).args([bundle]);
+            return Ok((command, Some(executable)));
+        };
+        let state = self.external_state.join(Path::new(program).file_name().unwrap_or_default());
+        let command = Command::new(program).args(["--root"]).args([state]);
+        Ok((command.args(instance.is_systemd_scope().then_some("--systemd-cgroup")), None))
+    }
+
+    /// Runs a subcommand that starts no process, with the ID and then `after_id`.
+    pub async fn run(
+        &self,
+        instance: &Instance,
+        bundle: &Path,
+        args: &[&OsStr],
+        after_id: &[&str],
+    ) -> Result<()> {
+        let (command, _executable) = self.command(instance, bundle)?;
+        let output = LinuxRunner.output(&command.args(args).args([&instance.id]).args(after_id)).await?;
+        anyhow::ensure!(output.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
+    }
+
+    /// Lets the OCI runtime clean up after an exit.
+    pub async fn delete(&self, instance: &Instance, bundle: &Path) -> Result<()> {
+        match instance.program {
+            Some(_) => self.run(instance, bundle, &["delete".as_ref(), "--force".as_ref()], &[]).await,
+            None if instance.has_poststop_hooks => {
+                self.run(instance, bundle, &["delete".as_ref()], &[]).await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Starts a process under a new monitor. The status says whether that succeeded.
+    pub async fn start(
+        &self,
+        instance: &Instance,
+        bundle: &Path,
+        start: Start<'_>,
+    ) -> Result<(Status, Connection)> {
+        let (mut command, _executable) = self.command(instance, bundle)?;
+        let is_external = instance.program.is_some();
+        let mut directory = bundle;
+        if let Start::Exec { directory: own, .. } | Start::ExecSync { directory: own } = start {
+            directory = own;
+            command = command.args(["exec", "--process"]).args([directory.join(PROCESS_FILE)]);
+        } else {
+            // Without `--bundle`, external runtimes take the working directory.
+            command = command.args(["run"]);
+        }
+        let in_foreground = hides_processes(instance) && !matches!(start, Start::Sandbox);
+        command = command.args((is_external && !in_foreground).then_some("--detach"));
+        command = command.args(["--pid-file"]).args([directory.join(PID_FILE)]).args([&instance.id]);
+
+        let mut args = monitor_flags(start);
+        args.extend(in_foreground.then(|| "--foreground".into()));
+        args.extend(["--".into(), command.program.into()]);
+        args.extend(command.args);
+        let socket = host::containers::spawn_monitor(&self.monitor, &args, directory)
+            .context("failed to start a monitor")?;
+        let mut connection = Connection::new(socket);
+        let status = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
+        let status = status.context("the OCI runtime did not finish")??;
+        Ok((status.context("the monitor exited; see the runtime's log")?, connection))
+    }
+}
+
+/// gVisor's processes are not the host's, so only `runsc` itself can wait for them or signal them.
+pub fn hides_processes(instance: &Instance) -> bool {
+    let name = instance.program.as_ref().and_then(|program| program.rsplit('/').next());
+    name.is_some_and(|name| name.starts_with("runsc"))
+}
+
+fn monitor_flags(start: Start<'_>) -> Vec<OsString> {
+    let mut flags: Vec<OsString> = vec![match start {
+        Start::Sandbox => "sandbox".into(),
+        Start::Container { .. } => "container".into(),
+        Start::Exec { .. } => "exec".into(),
+        Start::ExecSync { .. } => "exec-sync".into(),
+    }];
+    if let Start::Container { stdin, terminal, .. } | Start::Exec { stdin, terminal, .. } = start {
+        flags.extend(stdin.then(|| "--stdin".into()));
+        flags.extend(terminal.then(|| "--terminal".into()));
+    }
+    if let Start::Container { log, oom_events, .. } = start {
+        if !log.is_empty() {
+            flags.extend(["--log".into(), log.into()]);
+        }
+        if let Some(file) = oom_events {
+            flags.extend(["--oom-events".into(), file.into()]);
+        }
+    }
+    flags
+}
+
+async fn external_handler(program: &Path) -> Result<Handler> {
+    // One that cannot list its features is too old to have this one, and would ignore the mount option.
+    let listed = LinuxRunner.run(&Command::new(program).args(["features"])).await;
+    let recursive_read_only_mounts =
+        listed.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("\"rro\""));
+    let program =
+        std::path::absolute(program)?.to_str().context("an OCI runtime's path is not UTF-8")?.to_owned();
+    let features = RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces: false };
+    Ok(Handler { program: Some(program), features })
+}
+
+/// The running binary, or a copy of it if it was started from another mount namespace.
+fn mountable_binary(layout: &Layout) -> Result<PathBuf> {
+    let Err(error) = ProtectedExecutable::new(Path::new(OWN_BINARY)) else { return Ok(OWN_BINARY.into()) };
+    tracing::info!(error = format!("{error:#}"), "copying the binary, which cannot be mounted where it is");
+    let copy = layout.programs().join("skiff");
+    let unfinished = copy.with_extension("new");
+    std::fs::copy(OWN_BINARY, &unfinished)?;
+    std::fs::rename(&unfinished, &copy)?;
+    ProtectedExecutable::new(&copy)?;
+    Ok(copy)
+}

@@ -1,0 +1,199 @@
+//! The runtime's directory, and the record of each sandbox and container in it: a line with the format, then protobuf.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use cri::messages::{
+    ContainerConfig, LinuxContainerUser, LinuxSandboxSecurityContext, NamespaceMode, NamespaceOption,
+    PodSandboxConfig, UserNamespace,
+};
+use host::process::Identity;
+
+const RECORD_FILE: &str = "record";
+const HEADER: &[u8] = b"skiff runtime record 1\n";
+
+/// Names in a sandbox's directory.
+pub const NETWORK_NAMESPACE: &str = "netns";
+pub const USER_NAMESPACE: &str = "userns";
+pub const SHARED_MEMORY: &str = "shm";
+
+pub struct Layout {
+    root: PathBuf,
+}
+
+impl Layout {
+    pub fn new(root: PathBuf) -> Self {
+        Self { root }
+    }
+
+    pub fn images(&self) -> PathBuf {
+        self.root.join("images")
+    }
+
+    pub fn sandboxes(&self) -> PathBuf {
+        self.root.join("sandboxes")
+    }
+
+    pub fn containers(&self) -> PathBuf {
+        self.root.join("containers")
+    }
+
+    pub fn programs(&self) -> PathBuf {
+        self.root.join("bin")
+    }
+
+    pub fn monitor(&self) -> PathBuf {
+        self.programs().join("skiff-monitor")
+    }
+
+    pub fn pause_root(&self) -> PathBuf {
+        self.programs().join("pause-root")
+    }
+
+    /// A tmpfs for the files of execs that are starting.
+    pub fn execs(&self) -> PathBuf {
+        self.root.join("execs")
+    }
+
+    /// The state of external OCI runtimes.
+    pub fn oci_state(&self) -> PathBuf {
+        self.root.join("oci")
+    }
+}
+
+/// What an OCI runtime needs to know of a sandbox or container. It is recorded, because flags may change while it runs.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Instance {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// The external OCI runtime; none for the built-in one.
+    #[prost(string, optional, tag = "2")]
+    pub program: Option<String>,
+    /// None on a node without cgroups of its own.
+    #[prost(string, optional, tag = "3")]
+    pub cgroup: Option<String>,
+    #[prost(int64, tag = "4")]
+    pub created_at: i64,
+    /// PIDs and mounts are meaningless after a reboot.
+    #[prost(string, tag = "5")]
+    pub boot_id: String,
+    #[prost(bool, tag = "6")]
+    pub has_poststop_hooks: bool,
+}
+
+impl Instance {
+    pub fn is_systemd_scope(&self) -> bool {
+        self.cgroup.as_ref().is_some_and(|cgroup| cgroup.ends_with(".scope"))
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SandboxRecord {
+    #[prost(message, required, tag = "1")]
+    pub instance: Instance,
+    #[prost(message, required, tag = "2")]
+    pub config: PodSandboxConfig,
+    #[prost(string, tag = "3")]
+    pub handler: String,
+    /// The pause process; empty until the sandbox is complete.
+    #[prost(string, tag = "4")]
+    pub process: String,
+    #[prost(string, repeated, tag = "5")]
+    pub ips: Vec<String>,
+}
+
+impl SandboxRecord {
+    pub fn pause(&self) -> Option<Identity> {
+        self.process.parse().ok()
+    }
+
+    pub fn security_context(&self) -> Option<&LinuxSandboxSecurityContext> {
+        self.config.linux.as_ref()?.security_context.as_ref()
+    }
+
+    pub fn namespaces(&self) -> NamespaceOption {
+        self.security_context().and_then(|context| context.namespace_options.clone()).unwrap_or_default()
+    }
+
+    pub fn has_own_network(&self) -> bool {
+        self.namespaces().network() != NamespaceMode::Node
+    }
+
+    pub fn user_namespace(&self) -> Option<UserNamespace> {
+        self.namespaces().userns_options.filter(|options| options.mode() == NamespaceMode::Pod)
+    }
+
+    pub fn cgroup_parent(&self) -> &str {
+        self.config.linux.as_ref().map_or("", |linux| &linux.cgroup_parent)
+    }
+
+    /// What must be unique among sandboxes.
+    pub fn name(&self) -> String {
+        let metadata = self.config.metadata.clone().unwrap_or_default();
+        format!("{}_{}_{}_{}", metadata.name, metadata.namespace, metadata.uid, metadata.attempt)
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ContainerRecord {
+    #[prost(message, required, tag = "1")]
+    pub instance: Instance,
+    /// Without its environment, with an absolute log path, and with the effective stop signal and resources.
+    #[prost(message, required, tag = "2")]
+    pub config: ContainerConfig,
+    #[prost(string, tag = "3")]
+    pub sandbox_id: String,
+    #[prost(string, tag = "4")]
+    pub image_id: String,
+    #[prost(string, tag = "5")]
+    pub image_name: String,
+    #[prost(string, tag = "6")]
+    pub image_reference: String,
+    /// Of its image and its image volumes.
+    #[prost(string, repeated, tag = "7")]
+    pub layers: Vec<String>,
+    #[prost(message, optional, tag = "8")]
+    pub user: Option<LinuxContainerUser>,
+}
+
+impl ContainerRecord {
+    /// What must be unique among containers.
+    pub fn name(&self) -> String {
+        let metadata = self.config.metadata.clone().unwrap_or_default();
+        format!("{}_{}_{}", metadata.name, self.sandbox_id, metadata.attempt)
+    }
+
+    /// The container whose PID namespace this one joins.
+    pub fn target_id(&self) -> Option<&str> {
+        let namespaces = self.config.linux.as_ref()?.security_context.as_ref()?.namespace_options.as_ref()?;
+        (namespaces.pid() == NamespaceMode::Target).then_some(&namespaces.target_id)
+    }
+}
+
+pub fn write(directory: &Path, record: &impl prost::Message) -> Result<()> {
+    let path = directory.join(RECORD_FILE);
+    host::files::write_atomic(&path, &[HEADER, &record.encode_to_vec()].concat(), 0o600)
+        .with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// `None` if the directory's creation or removal was interrupted.
+pub fn read<R: prost::Message + Default>(directory: &Path) -> Result<Option<R>> {
+    let bytes = match std::fs::read(directory.join(RECORD_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => bytes?,
+    };
+    let message = bytes.strip_prefix(HEADER).context("it is damaged, or from a later version of Skiff")?;
+    Ok(Some(R::decode(message)?))
+}
+
+/// Removes the directory of a sandbox or container, with its mounts. The record goes first, so that what an interrupted
+/// removal leaves is not taken for a container that has yet to start.
+pub fn remove_directory(directory: &Path) -> Result<()> {
+    match std::fs::remove_file(directory.join(RECORD_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed?,
+    }
+    host::mount::unmount_under(&host::mount::LinuxMounts, directory)?;
+    host::remove::remove_tree(directory).with_context(|| format!("failed to remove {}", directory.display()))
+}

@@ -1,0 +1,123 @@
+//! Finds the sandboxes and containers of earlier runs.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use cri::messages::{ContainerEventType, ContainerState};
+use small_code::SpawnBoxed;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::monitor::{self, Connection};
+use crate::records::{self, ContainerRecord, NETWORK_NAMESPACE, SandboxRecord};
+use crate::runtime::Runtime;
+use crate::state::{Container, Sandbox};
+use crate::{containers, sandboxes};
+
+/// How long a monitor may take to report. One that is still starting its container goes on in the background.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The file system type of a mounted namespace.
+const NSFS_MAGIC: rustix::fs::FsWord = 0x6e73_6673;
+
+pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
+    for (directory, record) in read_all(&runtime.layout.sandboxes())? {
+        recover_sandbox(runtime, record, directory).await;
+    }
+    let mut awaited = Vec::new();
+    for (directory, record) in read_all::<ContainerRecord>(&runtime.layout.containers())? {
+        let container = Arc::new(Container::new(record, directory, &runtime.images));
+        runtime.containers.insert(container.id(), container.record.name(), container.clone());
+        // In this order: a monitor that exits in between has saved its status.
+        let connection = Connection::open(&container.directory).await?;
+        let saved = monitor::saved_status(&container.directory)?;
+        if connection.is_none() && saved.is_none() {
+            continue;
+        }
+        // The kubelet would replace a container that is listed as created, so even a slow one must not be.
+        container.status.send_replace(saved.unwrap_or_default());
+        let operation = container.operation.clone().lock_owned().await;
+        runtime.watchers.spawn_boxed(adopt(runtime.clone(), container.clone(), connection, operation));
+        awaited.push(container);
+    }
+    let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
+    for container in awaited {
+        if tokio::time::timeout_at(deadline, container.operation.lock()).await.is_err() {
+            tracing::warn!(id = container.id(), "a container's monitor has not reported yet");
+        }
+    }
+    Ok(())
+}
+
+/// An unreadable record stops the start: its container may be running, and would be started a second time.
+fn read_all<R: prost::Message + Default>(parent: &Path) -> Result<Vec<(PathBuf, R)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(parent)? {
+        let directory = entry?.path();
+        let record = records::read(&directory).with_context(|| {
+            format!(
+                "failed to read {}/record; remove that file to give up its container",
+                directory.display()
+            )
+        })?;
+        if let Some(record) = record {
+            found.push((directory, record));
+        } else if let Err(error) = records::remove_directory(&directory) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to remove an incomplete sandbox or container"
+            );
+        }
+    }
+    Ok(found)
+}
+
+async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, directory: PathBuf) {
+    let pause =
+        record.pause().filter(|pause| record.instance.boot_id == runtime.node.boot_id && pause.is_alive());
+    let netns = directory.join(NETWORK_NAMESPACE);
+    let is_mounted = rustix::fs::statfs(&netns).is_ok_and(|found| found.f_type == NSFS_MAGIC);
+    if pause.is_some()
+        && record.has_own_network()
+        && let Err(error) = runtime.network.restore(&sandboxes::attachment(&record, &directory, &netns)).await
+    {
+        tracing::warn!(id = record.instance.id, %error, "failed to restore a sandbox's host ports");
+    }
+    let sandbox = Arc::new(Sandbox::new(record, directory));
+    sandbox.has_addresses.store(is_mounted || pause.is_some(), Ordering::Relaxed);
+    sandboxes::register(runtime, &sandbox, pause);
+}
+
+/// Follows a container that was started earlier. `operation` is released once its state is known.
+async fn adopt(
+    runtime: Arc<Runtime>,
+    container: Arc<Container>,
+    mut connection: Option<Connection>,
+    operation: OwnedMutexGuard<()>,
+) {
+    let current = match &mut connection {
+        Some(connection) => connection.reader.next_status().await,
+        None => Ok(None),
+    };
+    match current {
+        Ok(Some(status)) if status.has_finished() => containers::finish(&runtime, &container, status).await,
+        Ok(Some(status)) => {
+            let was_starting = container.state() == ContainerState::ContainerCreated;
+            container.status.send_replace(status);
+            drop(operation);
+            if was_starting {
+                runtime.publish(
+                    &container.record.sandbox_id,
+                    container.id(),
+                    ContainerEventType::ContainerStartedEvent,
+                );
+            }
+            containers::watch(runtime, container, connection).await;
+        }
+        Ok(None) => containers::watch(runtime, container, None).await,
+        Err(error) => {
+            tracing::error!(id = container.id(), error = format!("{error:#}"), "failed to adopt a container")
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The spec of a container.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use cri::messages::{ContainerConfig, LinuxContainerSecurityContext, Mount, NamespaceMode};
+use oci_runtime::namespaces::path_of_process;
+use oci_spec::image::Config as ImageConfig;
+use oci_spec::runtime::{LinuxNamespaceType, Process, Spec};
+
+use super::{
+    add_namespace, capabilities, cdi, devices, linux_mut, mounts, process_mut, resources, seccomp,
+    set_variables, users,
+};
+use crate::node::Node;
+use crate::records::{ContainerRecord, SandboxRecord};
+
+const TERMINAL_VARIABLE: &str = "TERM=xterm";
+
+pub struct Inputs<'a> {
+    pub node: &'a Node,
+    pub sandbox: &'a SandboxRecord,
+    pub sandbox_directory: &'a Path,
+    pub pause_pid: i32,
+    pub target_pid: Option<i32>,
+    pub container: &'a ContainerRecord,
+    pub image: &'a ImageConfig,
+    /// Already mounted.
+    pub root: &'a Path,
+    /// Those of the configuration and the image, all with a host path.
+    pub mounts: &'a [Mount],
+    pub app_armor_profile: Option<&'a str>,
+}
+
+pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
+    let Inputs { node, sandbox, container, .. } = inputs;
+    let config = &container.config;
+    let context = super::security_context(config);
+    let is_sandbox_privileged = sandbox.security_context().is_some_and(|context| context.privileged);
+    ensure!(is_sandbox_privileged || !context.privileged, "no privileged container allowed in sandbox");
+    super::refuse_selinux_labels(node, context.selinux_options.as_ref())?;
+    let requested = config.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();
+    let capabilities = capabilities::of_container(&context, &node.capabilities)?;
+
+    let mut spec = super::base(&container.instance, sandbox, inputs.sandbox_directory)?;
+    super::set_root(&mut spec, inputs.root.to_owned(), context.readonly_rootfs);
+    add_namespaces(&mut spec, inputs, &context)?;
+    mounts::add_all(&mut spec, inputs, &context)?;
+
+    let linux = linux_mut(&mut spec);
+    linux.set_resources(Some(resources::build(node, &requested)?));
+    devices::add_all(linux, &config.devices, context.privileged)?;
+    if context.privileged {
+        linux.set_masked_paths(None).set_readonly_paths(None);
+    } else {
+        linux
+            .set_masked_paths(Some(context.masked_paths.clone()))
+            .set_readonly_paths(Some(context.readonly_paths.clone()));
+        linux.set_seccomp(seccomp::of_container(&context, &capabilities)?);
+    }
+
+    let process = process_mut(&mut spec);
+    set_command(process, inputs)?;
+    process.set_user(users::resolve(
+        inputs.root,
+        &context,
+        inputs.image.user().as_deref().unwrap_or_default(),
+    )?);
+    process.set_capabilities(Some(capabilities::to_sets(capabilities)));
+    process.set_no_new_privileges(Some(context.no_new_privs));
+    process.set_apparmor_profile(inputs.app_armor_profile.map(str::to_owned));
+    process.set_oom_score_adj(Some(i32::try_from(requested.oom_score_adj)?.max(node.lowest_oom_score)));
+    cdi::inject(&mut spec, config).context("CDI device injection failed")?;
+    Ok(spec)
+}
+
+/// An exec differs from the container's first process only in its command and terminal.
+pub fn exec_process(mut spec: Spec, command: Vec<String>, terminal: bool) -> Result<Process> {
+    let mut process = spec.process_mut().take().context("the spec has no process")?;
+    process.set_args(Some(command)).set_terminal(Some(terminal));
+    set_variables(&mut process, terminal.then(|| TERMINAL_VARIABLE.to_owned()));
+    Ok(process)
+}
+
+fn set_command(process: &mut Process, inputs: &Inputs<'_>) -> Result<()> {
+    let config = &inputs.container.config;
+    let image = inputs.image;
+    let directory = match config.working_dir.as_str() {
+        "" => image.working_dir().as_deref().unwrap_or_default(),
+        directory => directory,
+    };
+    process.set_args(Some(arguments(config, image)?)).set_cwd(super::container_path(directory));
+    process.set_terminal(Some(config.tty));
+    let mut variables: Vec<String> = config.tty.then(|| TERMINAL_VARIABLE.to_owned()).into_iter().collect();
+    variables.push(format!("HOSTNAME={}", super::hostname(inputs.sandbox)));
+    variables.extend(image.env().iter().flatten().cloned());
+    variables.extend(config.envs.iter().map(|variable| format!("{}={}", variable.key, variable.value)));
+    set_variables(process, variables);
+    Ok(())
+}
+
+/// A command replaces both the image's entrypoint and its arguments.
+fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String>> {
+    let mut all = config.command.clone();
+    if config.command.is_empty() {
+        // `ENTRYPOINT [""]` is how an image removes that of its base.
+        all = image.entrypoint().clone().filter(|entrypoint| *entrypoint != [""]).unwrap_or_default();
+        if config.args.is_empty() {
+            all.extend(image.cmd().iter().flatten().cloned());
+        }
+    }
+    all.extend(config.args.iter().cloned());
+    ensure!(!all.is_empty(), "no command specified");
+    Ok(all)
+}
+
+fn add_namespaces(
+    spec: &mut Spec,
+    inputs: &Inputs<'_>,
+    context: &LinuxContainerSecurityContext,
+) -> Result<()> {
+    let own = context.namespace_options.clone().unwrap_or_default();
+    let of_pod = inputs.sandbox.namespaces();
+    let user_namespace = own.userns_options.clone().filter(|options| options.mode() == NamespaceMode::Pod);
+    ensure!(
+        user_namespace == inputs.sandbox.user_namespace(),
+        "the container's user namespace differs from its sandbox's"
+    );
+    let mut join = |kind, pid| add_namespace(spec, kind, Some(path_of_process(pid, kind)));
+    if inputs.sandbox.has_own_network() {
+        join(LinuxNamespaceType::Network, inputs.pause_pid);
+        join(LinuxNamespaceType::Uts, inputs.pause_pid);
+    }
+    if of_pod.ipc() != NamespaceMode::Node {
+        join(LinuxNamespaceType::Ipc, inputs.pause_pid);
+    }
+    if own.pid() == NamespaceMode::Container {
+        add_namespace(spec, LinuxNamespaceType::Pid, None);
+    } else {
+        join(LinuxNamespaceType::Pid, inputs.target_pid.unwrap_or(inputs.pause_pid));
+    }
+    // A privileged container sees the host's cgroups.
+    if inputs.node.has_cgroup_v2() && !context.privileged {
+        add_namespace(spec, LinuxNamespaceType::Cgroup, None);
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! A container's device nodes, and the rules of its device cgroup.
+
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use cri::messages::Device;
+use oci_spec::runtime::{Linux, LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType};
+
+/// Entries of the host's /dev of which a container has its own.
+const NOT_INHERITED: [&str; 9] =
+    ["console", "fd", "mqueue", "ptmx", "pts", "shm", ".lxc", ".lxd-mounts", ".udev"];
+
+fn rules_mut(linux: &mut Linux) -> &mut Vec<LinuxDeviceCgroup> {
+    linux.resources_mut().get_or_insert_default().devices_mut().get_or_insert_default()
+}
+
+fn rule_for_all(allow: bool) -> LinuxDeviceCgroup {
+    let mut rule = LinuxDeviceCgroup::default();
+    rule.set_allow(allow).set_access(Some("rwm".to_owned()));
+    rule
+}
+
+/// The OCI runtime adds /dev/null and the other standard devices.
+pub fn deny_all(linux: &mut Linux) {
+    *rules_mut(linux) = vec![rule_for_all(false)];
+}
+
+pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool) -> Result<()> {
+    *rules_mut(linux) = vec![rule_for_all(is_privileged)];
+    if is_privileged {
+        linux.set_devices(Some(find_below(Path::new("/dev"), "/dev".into())?));
+    }
+    for device in requested {
+        let path = if device.container_path.is_empty() { &device.host_path } else { &device.container_path };
+        let found = std::fs::canonicalize(&device.host_path)
+            .and_then(|host| find_below(&host, super::container_path(path)));
+        let nodes = found.with_context(|| format!("failed to read the device {:?}", device.host_path))?;
+        ensure!(!nodes.is_empty(), "{:?} is not a device node", device.host_path);
+        nodes.into_iter().try_for_each(|node| add(linux, node, &device.permissions))?;
+    }
+    Ok(())
+}
+
+/// Adds a node, in place of any with its path, and allows `permissions` on it.
+pub fn add(linux: &mut Linux, node: LinuxDevice, permissions: &str) -> Result<()> {
+    ensure!(
+        permissions.chars().all(|letter| "rwm".contains(letter)),
+        "invalid device permissions {permissions:?}"
+    );
+    if node.typ() != LinuxDeviceType::P && !permissions.is_empty() {
+        let mut rule = LinuxDeviceCgroup::from(&node);
+        rule.set_access(Some(permissions.to_owned()));
+        rules_mut(linux).push(rule);
+    }
+    let nodes = linux.devices_mut().get_or_insert_default();
+    nodes.retain(|other| other.path() != node.path());
+    nodes.push(node);
+    Ok(())
+}
+
+/// The node at `path` for a file of the host, if that is a device.
+pub fn node_like(file: &Metadata, path: PathBuf) -> Option<LinuxDevice> {
+    let kind = match file.file_type() {
+        kind if kind.is_block_device() => LinuxDeviceType::B,
+        kind if kind.is_char_device() => LinuxDeviceType::C,
+        _ => return None,
+    };
+    let mut node = LinuxDevice::default();
+    node.set_path(path).set_typ(kind).set_file_mode(Some(file.mode() & 0o7777));
+    node.set_major(rustix::fs::major(file.rdev()).into()).set_minor(rustix::fs::minor(file.rdev()).into());
+    node.set_uid(Some(file.uid())).set_gid(Some(file.gid()));
+    Some(node)
+}
+
+/// The device at `host_path`, or those in that directory.
+fn find_below(host_path: &Path, path: PathBuf) -> io::Result<Vec<LinuxDevice>> {
+    let file = host_path.symlink_metadata()?;
+    if !file.is_dir() {
+        return Ok(node_like(&file, path).into_iter().collect());
+    }
+    let mut nodes = Vec::new();
+    for entry in host_path.read_dir()? {
+        let name = entry?.file_name();
+        if NOT_INHERITED.iter().any(|skipped| name == *skipped) {
+            continue;
+        }
+        match find_below(&host_path.join(&name), path.join(&name)) {
+            // It was unplugged meanwhile, or this node is in a user namespace.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
+            found => nodes.extend(found?),
+        }
+    }
+    Ok(nodes)
+}

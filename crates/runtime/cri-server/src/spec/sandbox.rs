@@ -1,0 +1,94 @@
+//! The spec of a sandbox's pause process, which holds the namespaces that the pod's containers join.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use cri::messages::{LinuxContainerResources, NamespaceMode, UserNamespace};
+use oci_spec::runtime::{LinuxNamespaceType, Spec};
+
+use super::{add_namespace, devices, linux_mut, mounts, process_mut, resources, seccomp, users};
+use crate::node::Node;
+use crate::records::{NETWORK_NAMESPACE, SandboxRecord};
+
+/// The user of upstream's pause image.
+const PAUSE_USER: u32 = 65535;
+const OOM_SCORE: i32 = -998;
+const MIN_CPU_SHARES: i64 = 2;
+
+pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBuf) -> Result<Spec> {
+    let context = record.security_context().cloned().unwrap_or_default();
+    let namespaces = record.namespaces();
+    super::refuse_selinux_labels(node, context.selinux_options.as_ref())?;
+    namespaces.userns_options.as_ref().map(validate_user_namespace).transpose()?;
+    let mut spec = super::base(&record.instance, record, directory)?;
+    super::set_root(&mut spec, root, true);
+    spec.set_mounts(Some(mounts::of_sandbox()));
+
+    let mapped_ids = record.user_namespace().map(|users| users.uids[0].length.min(users.gids[0].length));
+    let default_id = if node.has_single_id { 0 } else { PAUSE_USER.min(mapped_ids.unwrap_or(u32::MAX) - 1) };
+    let process = process_mut(&mut spec);
+    process
+        .set_args(Some(vec!["/pause".to_owned()]))
+        .set_oom_score_adj(Some(OOM_SCORE.max(node.lowest_oom_score)));
+    process.user_mut().set_uid(context.run_as_user.map_or(Ok(default_id), |user| users::id(user.value))?);
+    process.user_mut().set_gid(context.run_as_group.map_or(Ok(default_id), |group| users::id(group.value))?);
+
+    if record.has_own_network() {
+        add_namespace(&mut spec, LinuxNamespaceType::Network, Some(directory.join(NETWORK_NAMESPACE)));
+        add_namespace(&mut spec, LinuxNamespaceType::Uts, None);
+        spec.set_hostname(Some(super::hostname(record)));
+    }
+    if namespaces.ipc() != NamespaceMode::Node {
+        add_namespace(&mut spec, LinuxNamespaceType::Ipc, None);
+    }
+    if namespaces.pid() != NamespaceMode::Node {
+        add_namespace(&mut spec, LinuxNamespaceType::Pid, None);
+    }
+    let limits = LinuxContainerResources { cpu_shares: MIN_CPU_SHARES, ..LinuxContainerResources::default() };
+    let linux = linux_mut(&mut spec);
+    linux.set_sysctl(Some(sysctls(node, record))).set_resources(Some(resources::build(node, &limits)?));
+    devices::deny_all(linux);
+    // Compiling a filter is the largest cost of a start. It matters only if the pod's containers can trace this process.
+    if namespaces.pid() != NamespaceMode::Container {
+        linux.set_seccomp(Some(seccomp::default_profile(&Default::default())?));
+    }
+    Ok(spec)
+}
+
+fn validate_user_namespace(options: &UserNamespace) -> Result<()> {
+    match NamespaceMode::try_from(options.mode)? {
+        NamespaceMode::Node => {
+            ensure!(
+                options.uids.is_empty() && options.gids.is_empty(),
+                "the node's user namespace takes no ID mappings"
+            );
+        }
+        NamespaceMode::Pod => {
+            for ranges in [&options.uids, &options.gids] {
+                let maps_root =
+                    matches!(ranges.as_slice(), [range] if range.container_id == 0 && range.length > 0);
+                ensure!(
+                    maps_root,
+                    "a user namespace needs one range of user IDs and one of group IDs, each from 0"
+                );
+            }
+        }
+        mode => bail!("unsupported user namespace mode {mode:?}"),
+    }
+    Ok(())
+}
+
+fn sysctls(node: &Node, record: &SandboxRecord) -> HashMap<String, String> {
+    let mut sysctls = HashMap::new();
+    // As from containerd 2 on, low ports and ping need no capability in a pod's own network.
+    if record.has_own_network() {
+        sysctls.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned());
+        // The kernel refuses groups that a user namespace does not map.
+        if !node.is_in_user_namespace && record.user_namespace().is_none() {
+            sysctls.insert("net.ipv4.ping_group_range".to_owned(), "0 2147483647".to_owned());
+        }
+    }
+    sysctls.extend(record.config.linux.iter().flat_map(|linux| linux.sysctls.clone()));
+    sysctls
+}

@@ -1,0 +1,187 @@
+//! The resource usage of containers and sandboxes. It is measured when it is requested.
+
+use std::sync::{Arc, Mutex};
+
+use anyhow::Result;
+use cri::messages::{
+    ContainerAttributes, ContainerStats, ContainerStatsRequest, ContainerStatsResponse, CpuUsage,
+    FilesystemIdentifier, FilesystemUsage, LinuxPodSandboxStats, ListContainerStatsRequest,
+    ListContainerStatsResponse, ListPodSandboxStatsRequest, ListPodSandboxStatsResponse, MemoryUsage,
+    NetworkInterfaceUsage, NetworkUsage, PodSandboxAttributes, PodSandboxStats, PodSandboxStatsRequest,
+    PodSandboxStatsResponse, ProcessUsage, UInt64Value,
+};
+use host::cgroup::Usage;
+
+use crate::error::blocking;
+use crate::rootfs;
+use crate::runtime::Runtime;
+use crate::state::{Container, Samples, Sandbox, has_labels, lock};
+
+const SECOND: i64 = 1_000_000_000;
+/// Walking a writable layer is costly, so its size may be this old.
+const WRITABLE_LAYER_MAX_AGE: i64 = 5 * SECOND;
+
+pub async fn of_container(
+    runtime: Arc<Runtime>,
+    request: ContainerStatsRequest,
+) -> Result<ContainerStatsResponse> {
+    let container = runtime.containers.get(&request.container_id)?;
+    blocking(move || Ok(ContainerStatsResponse { stats: Some(measure_container(&runtime, &container)?) }))
+        .await
+}
+
+pub async fn of_containers(
+    runtime: Arc<Runtime>,
+    request: ListContainerStatsRequest,
+) -> Result<ListContainerStatsResponse> {
+    let filter = request.filter.unwrap_or_default();
+    let containers = runtime.containers.filter(|container| {
+        container.id().starts_with(&filter.id)
+            && container.record.sandbox_id.starts_with(&filter.pod_sandbox_id)
+            && has_labels(&container.record.config.labels, &filter.label_selector)
+    });
+    blocking(move || {
+        Ok(ListContainerStatsResponse { stats: measure_all(&runtime, &containers, measure_container) })
+    })
+    .await
+}
+
+pub async fn of_sandbox(
+    runtime: Arc<Runtime>,
+    request: PodSandboxStatsRequest,
+) -> Result<PodSandboxStatsResponse> {
+    let sandbox = runtime.sandboxes.get(&request.pod_sandbox_id)?;
+    blocking(move || Ok(PodSandboxStatsResponse { stats: Some(measure_sandbox(&runtime, &sandbox)?) })).await
+}
+
+pub async fn of_sandboxes(
+    runtime: Arc<Runtime>,
+    request: ListPodSandboxStatsRequest,
+) -> Result<ListPodSandboxStatsResponse> {
+    let filter = request.filter.unwrap_or_default();
+    let sandboxes = runtime.sandboxes.filter(|sandbox| {
+        sandbox.state() == cri::messages::PodSandboxState::SandboxReady
+            && sandbox.id().starts_with(&filter.id)
+            && has_labels(&sandbox.record.config.labels, &filter.label_selector)
+    });
+    blocking(move || {
+        Ok(ListPodSandboxStatsResponse { stats: measure_all(&runtime, &sandboxes, measure_sandbox) })
+    })
+    .await
+}
+
+/// One that fails, usually because it has just been removed, must not hide the others from eviction.
+fn measure_all<T, S>(runtime: &Runtime, all: &[Arc<T>], measure: fn(&Runtime, &T) -> Result<S>) -> Vec<S> {
+    let report = |error: &anyhow::Error| {
+        tracing::info!(error = format!("{error:#}"), "failed to measure resource usage")
+    };
+    all.iter().filter_map(|one| measure(runtime, one).inspect_err(report).ok()).collect()
+}
+
+fn count(value: u64) -> Option<UInt64Value> {
+    Some(UInt64Value { value })
+}
+
+fn cgroup_usage(runtime: &Runtime, cgroup: Option<&str>) -> Result<Option<Usage>> {
+    let Some((hierarchy, cgroup)) = runtime.node.hierarchy.as_ref().zip(cgroup) else { return Ok(None) };
+    Ok(hierarchy.usage(cgroup)?)
+}
+
+fn measure_container(runtime: &Runtime, container: &Container) -> Result<ContainerStats> {
+    let config = &container.record.config;
+    let usage = cgroup_usage(runtime, container.record.instance.cgroup.as_deref())?;
+    let now = runtime.now();
+    Ok(ContainerStats {
+        attributes: Some(ContainerAttributes {
+            id: container.id().to_owned(),
+            metadata: config.metadata.clone(),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+        }),
+        cpu: usage.as_ref().map(|usage| cpu(usage, &container.samples, now)),
+        memory: usage.as_ref().map(|usage| memory(usage, now)),
+        writable_layer: Some(writable_layer(runtime, container, now)?),
+    })
+}
+
+fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxStats> {
+    let config = &sandbox.record.config;
+    let pause = sandbox.running_pause()?;
+    let pod_cgroup =
+        sandbox.record.instance.cgroup.as_ref().and_then(|cgroup| Some(cgroup.rsplit_once('/')?.0));
+    let usage = cgroup_usage(runtime, pod_cgroup)?;
+    let timestamp = runtime.now();
+    let links = host::network::link_stats(Some(pause.pid.cast_unsigned()))?
+        .into_iter()
+        .filter(|link| link.link != "lo");
+    let interfaces = links.map(|link| NetworkInterfaceUsage {
+        name: link.link,
+        rx_bytes: count(link.received.bytes),
+        rx_errors: count(link.received.errors),
+        tx_bytes: count(link.sent.bytes),
+        tx_errors: count(link.sent.errors),
+    });
+    let (mut default, interfaces): (Vec<_>, _) = interfaces.partition(|interface| interface.name == "eth0");
+    Ok(PodSandboxStats {
+        attributes: Some(PodSandboxAttributes {
+            id: sandbox.id().to_owned(),
+            metadata: config.metadata.clone(),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+        }),
+        linux: Some(LinuxPodSandboxStats {
+            cpu: usage.as_ref().map(|usage| cpu(usage, &sandbox.samples, timestamp)),
+            memory: usage.as_ref().map(|usage| memory(usage, timestamp)),
+            network: Some(NetworkUsage { timestamp, default_interface: default.pop(), interfaces }),
+            process: usage.map(|usage| ProcessUsage { timestamp, process_count: count(usage.processes) }),
+            containers: measure_all(runtime, &runtime.containers_of(sandbox.id()), measure_container),
+        }),
+    })
+}
+
+/// The rate is that since the previous request.
+fn cpu(usage: &Usage, samples: &Mutex<Samples>, timestamp: i64) -> CpuUsage {
+    let mut samples = lock(samples);
+    let rate = samples.cpu.and_then(|previous| {
+        let used = usage.cpu.total.checked_sub(previous.usage_core_nano_seconds?.value)?;
+        let rate =
+            (i128::from(used) * i128::from(SECOND)).checked_div((timestamp - previous.timestamp).into())?;
+        count(rate.try_into().ok()?)
+    });
+    *samples.cpu.insert(CpuUsage {
+        timestamp,
+        usage_core_nano_seconds: count(usage.cpu.total),
+        usage_nano_cores: rate,
+    })
+}
+
+fn memory(usage: &Usage, timestamp: i64) -> MemoryUsage {
+    let memory = &usage.memory;
+    MemoryUsage {
+        timestamp,
+        working_set_bytes: count(memory.working_set()),
+        available_bytes: count(memory.limit.unwrap_or(0).saturating_sub(memory.working_set())),
+        usage_bytes: count(memory.usage),
+        rss_bytes: count(memory.anonymous),
+        page_faults: count(memory.faults),
+        major_page_faults: count(memory.major_faults),
+    }
+}
+
+fn writable_layer(runtime: &Runtime, container: &Container, timestamp: i64) -> Result<FilesystemUsage> {
+    let known = lock(&container.samples).writable_layer.clone();
+    if let Some(recent) =
+        known.filter(|known| (0..WRITABLE_LAYER_MAX_AGE).contains(&(timestamp - known.timestamp)))
+    {
+        return Ok(recent);
+    }
+    let taken = host::disk_usage::taken(&container.directory.join(rootfs::UPPER))?;
+    let usage = FilesystemUsage {
+        timestamp,
+        fs_id: Some(FilesystemIdentifier { mountpoint: runtime.layout.images().display().to_string() }),
+        used_bytes: count(taken.bytes),
+        inodes_used: count(taken.inodes),
+    };
+    lock(&container.samples).writable_layer = Some(usage.clone());
+    Ok(usage)
+}

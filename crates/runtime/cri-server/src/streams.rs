@@ -1,0 +1,229 @@
+//! Exec, attach and port forwarding.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use cri::messages::{
+    AttachRequest, ExecRequest, ExecSyncRequest, ExecSyncResponse, PortForwardRequest, StreamResponse,
+};
+use host::containers::protocol::{MAX_PAYLOAD, kind};
+use stream_server::{Input, Output, Session, Streams};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+use crate::error::blocking;
+use crate::handlers::{PROCESS_FILE, Start};
+use crate::monitor::{self, Connection, Reader, Writer};
+use crate::records::NETWORK_NAMESPACE;
+use crate::runtime::Runtime;
+use crate::spec;
+use crate::state::Container;
+
+/// For each stream of `ExecSync`, so that both fit the 16 MiB that clients accept. The rest is discarded.
+const MAX_SYNC_OUTPUT_BYTES: usize = (8 << 20) - 1024;
+
+pub async fn exec_url(runtime: Arc<Runtime>, request: ExecRequest) -> Result<StreamResponse> {
+    runtime.containers.get(&request.container_id)?.running_pid()?;
+    Ok(StreamResponse { url: runtime.stream_server.register(Session::Exec(request))? })
+}
+
+pub async fn attach_url(runtime: Arc<Runtime>, request: AttachRequest) -> Result<StreamResponse> {
+    runtime.containers.get(&request.container_id)?.running_pid()?;
+    Ok(StreamResponse { url: runtime.stream_server.register(Session::Attach(request))? })
+}
+
+pub async fn port_forward_url(runtime: Arc<Runtime>, request: PortForwardRequest) -> Result<StreamResponse> {
+    runtime.sandboxes.get(&request.pod_sandbox_id)?.running_pause()?;
+    Ok(StreamResponse { url: runtime.stream_server.register(Session::PortForward(request))? })
+}
+
+/// The files of an exec, which are needed only until it has started.
+struct ExecDirectory(PathBuf);
+
+impl ExecDirectory {
+    async fn create(
+        runtime: &Runtime,
+        container: &Container,
+        command: Vec<String>,
+        terminal: bool,
+    ) -> Result<Self> {
+        container.running_pid()?;
+        ensure!(!command.is_empty(), "no command specified");
+        let bundle = container.directory.clone();
+        let path = runtime.layout.execs().join(runtime.entropy.uuid());
+        blocking(move || {
+            let process = spec::container::exec_process(spec::read(&bundle)?, command, terminal)?;
+            std::fs::create_dir(&path)?;
+            let directory = Self(path);
+            std::fs::write(directory.0.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
+            Ok(directory)
+        })
+        .await
+    }
+}
+
+impl Drop for ExecDirectory {
+    fn drop(&mut self) {
+        if let Err(error) = host::remove::remove_tree(&self.0) {
+            tracing::warn!(%error, directory = %self.0.display(), "failed to remove the files of an exec");
+        }
+    }
+}
+
+async fn start_exec(runtime: &Runtime, container: &Container, start: Start<'_>) -> Result<Connection> {
+    let (status, connection) =
+        runtime.handlers.start(&container.record.instance, &container.directory, start).await?;
+    ensure!(
+        status.error.is_empty(),
+        "failed to exec in container: unable to start container process: {}",
+        status.error
+    );
+    Ok(connection)
+}
+
+/// What a monitor sends to an attached client.
+enum Event {
+    Output(Output),
+    Exited(i32),
+}
+
+async fn next_event(reader: &mut Reader) -> Result<Event> {
+    loop {
+        let frame =
+            reader.next_frame().await?.context("the connection to the process's monitor was closed")?;
+        match frame.kind {
+            kind::STDOUT => return Ok(Event::Output(Output::Stdout(frame.payload.into()))),
+            kind::STDERR => return Ok(Event::Output(Output::Stderr(frame.payload.into()))),
+            kind::STATUS => {
+                let status = monitor::decode_status(&frame.payload)?;
+                if status.has_finished() {
+                    return Ok(Event::Exited(status.exit_code));
+                }
+            }
+            _ => {
+                tracing::debug!(error = ?String::from_utf8_lossy(&frame.payload), "a monitor refused a client's input")
+            }
+        }
+    }
+}
+
+pub async fn exec_sync(runtime: Arc<Runtime>, request: ExecSyncRequest) -> Result<ExecSyncResponse> {
+    let container = runtime.containers.get(&request.container_id)?;
+    let directory = ExecDirectory::create(&runtime, &container, request.cmd, false).await?;
+    let mut connection =
+        start_exec(&runtime, &container, Start::ExecSync { directory: &directory.0 }).await?;
+    drop(directory);
+    let seconds = u64::try_from(request.timeout).ok().filter(|seconds| *seconds > 0);
+    let limit = seconds.map_or(Duration::MAX, Duration::from_secs);
+    if let Ok(response) = tokio::time::timeout(limit, collect_output(&mut connection.reader)).await {
+        return response;
+    }
+    // The monitor now kills the command with its children.
+    drop(connection);
+    bail!(grpc::Status::deadline_exceeded(format!("timeout {limit:?} exceeded: context deadline exceeded")))
+}
+
+async fn collect_output(reader: &mut Reader) -> Result<ExecSyncResponse> {
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let keep = |kept: &mut Vec<u8>, bytes: &[u8]| {
+        kept.extend(&bytes[..bytes.len().min(MAX_SYNC_OUTPUT_BYTES - kept.len())])
+    };
+    loop {
+        match next_event(reader).await? {
+            Event::Output(Output::Stdout(bytes)) => keep(&mut stdout, &bytes),
+            Event::Output(Output::Stderr(bytes)) => keep(&mut stderr, &bytes),
+            Event::Exited(exit_code) => {
+                return Ok(ExecSyncResponse { stdout: stdout.into(), stderr: stderr.into(), exit_code });
+            }
+        }
+    }
+}
+
+/// What the end of a client's input means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EndOfInput {
+    ClosesStdin,
+    Detaches,
+}
+
+/// Returns the exit code, or `None` if the client detached first.
+async fn relay(
+    mut connection: Connection,
+    streams: Streams,
+    end_of_input: EndOfInput,
+) -> Result<Option<i32>> {
+    let relay_output = async {
+        loop {
+            match next_event(&mut connection.reader).await? {
+                Event::Output(output) => {
+                    streams.output.send(output).await.context("the client disconnected")?
+                }
+                Event::Exited(code) => return Ok(Some(code)),
+            }
+        }
+    };
+    tokio::select! {
+        exited = relay_output => exited,
+        detached = relay_input(streams.input, &mut connection.writer, end_of_input) => detached.map(|()| None),
+    }
+}
+
+async fn relay_input(
+    mut input: mpsc::Receiver<Input>,
+    writer: &mut Writer,
+    end_of_input: EndOfInput,
+) -> Result<()> {
+    while let Some(message) = input.recv().await {
+        match message {
+            Input::Stdin(bytes) => {
+                for chunk in bytes.chunks(MAX_PAYLOAD) {
+                    writer.send(kind::STDIN, chunk).await?;
+                }
+            }
+            Input::CloseStdin if end_of_input == EndOfInput::Detaches => break,
+            Input::CloseStdin => writer.send(kind::CLOSE_STDIN, &[]).await?,
+            Input::Resize { width, height } => {
+                writer.send(kind::RESIZE, [width.to_be_bytes(), height.to_be_bytes()].as_flattened()).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub struct Backend(pub Arc<Runtime>);
+
+#[async_trait::async_trait]
+impl stream_server::Backend for Backend {
+    async fn exec(&self, request: ExecRequest, streams: Streams) -> Result<i32> {
+        let container = self.0.containers.get(&request.container_id)?;
+        let directory = ExecDirectory::create(&self.0, &container, request.cmd, request.tty).await?;
+        let start = Start::Exec { directory: &directory.0, stdin: request.stdin, terminal: request.tty };
+        let connection = start_exec(&self.0, &container, start).await?;
+        drop(directory);
+        relay(connection, streams, EndOfInput::ClosesStdin).await?.context("the client disconnected")
+    }
+
+    async fn attach(&self, request: AttachRequest, streams: Streams) -> Result<()> {
+        let container = self.0.containers.get(&request.container_id)?;
+        let config = &container.record.config;
+        let mut connection =
+            Connection::open(&container.directory).await?.context("container is not running")?;
+        // As in containerd: only with `stdinOnce` does the container see the end of the client's input.
+        let owns_stdin = request.stdin && config.stdin_once && !config.tty;
+        connection.writer.send(kind::ATTACH, &[owns_stdin.into()]).await?;
+        let end_of_input =
+            if owns_stdin || !config.stdin { EndOfInput::ClosesStdin } else { EndOfInput::Detaches };
+        relay(connection, streams, end_of_input).await.map(drop)
+    }
+
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<TcpStream> {
+        let sandbox = self.0.sandboxes.get(sandbox_id)?;
+        let netns = sandbox.record.has_own_network().then(|| sandbox.directory.join(NETWORK_NAMESPACE));
+        let connected = sandbox_network::connect(netns.as_deref(), port).await;
+        connected
+            .with_context(|| format!("failed to connect to localhost:{port} inside namespace {sandbox_id:?}"))
+    }
+}

@@ -1,0 +1,163 @@
+//! Containers from start to removal, and through the death of the processes around them.
+
+use cri::messages::*;
+use host::process::Identity;
+use test_support::wait_until;
+
+use crate::node::{Node, Pod, directory, isolated, shell, strings};
+
+/// The test has its own PID namespace, so these are all its own.
+fn processes_named(name: &str) -> Vec<Identity> {
+    host::machines::find_processes(|arguments| {
+        arguments.first().is_some_and(|program| program.ends_with(name))
+    })
+    .unwrap()
+}
+
+#[test]
+fn logs_and_exit_codes_outlive_the_daemon_with_every_oci_runtime() {
+    isolated(async {
+        let mut node = Node::builtin().await;
+        for handler in ["", "runc"] {
+            let mut pod = Pod::running("until rm /shared/go 2>&-; do sleep 0.05; done; seq 50000; exit 7");
+            pod.handler = handler.into();
+            pod.mount("shared", "/shared");
+            let started = node.start_pod(&pod).await.unwrap();
+            let sandbox = node.sandbox_status(&started.sandbox).await;
+            let survivor = node.start_container(&started.sandbox, &Pod::running("sleep 600")).await.unwrap();
+            node.crash(async {
+                shell("touch shared/go").await;
+                wait_until("the exit", async || processes_named("skiff-monitor").len() == 1).await;
+            })
+            .await;
+            assert_eq!(node.status(&started.container).await.exit_code, 7);
+            assert_eq!(node.log(&started.container).await, shell("seq 50000").await);
+            assert_eq!(node.sandbox_status(&started.sandbox).await, sandbox);
+            assert_eq!(node.exec(&survivor, "hostname").await, "pod\n");
+
+            node.remove_all_pods().await;
+            assert_eq!(
+                shell("find builtin/sandboxes builtin/containers builtin/execs -mindepth 1").await,
+                ""
+            );
+            assert_eq!(processes_named("/pause"), []);
+        }
+    });
+}
+
+#[test]
+fn a_killed_monitor_ends_its_container_and_a_killed_sandbox_keeps_its_address() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let started = node.start_pod(&Pod::running("exec sleep 600")).await.unwrap();
+        let network = node.sandbox_status(&started.sandbox).await.network;
+        processes_named("skiff-monitor").iter().for_each(|monitor| monitor.kill().unwrap());
+        assert_eq!(node.exited(&started.container).await.reason, "Unknown");
+        assert_eq!(processes_named("sleep"), []);
+
+        processes_named("/pause")[0].kill().unwrap();
+        let status = async || node.sandbox_status(&started.sandbox).await;
+        wait_until("not ready", async || status().await.state() == PodSandboxState::SandboxNotready).await;
+        assert_eq!(status().await.network, network);
+    });
+}
+
+#[test]
+fn a_shared_pid_namespace_keeps_no_orphan_and_a_probe_no_child() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let mut pod = Pod::running("exec tail -f /etc/passwd");
+        pod.namespaces.set_pid(NamespaceMode::Pod);
+        let started = node.start_pod(&pod).await.unwrap();
+        pod.container.command = strings(&["sh", "-c", "/bin/sleep 600 &"]);
+        node.exited(&node.start_container(&started.sandbox, &pod).await.unwrap()).await;
+        let cmd = strings(&["sh", "-c", "/bin/sleep 600; true"]);
+        let probe = node
+            .client
+            .exec_sync(ExecSyncRequest { container_id: started.container.clone(), cmd, timeout: 1 })
+            .await;
+        assert!(matches!(probe, Err(cri::Error::Deadline { .. })), "{probe:?}");
+        let processes = async || node.exec(&started.container, "ps -o comm").await;
+        wait_until("the end of all sleeps", async || !processes().await.contains("sleep")).await;
+        assert!(processes().await.contains("pause"));
+    });
+}
+
+#[test]
+fn failures_are_reported_as_by_runc() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let mut pod = Pod::running("exec tail /dev/zero");
+        pod.resources.memory_limit_in_bytes = 8 << 20;
+        let status = node.exited(&node.start_pod(&pod).await.unwrap().container).await;
+        assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"));
+
+        pod.container.command = strings(&["owner-only"]);
+        assert_eq!(node.output_of(&pod).await, "ran\n");
+        pod.container.command = strings(&["not-a-program"]);
+        assert_eq!(node.output_of(&pod).await, "exec /bin/not-a-program: exec format error\n");
+
+        node.remove_all_pods().await;
+        pod.container.command = strings(&["missing"]);
+        assert!(node.refusal(&pod).await.ends_with(r#"exec: "missing": executable file not found in $PATH"#));
+        let listed = node.client.list_containers(Default::default()).await.unwrap().containers;
+        let status = node.status(&listed[0].id).await;
+        assert_eq!((status.exit_code, status.reason.as_str()), (128, "StartError"));
+    });
+}
+
+#[test]
+fn a_cdi_device_brings_its_nodes_mounts_variables_and_hooks() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let record = directory().join("hooks");
+        let stages = ["createRuntime", "createContainer", "poststart", "poststop"];
+        let hooks = stages.map(|stage| {
+            let script = format!("grep -q bundle && echo {stage} >> {}", record.display());
+            serde_json::json!({"hookName": stage, "path": "/bin/sh", "args": ["sh", "-c", script]})
+        });
+        let spec = serde_json::json!({
+            "cdiVersion": "0.7.0",
+            "kind": "example.test/card",
+            "containerEdits": {"env": ["DRIVER=1"], "hooks": hooks},
+            "devices": [{"name": "0", "containerEdits": {
+                "deviceNodes": [{"path": "/dev/card", "hostPath": "/dev/zero"}],
+                "mounts": [{"hostPath": directory().join("library"), "containerPath": "/lib/l", "options": ["ro", "bind"]}],
+                "additionalGids": [44],
+            }}],
+        });
+        shell("mkdir /run/cdi; echo '{' > /run/cdi/broken.json; echo text > library").await;
+        std::fs::write("/run/cdi/card.json", spec.to_string()).unwrap();
+        let mut pod = Pod::running("echo $DRIVER $(head -c 3 /dev/card | wc -c) $(cat /lib/l) $(id -G)");
+        pod.container.cdi_devices = vec![CdiDevice { name: "example.test/card=0".into() }];
+        assert_eq!(node.output_of(&pod).await, "1 3 text 0 10 44\n");
+        node.remove_all_pods().await;
+        assert_eq!(shell("cat hooks").await, stages.join("\n") + "\n");
+    });
+}
+
+/// The fixture is what a node had on disk when it lost power: a sandbox, an exited container and a running one.
+#[test]
+fn state_of_format_1_is_read_after_a_reboot() {
+    isolated(async {
+        shell(concat!("cp -r ", env!("CARGO_MANIFEST_DIR"), "/tests/format-1 builtin")).await;
+        let node = Node::builtin().await;
+        let sandbox = node.client.list_pod_sandbox(Default::default()).await.unwrap().items.remove(0);
+        assert_eq!(sandbox.state(), PodSandboxState::SandboxNotready);
+        assert_eq!(sandbox.metadata.unwrap().name, "web");
+        let mut outcomes = std::collections::BTreeSet::new();
+        for container in node.client.list_containers(Default::default()).await.unwrap().containers {
+            assert_eq!(container.pod_sandbox_id, sandbox.id);
+            let status = node.status(&container.id).await;
+            outcomes.insert(format!(
+                "{} {} {}",
+                status.metadata.unwrap().name,
+                status.exit_code,
+                status.message
+            ));
+        }
+        assert_eq!(Vec::from_iter(outcomes), ["exited 3 ", "running 255 the node restarted"]);
+        node.remove_all_pods().await;
+        assert_eq!(shell("find builtin/sandboxes builtin/containers -mindepth 1").await, "");
+    });
+}

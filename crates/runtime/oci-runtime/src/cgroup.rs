@@ -57,7 +57,9 @@ pub(crate) fn create_and_join(spec: &Spec) -> Result<()> {
     let resources = resources_of(spec)?;
     let devices = allowed_devices(resources)?;
     if path.ends_with(".scope") {
-        block_on(host::cgroup::start_scope(path, devices.as_deref().filter(|_| !is_unified())))?;
+        let oom_group = resources.unified().as_ref().and_then(|settings| settings.get("memory.oom.group"));
+        let devices = devices.as_deref().filter(|_| !is_unified());
+        block_on(host::cgroup::start_scope(path, devices, oom_group.is_some_and(|value| value == "1")))?;
     }
     let manager = libcgroups::common::create_cgroup_manager(config(path))?;
     manager.add_task(nix::unistd::getpid())?;
@@ -143,6 +145,10 @@ fn apply(
             pids: None,
         };
         block_on(host::cgroup::record_scope_limits(&Hierarchy::detect()?, path, &limits))?;
+        // systemd has just reset what it has no property for.
+        for (file, value) in resources.unified().iter().flatten() {
+            std::fs::write(directory(MOUNT_POINT, path).join(file), value)?;
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ mod command;
 pub mod executable;
 mod launch;
 pub mod mount_attributes;
+mod mount_points;
 mod mounts;
 pub mod namespaces;
 mod process;

@@ -9,31 +9,18 @@ use rustix::fs::FileType;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags};
 
 use crate::mount_attributes::{attach, clone_tree, map_ids, restrict};
+use crate::mount_points::{
+    DeferredVolume, check_destination, move_into_place, must_be_deferred, resolve_in_image,
+};
 use crate::{cgroup, namespaces};
 
-/// Files in /proc that a volume may cover, as lxcfs does.
-const COVERABLE_IN_PROC: [&str; 10] = [
-    "cpuinfo",
-    "diskstats",
-    "loadavg",
-    "meminfo",
-    "net/dev",
-    "slabinfo",
-    "stat",
-    "swaps",
-    "sys/crypto/fips_enabled",
-    "uptime",
-];
-/// What libcontainer creates in /dev after all mounts. The empty name is /dev itself.
-const CREATED_IN_DEV: [&str; 8] = ["", "full", "null", "ptmx", "random", "tty", "urandom", "zero"];
 /// Covered by a tmpfs, in a mount namespace that only the OCI runtime sees.
 const STAGING_DIRECTORY: &str = "/tmp";
 
 /// What is left to do inside the container, after libcontainer has mounted everything.
 #[derive(Clone, Default)]
 pub struct RemainingSteps {
-    /// Where a volume was mounted for the time being, and where it belongs.
-    deferred: Vec<(PathBuf, PathBuf)>,
+    deferred: Vec<DeferredVolume>,
     /// A link's target and its path, such as `cpu,cpuacct` and `/sys/fs/cgroup/cpu`.
     cgroup_links: Vec<(PathBuf, PathBuf)>,
     has_read_only_cgroup_tmpfs: bool,
@@ -42,19 +29,35 @@ pub struct RemainingSteps {
 /// Returns the root directory to give to libcontainer. The container's cgroup must exist.
 pub fn prepare(spec: &mut Spec, rootfs: &Path, steps: &mut RemainingSteps) -> Result<PathBuf> {
     let original = spec.mounts_mut().take().unwrap_or_default();
-    check_destinations(rootfs, &original)?;
+    // libcontainer would follow such a link on the host when it fills /dev.
+    ensure!(!rootfs.join("dev").is_symlink(), "/dev is a symbolic link in the image");
     let mut mounts = Vec::new();
+    let mut volumes = Vec::new();
+    // The remaining steps for the cgroup's view must not act on a volume that covers it.
+    let is_sys_replaced = original
+        .iter()
+        .any(|mount| is_bind(mount) && Path::new(cgroup::MOUNT_POINT).starts_with(mount.destination()));
     for mut mount in original {
         if mount.typ().as_deref() == Some("cgroup") {
-            mounts.extend(steps.cgroup_view(spec, mount)?);
+            if !is_sys_replaced {
+                mounts.extend(steps.cgroup_view(spec, mount)?);
+            }
             continue;
         }
         if is_bind(&mount) {
+            let destination = resolve_in_image(rootfs, mount.destination(), &volumes)?;
+            mount.set_destination(destination.clone());
+            check_destination(&mount)?;
             // A volume takes the place of a device node with its path.
             for devices in spec.linux_mut().iter_mut().flat_map(|linux| linux.devices_mut()) {
                 devices.retain(|device| !device.path().starts_with(mount.destination()));
             }
-            steps.defer_if_in_dev(&mut mount);
+            if must_be_deferred(&destination, &volumes) {
+                let temporary = PathBuf::from(format!("/dev/.volume-{}", steps.deferred.len()));
+                mount.set_destination(temporary.clone());
+                steps.deferred.push(DeferredVolume { temporary, destination: destination.clone() });
+            }
+            volumes.push(destination);
         }
         mounts.push(mount);
     }
@@ -76,46 +79,7 @@ fn has_option(mount: &Mount, name: &str) -> bool {
     mount.options().iter().flatten().any(|option| option == name)
 }
 
-fn check_destinations(rootfs: &Path, mounts: &[Mount]) -> Result<()> {
-    // libcontainer would follow such a link on the host when it fills /dev.
-    ensure!(!rootfs.join("dev").is_symlink(), "/dev is a symbolic link in the image");
-    for destination in mounts.iter().filter(|mount| is_bind(mount)).map(Mount::destination) {
-        let resolved = safe_path::scoped_join(rootfs, destination)?;
-        ensure!(resolved != rootfs, "{destination:?} cannot be mounted because it is the container's root");
-        if let Ok(file) = resolved.strip_prefix(rootfs.join("proc")) {
-            let is_host_proc = destination == Path::new("/proc") && mounts.iter().any(is_procfs_on_proc);
-            let is_coverable = COVERABLE_IN_PROC.iter().any(|coverable| file == Path::new(coverable));
-            ensure!(
-                is_host_proc || is_coverable,
-                "{destination:?} cannot be mounted because it is inside /proc"
-            );
-        }
-    }
-    Ok(())
-}
-
-fn is_procfs_on_proc(mount: &Mount) -> bool {
-    let source = mount.source().as_ref().and_then(|source| rustix::fs::statfs(source).ok());
-    mount.destination() == Path::new("/proc")
-        && source.is_some_and(|source| source.f_type == rustix::fs::PROC_SUPER_MAGIC)
-}
-
 impl RemainingSteps {
-    /// libcontainer would create nodes in a volume at /dev, and replace the host's /dev/ptmx.
-    fn defer_if_in_dev(&mut self, mount: &mut Mount) {
-        let destination = mount.destination().clone();
-        let below_deferred = self.deferred.iter().find_map(|(temporary, intended)| {
-            destination.strip_prefix(intended).ok().map(|rest| temporary.join(rest))
-        });
-        if let Some(temporary) = below_deferred {
-            mount.set_destination(temporary);
-        } else if CREATED_IN_DEV.iter().any(|name| destination == Path::new("/dev").join(name)) {
-            let temporary = PathBuf::from(format!("/dev/.volume-{}", self.deferred.len()));
-            mount.set_destination(temporary.clone());
-            self.deferred.push((temporary, destination));
-        }
-    }
-
     /// The mounts that show a container its cgroup. On cgroup v1, libcontainer's are writable whatever the spec says.
     fn cgroup_view(&mut self, spec: &Spec, mount: Mount) -> Result<Vec<Mount>> {
         let bind = |source: PathBuf, destination: PathBuf| {
@@ -155,16 +119,13 @@ impl RemainingSteps {
         if root.resolve_nofollow("/dev/kcore").is_ok() {
             root.rename("/dev/kcore", "/dev/core", pathrs::flags::RenameFlags::empty())?;
         }
-        for (temporary, intended) in &self.deferred {
-            attach(&clone_tree(temporary)?, intended)?;
-        }
         for (target, link) in &self.cgroup_links {
             root.create(link, &pathrs::InodeType::Symlink(target.clone()))?;
         }
         if self.has_read_only_cgroup_tmpfs {
             restrict(root.resolve(cgroup::MOUNT_POINT)?, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
         }
-        Ok(())
+        move_into_place(&root, &self.deferred)
     }
 }
 

@@ -145,6 +145,11 @@ impl Generator {
         for path in self.some_of(&["/dev/termination-log", "/etc/hosts", "/proc/loadavg", "/deep/er/file"]) {
             pod.mount("volume/file", &path);
         }
+        // With bidirectional propagation it would stay mounted on the host.
+        if !may_propagate_out && self.one_in(3) {
+            pod.mount("profile.json", "/volume/file").readonly = self.one_in(2);
+        }
+
         if has_host_users && self.one_in(3) {
             let host_path = directory().join("device").display().to_string();
             let permissions = self.pick(&["r", "rwm"]).into();

@@ -45,7 +45,7 @@ fn a_container_reaches_neither_the_binary_nor_its_descriptors() {
 }
 
 #[test]
-fn links_in_an_image_lead_neither_to_the_host_nor_into_proc() {
+fn links_in_images_and_volumes_lead_neither_to_the_host_nor_into_proc() {
     isolated(async {
         let node = Node::builtin().await;
         shell("mkdir outside; touch outside/ptmx").await;
@@ -60,12 +60,23 @@ fn links_in_an_image_lead_neither_to_the_host_nor_into_proc() {
             pod.mount("outside", path);
             assert!(node.refusal(&pod).await.contains(expected), "{path}");
         }
+        // An init container can leave such links in an emptyDir.
+        shell("mkdir outer inner; ln -s / outer/to-root; ln -s /proc/sys outer/to-proc; ln -s $PWD/outside inner/dev").await;
+        for (path, expected) in
+            [("/outer/to-root", "the container's root"), ("/outer/to-proc", "inside /proc")]
+        {
+            let mut pod = Pod::running("true");
+            pod.mount("outer", "/outer");
+            pod.mount("inner", path);
+            let error = node.refusal(&pod).await;
+            assert!(error.contains(expected), "{error}: {}", shell("ls outside").await);
+        }
         assert_eq!(shell("find outside -mindepth 1 -printf '%f %y'").await, "ptmx f");
     });
 }
 
 #[test]
-fn a_volume_at_dev_is_left_as_it_is() {
+fn a_volume_at_dev_or_sys_is_left_as_it_is() {
     isolated(async {
         let node = Node::builtin().await;
         shell("mkdir -p devices/shm; touch devices/ptmx; echo text > file").await;
@@ -74,6 +85,10 @@ fn a_volume_at_dev_is_left_as_it_is() {
         pod.mount("devices", "/dev").set_propagation(MountPropagation::PropagationHostToContainer);
         assert_eq!(node.output_of(&pod).await, "/dev/ptmx /dev/shm\n");
         assert_eq!(shell("stat -c %F devices/ptmx").await, "regular empty file\n");
+
+        let mut pod = Pod::running("ls /sys");
+        pod.mount("devices", "/sys");
+        assert_eq!(node.output_of(&pod).await, "ptmx\nshm\n");
 
         let mut pod = Pod::running("head -c 5 /dev/random");
         pod.mount("file", "/dev/random");

@@ -180,7 +180,7 @@ impl Systemd {
     }
 }
 
-fn is_method_error(error: &io::Error, name: &str) -> bool {
+pub(super) fn is_method_error(error: &io::Error, name: &str) -> bool {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref::<MethodError>());
     refusal.is_some_and(|refusal| refusal.name.rsplit('.').next() == Some(name))
 }

@@ -4,14 +4,18 @@
 use std::io;
 use std::path::Path;
 
-use super::groups::{PRIVATE_SOCKET, Systemd, limit_properties, property, slice_name};
+use super::groups::{PRIVATE_SOCKET, Systemd, is_method_error, limit_properties, property, slice_name};
 use super::{Hierarchy, Limits, cgroup_directory};
 use crate::containers::device_filter::{AllowedDevice, DeviceKind};
 use crate::dbus::Value;
 
 /// Creates the scope whose cgroup is `path`, with this process in it. `devices` is needed on cgroup v1, where systemd
-/// would otherwise allow all.
-pub async fn start_scope(path: &str, devices: Option<&[AllowedDevice]>) -> io::Result<()> {
+/// would otherwise allow all. `oom_kills_all` is `memory.oom.group`.
+pub async fn start_scope(
+    path: &str,
+    devices: Option<&[AllowedDevice]>,
+    oom_kills_all: bool,
+) -> io::Result<()> {
     let (parent, name) = path.rsplit_once('/').ok_or(io::ErrorKind::InvalidInput)?;
     let mut properties = vec![
         property("Slice", Value::Text(slice_name(parent)?.to_owned())),
@@ -30,11 +34,16 @@ pub async fn start_scope(path: &str, devices: Option<&[AllowedDevice]>) -> io::R
         ));
     }
     let mut systemd = Systemd::connect(Path::new(PRIVATE_SOCKET)).await?;
-    if systemd.start_unit(name, properties).await? {
-        Ok(())
-    } else {
-        Err(io::ErrorKind::AlreadyExists.into())
-    }
+    let policy =
+        property("OOMPolicy", Value::Text(if oom_kills_all { "kill" } else { "continue" }.to_owned()));
+    let is_new = match systemd.start_unit(name, [properties.as_slice(), &[policy]].concat()).await {
+        // The scopes of older versions have no such property.
+        Err(error) if is_method_error(&error, "PropertyReadOnly") => {
+            systemd.start_unit(name, properties).await?
+        }
+        started => started?,
+    };
+    if is_new { Ok(()) } else { Err(io::ErrorKind::AlreadyExists.into()) }
 }
 
 /// Stops the scope whose cgroup is `path`, if it exists. systemd does not always notice that one is empty.

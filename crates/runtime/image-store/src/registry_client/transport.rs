@@ -92,19 +92,31 @@ impl<'a> Transport<'a> {
     }
 }
 
+/// The system's CA bundle or, on a machine without one, Mozilla's. A missing `SSL_CERT_FILE` widens no trust.
+fn public_authorities() -> anyhow::Result<Vec<u8>> {
+    let file = http_client::system_ca_file();
+    let is_named = std::env::var("SSL_CERT_FILE").is_ok_and(|named| named == file);
+    match std::fs::read(&file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_named => Ok(built_in_authorities()),
+        result => result.context(file),
+    }
+}
+
+fn built_in_authorities() -> Vec<u8> {
+    let certificates = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
+    certificates
+        .flat_map(|der| pem::encode(&pem::Pem::new("CERTIFICATE", der.as_ref())).into_bytes())
+        .collect()
+}
+
 fn load_tls_config(tls: &Tls) -> anyhow::Result<ClientConfig> {
     let read_pem = |path: &Path| read_text(path).map(String::into_bytes).with_context(|| format!("{path:?}"));
     let mut config = if tls.insecure_skip_verify {
         http_client::unverified_config()?
     } else if tls.has_ca() {
-        let system_file = http_client::system_ca_file();
-        let system = match std::fs::read(&system_file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-            result => result.context(system_file)?,
-        };
-        http_client::tls_config(&[read_pem(&tls.ca_file)?, system].join(&b'\n'))?
+        http_client::tls_config(&[read_pem(&tls.ca_file)?, public_authorities()?].join(&b'\n'))?
     } else {
-        http_client::tls_config(&[]).context("install the package ca-certificates, or set SSL_CERT_FILE")?
+        http_client::tls_config(&public_authorities()?)?
     };
     if tls.has_client_certificate() {
         let chain = CertificateDer::pem_slice_iter(&read_pem(&tls.cert_file)?)
@@ -206,4 +218,16 @@ impl Response {
 fn registry_message(body: &[u8]) -> Option<String> {
     let body: serde_json::Value = serde_json::from_slice(body).ok()?;
     Some(format!("{:.300}", body.pointer("/errors/0/message")?.as_str()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_built_in_authorities_are_a_usable_bundle() {
+        let bundle = built_in_authorities();
+        assert!(CertificateDer::pem_slice_iter(&bundle).flatten().count() > 100);
+        assert!(http_client::tls_config(&bundle).is_ok());
+    }
 }

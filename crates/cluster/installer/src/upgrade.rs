@@ -47,13 +47,17 @@ pub struct UpgradeFlags {
 /// Refuses a binary from before the built-in runtime on a node that uses it. It would start every pod again in containerd.
 async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
     let choice = RuntimeChoice::read(data_dir)?;
-    if choice.runtime == Some(RuntimeKind::Builtin) && choice.endpoint.is_none() {
-        host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await.with_context(|| {
-            format!(
-                "{} has no built-in runtime; first move this node to --container-runtime containerd",
-                binary.display()
-            )
-        })?;
+    if choice.runtime != Some(RuntimeKind::Builtin) || choice.endpoint.is_some() {
+        return Ok(());
+    }
+    // A binary that fails in any other way is rolled back when it does not become ready.
+    const UNKNOWN_COMMAND: i32 = 2;
+    let help = host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await;
+    if matches!(help, Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. })) {
+        bail!(
+            "{} has no built-in runtime; first move this node to --container-runtime containerd",
+            binary.display()
+        );
     }
     Ok(())
 }

@@ -61,6 +61,11 @@ impl BuiltinRuntime {
     pub(crate) fn new(config: &Config) -> Result<Self, DaemonError> {
         let daemon = daemon_under(&config.configured_data_dir);
         daemon.create_directories()?;
+        // Installers of pod networks expect it, because containerd creates it.
+        if config.external_cni {
+            let directory = Path::new(STANDARD_CONFIG_DIR);
+            std::fs::create_dir_all(directory).map_err(DaemonError::file(directory))?;
+        }
         Ok(Self {
             arguments: render_arguments(config, &daemon),
             program: config.builtin.program.clone(),

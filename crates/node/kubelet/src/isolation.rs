@@ -95,7 +95,7 @@ impl IsolationResolver {
             || selinux_options(pod, None).is_some()
             || all_containers(pod).any(has_label);
         let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
-        // containerd would invent a label for a pod without one. The built-in runtime does not, and may refuse any label.
+        // containerd would invent a label for a pod without one. The built-in runtime does not, and refuses any label.
         let needs_default_label = !confined && self.managed_runtime == Some(RuntimeKind::Containerd);
         Ok(PodIsolation {
             id_mappings,
@@ -115,8 +115,8 @@ impl IsolationResolver {
             bail!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces");
         }
         let failed = |error| anyhow!("create user namespace: {error}");
-        if let Some(runtime) = self.managed_runtime {
-            user_namespaces::allow_traversal(&self.paths.data_dir, runtime).map_err(failed)?;
+        if self.managed_runtime == Some(RuntimeKind::Containerd) {
+            user_namespaces::allow_traversal(&self.paths.data_dir).map_err(failed)?;
         }
         user_namespaces::mapping(&self.paths.pods_dir(), uid(pod)).map_err(failed)
     }

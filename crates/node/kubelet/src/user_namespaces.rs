@@ -11,10 +11,8 @@ use std::sync::{Mutex, PoisonError};
 use cri::messages::IdMapping;
 use serde::{Deserialize, Serialize};
 
-use crate::builtin_runtime::POD_STATE_DIRS;
-use crate::config::RuntimeKind;
+use crate::containerd::Layout;
 use crate::files;
-use crate::managed_runtime::daemon_of;
 
 const FILE: &str = "userns.json";
 const FORMAT_VERSION: u32 = 1;
@@ -109,8 +107,8 @@ fn usable_range_starts(subordinate: &str) -> impl Iterator<Item = u32> {
 }
 
 /// Lets a pod's root, an unprivileged user on the host, reach its root file system in the state directory of Skiff's own
-/// runtime. Files that only the parent directories' mode protected are made private first.
-pub(crate) fn allow_traversal(data_dir: &Path, runtime: RuntimeKind) -> io::Result<()> {
+/// containerd. Files that only the parent directories' mode protected are made private first.
+pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
     let data_dir = data_dir.canonicalize()?;
     for ancestor in data_dir.ancestors().skip(1) {
         if ancestor.metadata()?.mode() & 0o001 == 0 {
@@ -120,19 +118,12 @@ pub(crate) fn allow_traversal(data_dir: &Path, runtime: RuntimeKind) -> io::Resu
             )));
         }
     }
-    let runtime_dir = daemon_of(runtime, &data_dir).directory;
-    let state = match runtime {
-        RuntimeKind::Builtin => POD_STATE_DIRS.map(|name| runtime_dir.join(name)).to_vec(),
-        RuntimeKind::Containerd => {
-            let state = runtime_dir.join("state");
-            for plugin in ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"] {
-                host::files::create_dir(&state.join(plugin), 0o700)?;
-            }
-            vec![state]
-        }
-    };
+    let state = Layout::under(&data_dir).directory.join("state");
+    for plugin in ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"] {
+        host::files::create_dir(&state.join(plugin), 0o700)?;
+    }
     let mut is_closed = false;
-    let mut path: Vec<_> = runtime_dir.ancestors().take_while(|path| path.starts_with(&data_dir)).collect();
+    let mut path: Vec<_> = state.ancestors().skip(1).take_while(|path| path.starts_with(&data_dir)).collect();
     path.reverse();
     for directory in &path {
         is_closed |= directory.metadata()?.mode() & 0o001 == 0;
@@ -145,12 +136,12 @@ pub(crate) fn allow_traversal(data_dir: &Path, runtime: RuntimeKind) -> io::Resu
     })
 }
 
-/// Removes other users' access to the entries of `directory`, except those that lead to `keep`.
-fn make_entries_private(directory: &Path, keep: &[std::path::PathBuf]) -> io::Result<()> {
+/// Removes other users' access to the entries of `directory`, except the one that leads to `keep`.
+fn make_entries_private(directory: &Path, keep: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        if !metadata.is_symlink() && !keep.iter().any(|kept| kept.starts_with(entry.path())) {
+        if !metadata.is_symlink() && !keep.starts_with(entry.path()) {
             host::files::set_mode(&entry.path(), metadata.mode() & 0o7770)?;
         }
     }

@@ -202,11 +202,13 @@ fn users_groups_and_mounts_are_isolated() {
             assert_eq!(node["status"]["features"]["supplementalGroupsPolicy"], true);
             tokio::join!(recursive_read_only(&machine), stop_signal(&machine), bandwidth(&machine));
             user_namespaces(&mut machine).await;
-            let runtime_files = match machine.config.runtime_kind {
-                RuntimeKind::Builtin => ["agent/runtime/images", "agent/runtime/runtime.log"],
-                RuntimeKind::Containerd => ["agent/containerd/root", "agent/containerd/containerd.log"],
+            let private_files: &[&str] = match machine.config.runtime_kind {
+                RuntimeKind::Builtin => &[".", "agent/runtime"],
+                RuntimeKind::Containerd => {
+                    &["agent/containerd/root", "agent/containerd/containerd.log", "agent/images"]
+                }
             };
-            for private in runtime_files.into_iter().chain(["agent/images"]) {
+            for private in private_files {
                 assert_eq!(data.join(private).metadata().expect("it exists").mode() & 0o007, 0, "{private}");
             }
             delete_all(machine).await;

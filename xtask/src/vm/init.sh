@@ -28,11 +28,11 @@ stty -F $report raw -echo
 export bound pod_bound
 if [ $workload != tests ]; then
   echo "pod $workload" >/run/tests
-  if [ $workload = systemd ]; then
+  if [ ${workload#*-} = systemd ]; then
     env >/run/environment
     exec /usr/lib/systemd/systemd --unit=pod.service --show-status=no
   fi
-  /run-test pod cgroupfs || true
+  /run-test pod $workload || true
   exec /finish
 fi
 for binary in /tests/*; do

@@ -22,14 +22,18 @@ const KERNEL_ARGUMENTS: &str =
     "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on mitigations=off norandmaps init_on_alloc=0";
 
 /// What one machine runs.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
     /// The packages' test binaries.
     Tests,
-    /// A node that creates its cgroups itself.
-    CgroupfsNode,
-    /// A node whose cgroups are made by systemd.
-    SystemdNode,
+    /// A node with the built-in runtime that creates its cgroups itself, on the disk that a power cut left.
+    BuiltinCgroupfs,
+    /// A node with the built-in runtime whose cgroups are made by systemd.
+    BuiltinSystemd,
+    /// A node with containerd that creates its cgroups itself.
+    ContainerdCgroupfs,
+    /// A node with containerd whose cgroups are made by systemd.
+    ContainerdSystemd,
 }
 
 impl Workload {
@@ -37,8 +41,10 @@ impl Workload {
     fn name(self) -> &'static str {
         match self {
             Self::Tests => "tests",
-            Self::CgroupfsNode => "cgroupfs",
-            Self::SystemdNode => "systemd",
+            Self::BuiltinCgroupfs => "builtin-cgroupfs",
+            Self::BuiltinSystemd => "builtin-systemd",
+            Self::ContainerdCgroupfs => "containerd-cgroupfs",
+            Self::ContainerdSystemd => "containerd-systemd",
         }
     }
 }
@@ -47,7 +53,7 @@ impl Workload {
 pub struct Template<'a> {
     pub kernel: &'a Path,
     pub initramfs: &'a Path,
-    /// Receives each machine's kernel log.
+    /// Receives each machine's kernel log, and the disk.
     pub log_directory: &'a Path,
     /// How long a machine may run.
     pub timeout: Duration,
@@ -103,13 +109,25 @@ pub fn run_all(template: &Template, workloads: &[Workload]) -> Result<()> {
     })
 }
 
-/// Boots one machine, and prints its report as it arrives.
 fn run(template: &Template, workload: Workload) -> Result<()> {
-    let console = template.log_directory.join(format!("{}.console", workload.name()));
+    if workload != Workload::BuiltinCgroupfs {
+        return boot(template, workload.name(), &[]);
+    }
+    let disk = template.log_directory.join("disk");
+    crate::system::run("mkfs.ext4", &["-q", text(&disk)?, "1G"], template.log_directory)?;
+    let drive = format!("file={},format=raw,if=none,id=disk", text(&disk)?);
+    let devices = ["-drive", &drive, "-device", "nvme,drive=disk,serial=skiff"];
+    boot(template, "power-cut", &devices)?;
+    boot(template, workload.name(), &devices)
+}
+
+/// Boots one machine, and prints its report as it arrives. `devices` are further arguments for qemu.
+fn boot(template: &Template, workload: &str, devices: &[&str]) -> Result<()> {
+    let console = template.log_directory.join(format!("{workload}.console"));
     let serial = format!("file:{}", text(&console)?);
     let limit = template.timeout.as_secs().to_string();
     // The kernel passes a parameter that it does not know to the first process, as an environment variable.
-    let arguments = format!("{KERNEL_ARGUMENTS} workload={}", workload.name());
+    let arguments = format!("{KERNEL_ARGUMENTS} workload={workload}");
     #[expect(clippy::disallowed_methods, reason = "a build chore, not a part of the product")]
     let mut machine = Command::new("timeout")
         .args(["--foreground", "--kill-after=10", &limit, "qemu-system-x86_64"])
@@ -126,6 +144,7 @@ fn run(template: &Template, workload: Workload) -> Result<()> {
             &arguments,
         ])
         .args(["-serial", &serial, "-serial", "stdio"])
+        .args(devices)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()

@@ -1,6 +1,6 @@
 //! Kernel tests in a virtual machine. The host's kernel may lack IPVS or cgroup v2, so tests that need a kernel also
 //! run on Debian's: in qemu's software emulation (no KVM needed), from an initramfs of the test binaries and the
-//! programs that they call. The VM has no network device and no disk. Other tests do not run here, since emulation is
+//! programs that they call. The VM has no network device. Other tests do not run here, since emulation is
 //! ten times slower.
 
 mod binaries;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum as _};
 
 use machine::{Template, Workload};
 use root::Root;
@@ -48,6 +48,7 @@ const NODE_PROGRAMS: &[&str] = &[
     "ctr",
     "pgrep",
     "runc",
+    "systemctl",
     "/usr/lib/systemd/systemd",
     "/usr/lib/cni/bridge",
     "/usr/lib/cni/host-local",
@@ -61,6 +62,7 @@ const RUN_TEST: &str = include_str!("run-test.sh");
 const FINISH: &str = include_str!("finish.sh");
 /// The test of a whole node, and its systemd unit.
 const POD: &str = include_str!("pod.sh");
+const POWER_CUT: &str = include_str!("power-cut.sh");
 const POD_SERVICE: &str = include_str!("pod.service");
 
 #[derive(Args)]
@@ -77,6 +79,9 @@ pub struct Options {
     /// Only what runs a pod on a whole node
     #[arg(long, conflicts_with_all = ["packages", "filters"])]
     pod: bool,
+    /// Only these machines, separated by commas
+    #[arg(long, value_enum, value_delimiter = ',', conflicts_with_all = ["packages", "filters", "pod"])]
+    machines: Vec<Workload>,
     /// The `skiff` to run the pod with, instead of building it
     #[arg(long)]
     skiff: Option<PathBuf>,
@@ -100,14 +105,28 @@ pub struct Options {
     cargo_flags: Vec<String>,
 }
 
+impl Options {
+    fn workloads(&self) -> Vec<Workload> {
+        if !self.machines.is_empty() {
+            return self.machines.clone();
+        }
+        if !self.packages.is_empty() || !self.filters.is_empty() {
+            return vec![Workload::Tests];
+        }
+        let all = Workload::value_variants().iter().copied();
+        all.filter(|workload| !self.pod || *workload != Workload::Tests).collect()
+    }
+}
+
 /// Builds and runs the VMs, and evaluates their reports.
 pub fn run(repository: &Path, options: &Options) -> Result<()> {
+    let workloads = options.workloads();
     let mut packages = match options.packages.as_slice() {
-        [] if options.pod => Vec::new(),
+        [] if !workloads.contains(&Workload::Tests) => Vec::new(),
         [] => PACKAGES.map(str::to_owned).to_vec(),
         named => named.to_vec(),
     };
-    let pod = options.packages.is_empty() && options.filters.is_empty();
+    let pod = workloads != [Workload::Tests];
     if pod && options.skiff.is_none() {
         packages.push(binaries::SKIFF.to_owned());
     }
@@ -142,13 +161,6 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     root.file("options", &settings(options))?;
     let initramfs = scratch.0.join("initramfs");
     root.pack(&initramfs)?;
-    let mut workloads = Vec::new();
-    if !options.pod {
-        workloads.push(Workload::Tests);
-    }
-    if pod {
-        workloads.extend([Workload::CgroupfsNode, Workload::SystemdNode]);
-    }
     let template = Template {
         kernel: &kernel.image,
         initramfs: &initramfs,
@@ -170,7 +182,18 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
     crate::images::build(&repository.join("out/images"))?;
     root.place(&repository.join("out/images/busybox.tar"), "images/busybox.tar")?;
     root.file("etc/systemd/system/pod.service", POD_SERVICE)?;
+    root.place(&repository.join("out/images/nginx.tar"), "images/nginx.tar")?;
+    // Outside PATH, so that only the machines that ask for it have it.
+    root.stripped(&fetch_apparmor_parser(&repository.join("out/vm"))?, "apparmor_parser")?;
+    root.script("power-cut", POWER_CUT)?;
     root.script("pod", POD)
+}
+
+/// Unpacks Debian's package. Installing it would load its profiles on the host.
+fn fetch_apparmor_parser(directory: &Path) -> Result<PathBuf> {
+    let package = crate::images::fetch("apparmor", &directory.join("packages"))?;
+    crate::system::run("dpkg-deb", &["--extract", text(&package)?, "apparmor"], directory)?;
+    Ok(directory.join("apparmor/sbin/apparmor_parser"))
 }
 
 /// Shell assignments for the init script. Test names contain no quotes, and filters must not either.
@@ -238,6 +261,7 @@ mod tests {
             filters,
             skip: vec!["::a'".to_owned()],
             pod: false,
+            machines: Vec::new(),
             skiff: None,
             workspace: false,
             jobs: 2,

@@ -1,11 +1,14 @@
 #!/bin/sh
-# One node of `skiff server` on control groups of version 2, with containerd and runc: a pod's limits reach the kernel,
+# One node of `skiff server` on control groups of version 2: a pod's limits reach the kernel,
 # its container is started again after SIGKILL, memory has an end, containers outlive the node's process, and groups go
-# with their pods. Who makes the groups is the argument: cgroupfs or systemd. Emulation is slow: what takes seconds elsewhere
+# with their pods. The argument is RUNTIME-DRIVER, such as builtin-systemd. Emulation is slow: what takes seconds elsewhere
 # may take minutes here.
 set -eu
-driver=$1
-data=/data/$driver
+runtime=${1%-*}
+driver=${1#*-}
+data=/data
+# Only the machine that follows power-cut.sh has it.
+disk=/dev/nvme0n1
 export KUBECONFIG=$data/server/cred/admin.kubeconfig
 kubectl='kubectl --request-timeout=120s'
 
@@ -14,9 +17,9 @@ diagnose() {
   [ $code -ne 0 ] || exit 0
   $kubectl get pods -A -o wide || true
   $kubectl get events -A || true
-  for log in /run/server.log $data/agent/agent.log $data/agent/containerd/containerd.log; do
+  for log in /run/server.log $data/agent/agent.log "$data"/agent/*/*.log; do
     echo "$log:"
-    tail -n 40 $log
+    tail -n 40 "$log"
   done
 }
 trap diagnose EXIT
@@ -42,26 +45,85 @@ is() { # is FILE VALUE
 status() { $kubectl get pod "$1" -o jsonpath="{.status.containerStatuses[0].$2}"; }
 container_process() { cat "$(container_group)/cgroup.procs" | head -n 1; }
 container_group() {
-  id=$(status limited containerID | sed 's,containerd://,,')
+  id=$(status limited containerID | sed 's,.*://,,')
   if [ "$driver" = systemd ]; then echo "$group/cri-containerd-$id.scope"; else echo "$group/$id"; fi
 }
 limits() { # what the kernel knows of the pod and of its container
   is $group/memory.max 67108864
   is $group/cpu.max '50000 100000'
   is $group/cpu.weight 10
-  is "$(container_group)/memory.max" 67108864
-  is "$(container_group)/memory.oom.group" 1
-  is "$(container_group)/cpu.max" '50000 100000'
-  is "$(container_group)/cpu.weight" 10
+  container=$(container_group)
+  is "$container/memory.max" 67108864
+  is "$container/memory.oom.group" 1
+  is "$container/cpu.max" '50000 100000'
+  # runc 1.1 converts shares linearly. The built-in runtime maps the default of 1024 shares to the default weight of 100.
+  if [ "$runtime" = builtin ]; then is "$container/cpu.weight" 35; else is "$container/cpu.weight" 10; fi
 }
 ready() { $kubectl wait --for=condition=Ready "$@" --timeout=240s; }
 answers() { $kubectl get --raw /readyz >/dev/null 2>&1; }
 
+devices_are_confined() { # A container may create any device node, but open only the allowed ones.
+  $kubectl exec limited -- sh -c 'cd /dev && rm -f allowed denied && busybox mknod allowed c 1 3 && busybox mknod denied c 1 11 &&
+    echo >allowed && (echo >denied) 2>&1 | busybox grep "not permitted"'
+}
+
+# The pods above ran from the image that was imported before the power cut. The interrupted one is absent, and whole once it is
+# imported again.
+check_images_after_power_cut() {
+  skiff images --data-dir $data >/run/images
+  if grep nginx /run/images; then return 1; fi
+  skiff images --data-dir $data import /images/nginx.tar
+  mkdir /run/archive /run/expected
+  tar -xf /images/nginx.tar -C /run/archive
+  tar -xzf "$(find /run/archive -type f -size +1000k)" -C /run/expected
+  (cd /run/expected && find . -type f -exec md5sum {} + >/run/sums)
+  $kubectl create --validate=false -f - <<'YAML'
+apiVersion: v1
+kind: Pod
+metadata: {name: verify}
+spec:
+  restartPolicy: Never
+  containers:
+  - name: main
+    image: skiff.local/busybox:1.35
+    command: [sh, -c, "cd /image && busybox md5sum -c /sums"]
+    volumeMounts: [{name: image, mountPath: /image}, {name: sums, mountPath: /sums}]
+  volumes: [{name: image, image: {reference: "skiff.local/nginx:1.22"}}, {name: sums, hostPath: {path: /run/sums}}]
+YAML
+  $kubectl wait --for=jsonpath='{.status.phase}'=Succeeded pod/verify --timeout=240s
+}
+
+check_builtin_runtime() {
+  step 'AppArmor and the device cgroup confine a container'
+  is "/proc/$(container_process)/attr/current" 'skiff-default (enforce)'
+  devices_are_confined
+
+  step 'a container is resized in place'
+  $kubectl patch pod limited --subresource resize \
+    -p '{"spec": {"containers": [{"name": "main", "resources": {"limits": {"cpu": "700m", "memory": "96Mi"}}}]}}'
+  until_true 120 'the new memory limit' grep -qx 100663296 "$container/memory.max"
+  until_true 120 'the new CPU limit' grep -qx '70000 100000' "$container/cpu.max"
+  # systemd then writes what it knows of each unit to the kernel again.
+  [ "$driver" != systemd ] || systemctl daemon-reload
+  devices_are_confined
+  is "$container/memory.max" 100663296
+  is "$container/memory.oom.group" 1
+  is "$container/cpu.max" '70000 100000'
+}
+
 [ "$(pidof systemd)" = 1 ] || [ "$driver" != systemd ]
 mkdir -p $data
-mount -t tmpfs -o size=75% tmpfs $data
-mkdir -p $data/agent/images
-cp /images/* $data/agent/images/
+if [ "$1" = builtin-cgroupfs ]; then
+  mount -t ext4 $disk $data
+else
+  mount -t tmpfs -o size=75% tmpfs $data
+  mkdir -p $data/agent/images
+  cp /images/busybox.tar $data/agent/images/
+fi
+if [ "$runtime" = builtin ]; then
+  [ -d /sys/kernel/security/apparmor ] || mount -t securityfs securityfs /sys/kernel/security
+  ln -s /apparmor_parser /usr/sbin/
+fi
 ip link add node-$driver type bridge
 ip address add 172.30.0.2/24 dev node-$driver
 ip link set node-$driver up
@@ -74,7 +136,7 @@ YAML
 
 step 'the server starts'
 setsid skiff server --data-dir $data --node-ip 172.30.0.2 --node-name vm --kubelet-arg config=/run/kubelet.yaml \
-  >/run/server.log 2>&1 </dev/null &
+  --container-runtime "$runtime" >/run/server.log 2>&1 </dev/null &
 until_true 240 'the API server is ready' answers
 step 'the node becomes ready'
 $kubectl wait --for=create node/vm --timeout=240s
@@ -131,6 +193,12 @@ $kubectl wait --for=jsonpath='{.status.containerStatuses[0].restartCount}'=1 pod
 ready pod/limited
 [ "$(status limited containerID)" != "$old" ] || { echo "the container is still $old"; exit 1; }
 limits
+
+[ "$runtime" != builtin ] || check_builtin_runtime
+if [ "$1" = builtin-cgroupfs ]; then
+  step 'a power cut has damaged no image'
+  check_images_after_power_cut
+fi
 
 step 'a container outlives the process of its node'
 process=$(container_process)

@@ -1,10 +1,12 @@
 #!/bin/sh
 # run-test PACKAGE TEST: runs one test and reports it, whole, on the second serial line. `pod` is no package but a node with
-# the whole machine, and its test who makes control groups. A test that was not run (its binary does not know it after all) has not passed.
+# the whole machine, and its test the machine's workload. A test that was not run (its binary does not know it after all) has not passed.
 output=$(mktemp)
 started=$(cut -d. -f1 /proc/uptime)
 if [ "$1" = pod ]; then
-  timeout -k 5 "$pod_bound" /pod "$2" >"$output" 2>&1
+  script=/pod
+  [ "$2" != power-cut ] || script=/power-cut
+  timeout -k 5 "$pod_bound" "$script" "$2" >"$output" 2>&1
   code=$?
 else
   timeout -k 5 "$bound" "/tests/$1" --include-ignored --exact "$2" >"$output" 2>&1

@@ -47,7 +47,7 @@ fn discovery(cluster: &Cluster) {
     assert_eq!(cluster.kubectl("auth can-i delete nodes"), "yes");
     let account = cluster.try_kubectl("auth can-i delete nodes --as=system:serviceaccount:default:default");
     assert!(account.expect_err("it may not").contains("no"));
-    assert!(cluster.kubectl("get nodes -o wide").contains("containerd://"));
+    assert!(cluster.kubectl("get nodes -o wide").contains(cluster.runtime().scheme()));
     assert!(cluster.kubectl("get namespaces").contains("kube-node-lease"));
     assert!(cluster.kubectl("get --raw /openapi/v3").contains("apis/apps/v1"));
     assert!(cluster.kubectl("describe node skiff-node").contains("KubeletReady"));

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::harness::runtime::{FLAG_VARIABLE, Runtime, find_process};
 use crate::setup::components;
 
 /// The DNS address of a cluster whose DNS is not a Deployment; `skiff server` creates its Service.
@@ -49,6 +50,7 @@ pub(crate) use in_each_form;
 /// A cluster of one node.
 pub struct Cluster {
     form: Form,
+    runtime: Runtime,
     name: String,
     holder: String,
     state: PathBuf,
@@ -100,10 +102,26 @@ impl Cluster {
         let holder =
             std::fs::read_to_string(state.join("holder")).expect("the machine runs").trim().to_owned();
         let programs = std::env::var("PATH").expect("where programs are");
-        let cluster = Cluster { form, name, holder, state, program: binary(), programs };
+        // The built-in runtime is much cheaper. A test that runs in each form thus also runs on each runtime.
+        let runtime = match form {
+            Form::Server => Runtime::Builtin.unless_overridden(),
+            Form::Components => Runtime::Unset.unless_overridden(),
+        };
+        let cluster = Cluster { form, runtime, name, holder, state, program: binary(), programs };
         // A route out that leads nowhere: what would leave the node can be seen on this link.
         cluster.inside("ip route add default via 172.30.0.1 dev node0");
         cluster
+    }
+
+    /// Gives the nodes that are started from now on this container runtime.
+    pub fn with_runtime(mut self, runtime: Runtime) -> Cluster {
+        self.runtime = runtime;
+        self
+    }
+
+    /// The container runtime of its nodes.
+    pub fn runtime(&self) -> Runtime {
+        self.runtime
     }
 
     /// Runs everything from now on from this file.
@@ -301,6 +319,7 @@ impl Cluster {
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.env("PATH", &self.programs);
+        command.env_remove(FLAG_VARIABLE).envs(self.runtime.environment());
         // Clusters run side by side under the same address, which is the key of kubectl's cache.
         command.env("KUBECACHEDIR", self.state.join("kubectl-cache"));
         command.args(["--target", &self.holder, "--net", "--mount", "--uts", "--pid"]);
@@ -369,10 +388,7 @@ impl Cluster {
     pub fn container_process(&self, pod: &str) -> String {
         let id = self
             .kubectl(&format!("get pod {pod} -o jsonpath='{{.status.containerStatuses[0].containerID}}'"));
-        let id = id.trim_start_matches("containerd://");
-        let socket = self.data().join("agent/containerd/containerd.sock");
-        let list = format!("ctr --address {} --namespace k8s.io tasks list", socket.display());
-        let process = self.inside(&format!("{list} | awk '$1 == \"{id}\" {{ print $2 }}'"));
+        let process = self.inside(&find_process(&id));
         assert!(!process.is_empty(), "no process for {pod}");
         process
     }
@@ -389,7 +405,7 @@ impl Cluster {
             lines.into_iter().rev().collect::<Vec<_>>().join("\n")
         };
         let logs = match self.form {
-            Form::Server => vec!["server.log", "agent/agent.log"],
+            Form::Server => vec!["server.log", "agent/agent.log", "agent/runtime/runtime.log"],
             Form::Components => {
                 vec!["kube-apiserver.log", "kube-controller-manager.log", "kubelet.log", "kube-proxy.log"]
             }

@@ -10,6 +10,7 @@ use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
 
 use crate::harness::machine::{Cluster, Form, repository, require_files, until};
+use crate::harness::runtime;
 
 const DRIVER: &str = "gpu.example.com";
 
@@ -91,7 +92,8 @@ fn driver(calls: &Arc<Mutex<Vec<String>>>) -> Service {
 #[test]
 fn two_pods_take_turns_on_one_device() {
     require_files(&["out/containerd-2/usr/bin/containerd"]);
-    let mut cluster = Cluster::machine("dra", Form::Server);
+    let mut cluster =
+        Cluster::machine("dra", Form::Server).with_runtime(runtime::Runtime::Containerd.unless_overridden());
     cluster.prefer(&repository().join("out/containerd-2/usr/bin"));
     let spec = cluster.state().join("gpu.json");
     std::fs::write(&spec, CDI_SPEC).expect("a CDI spec");

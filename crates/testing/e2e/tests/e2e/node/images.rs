@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::harness::machine::{Cluster, Form, until};
+use crate::harness::runtime::Runtime;
 
 /// The registry's ports: public; for an image pull secret; for the node's credential provider; for service account
 /// tokens; and one that stalls large layers.
@@ -108,7 +109,16 @@ fn hears(cluster: &Cluster, name: &str, words: &str) {
 
 #[test]
 fn images_come_from_a_registry() {
-    let cluster = Cluster::machine("images", Form::Server);
+    pull_images("images", Runtime::Builtin);
+}
+
+#[test]
+fn images_come_from_a_registry_on_containerd() {
+    pull_images("ctr-images", Runtime::Containerd);
+}
+
+fn pull_images(name: &str, runtime: Runtime) {
+    let cluster = Cluster::machine(name, Form::Server).with_runtime(runtime);
     let directory: PathBuf = cluster.state().join("registry");
     std::fs::create_dir_all(&directory).expect("a folder");
     start_registry(&cluster, &directory);
@@ -197,9 +207,10 @@ fn access_depends_on_credentials(cluster: &Cluster, directory: &Path) {
 }
 
 fn broken_ones_are_reported(cluster: &Cluster) {
+    let is_containerd = cluster.runtime() == Runtime::Containerd;
     let broken = [
-        ("short", "unexpected EOF"),
-        ("text", "invalid tar header"),
+        ("short", if is_containerd { "unexpected EOF" } else { "incomplete deflate stream" }),
+        ("text", if is_containerd { "invalid tar header" } else { "failed to extract layer" }),
         ("sum", "wrong diff id"),
         ("layer", "unexpected commit digest"),
         ("manifest", "unexpected commit digest"),

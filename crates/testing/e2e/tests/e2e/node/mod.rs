@@ -1,6 +1,7 @@
 //! Pods, images, volumes and devices on a real node.
 
 pub mod applications;
+pub mod builtin_runtime;
 pub mod dra;
 pub mod images;
 pub mod node_args;

@@ -1,9 +1,10 @@
 //! `registries.yaml` against Debian's registry package, containerd drop-ins and compressed image archives, on containerd 1.6
-//! and 2.
+//! and 2 and on the built-in runtime.
 
 use std::path::PathBuf;
 
 use crate::harness::machine::{Cluster, Form, NODE, repository, require_files, until};
+use crate::harness::runtime::Runtime;
 
 /// The registry's htpasswd entry: bcrypt of `sesame`.
 const LOGIN: &str = "robot:$2b$04$xFm5wxMbIPMQOeXOBrv3FuQwkVaFfzvnVl./53WVY0be/htUspYii";
@@ -71,16 +72,21 @@ fn wait_until_ready(cluster: &Cluster, name: &str) {
 
 #[test]
 fn registries_drop_ins_and_archives_on_containerd_1() {
-    let cluster = Cluster::machine("registries", Form::Server);
+    let cluster = Cluster::machine("registries", Form::Server).with_runtime(Runtime::Containerd);
     scenario(&cluster);
 }
 
 #[test]
 fn registries_drop_ins_and_archives_on_containerd_2() {
     require_files(&["out/containerd-2/usr/bin/containerd"]);
-    let mut cluster = Cluster::machine("registries-2", Form::Server);
+    let mut cluster = Cluster::machine("registries-2", Form::Server).with_runtime(Runtime::Containerd);
     cluster.prefer(&repository().join("out/containerd-2/usr/bin"));
     scenario(&cluster);
+}
+
+#[test]
+fn registries_and_archives_on_the_builtin_runtime() {
+    scenario(&Cluster::machine("builtin-registries", Form::Server).with_runtime(Runtime::Builtin));
 }
 
 fn scenario(cluster: &Cluster) {
@@ -117,8 +123,10 @@ fn scenario(cluster: &Cluster) {
     cluster.wait_for(60, "pod secure", waiting, |message| message.contains("certificate"));
 
     let failures = "events --field-selector reason=ImageImportFailed";
+    let is_containerd = cluster.runtime() == Runtime::Containerd;
+    let cause = if is_containerd { "damaged or incomplete" } else { "failed to read the archive" };
     cluster.wait_for(60, failures, ".items[*].message", |message| {
-        message.contains("a.tar.zst\": damaged or incomplete")
+        message.contains("a.tar.zst\": ") && message.contains(cause)
     });
     cluster.inside(&format!("cp {state}/nginx.zst {images}/a.tar.zst"));
     wait_until_ready(cluster, "late");
@@ -128,10 +136,19 @@ fn scenario(cluster: &Cluster) {
     let own = format!("  '{NODE}:5443': {{endpoint: ['https://{NODE}:5443']}}\n");
     std::fs::write(&file, format!("{plain}{wildcard}{own}{}", secure_config(NODE))).expect("a file");
     cluster.kill_control_plane();
-    add_runtime(cluster, &server);
+    if is_containerd {
+        add_runtime(cluster, &server);
+    }
     cluster.start_skiff("server.log", &server);
     cluster.wait_for_server();
     wait_until_ready(cluster, "secure");
+    if is_containerd {
+        use_added_runtime(cluster);
+    }
+    assert_eq!(cluster.container_process("first"), before, "the restart touches no container");
+}
+
+fn use_added_runtime(cluster: &Cluster) {
     cluster
         .apply("{apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: other}, handler: other}");
     pod(cluster, "second", "runtimeClassName: other,", &["team/app:1"]);
@@ -140,7 +157,6 @@ fn scenario(cluster: &Cluster) {
     let calls =
         std::fs::read_to_string(cluster.state().join("runtime.calls")).expect("the other runtime was used");
     assert!(calls.contains(id.trim_matches('"').trim_start_matches("containerd://")), "{id}: {calls}");
-    assert_eq!(cluster.container_process("first"), before, "the restart touches no container");
 }
 
 /// Pulls an image that the mirror has under another name, by its tag and by its digest.

@@ -1,6 +1,7 @@
 //! Running pods: debugging, resizing and log rotation; and static pods, with and without a control plane.
 
 use crate::harness::machine::{Cluster, Form, repository, require_files, until};
+use crate::harness::runtime::Runtime;
 
 const MAIN: &str = r#"
 apiVersion: v1
@@ -27,7 +28,7 @@ fn pods_are_debugged_and_resized_and_static_ones_stay() {
 fn pods_live_the_same_way_on_containerd_2() {
     let programs = repository().join("out/containerd-2/usr/bin");
     require_files(&["out/containerd-2/usr/bin/containerd"]);
-    let mut cluster = Cluster::machine("containerd-2", Form::Server);
+    let mut cluster = Cluster::machine("containerd-2", Form::Server).with_runtime(Runtime::Containerd);
     cluster.prefer(&programs);
     cluster.begin();
     let runtime = cluster.get("node skiff-node")["status"]["nodeInfo"]["containerRuntimeVersion"].to_string();

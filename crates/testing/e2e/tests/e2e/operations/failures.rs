@@ -1,6 +1,7 @@
-//! The agent, the control plane and containerd are killed. Containers keep running, and everything recovers.
+//! The agent, the control plane and the container runtime are killed. Containers keep running, and everything recovers.
 
 use crate::harness::machine::{Cluster, Form, in_each_form, until};
+use crate::harness::runtime::TASKS;
 
 in_each_form!(containers_outlive_every_skiff_process);
 
@@ -40,16 +41,23 @@ fn containers_outlive_every_skiff_process(form: Form) {
     let doomed = cluster.container_process("mortal");
     cluster.kill_control_plane();
     cluster.inside(&format!("kill -9 {doomed}"));
-    let socket = cluster.data().join("agent/containerd/containerd.sock");
-    let running =
-        format!("ctr --address {} --namespace k8s.io tasks list | grep -c RUNNING", socket.display());
-    until(60, "the crashed container runs again", || cluster.inside(&running) == "4");
+    cluster.wait_for_end(&doomed);
+    until(60, "the crashed container runs again", || cluster.inside(TASKS).lines().count() == 4);
     cluster.start_control_plane();
     cluster.wait_for(60, "pod mortal", restarts, |count| count == "2");
 
     // The runtime is killed and restarted.
-    cluster.kill_nine("containerd --config");
-    until(60, "containerd responds again", || cluster.try_inside(&running).is_ok_and(|count| count == "4"));
+    let daemon = cluster.runtime().daemon();
+    let killed = cluster.process(daemon).expect("the runtime");
+    cluster.kill_nine(daemon);
+    cluster.wait_for_successor(daemon, &killed);
+    let images = format!(
+        "{} images --data-dir {}",
+        crate::harness::machine::binary().display(),
+        cluster.data().display()
+    );
+    until(60, "the runtime responds again", || cluster.try_inside(&images).is_ok());
+    until(60, "all containers run", || cluster.inside(TASKS).lines().count() == 4);
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 
     assert_eq!(cluster.container_process("steady"), process, "the same process through all of it");

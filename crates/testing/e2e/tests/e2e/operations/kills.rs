@@ -1,4 +1,4 @@
-//! Skiff's processes and containerd are killed at random while Deployments are scaled and updated and pods are deleted.
+//! Skiff's processes and the container runtime are killed at random while Deployments are scaled and updated and pods are deleted.
 //! The cluster must converge, and deleting the workload must restore the machine's state.
 //!
 //! `SKIFF_SEED` replays the choices of a run, though not its timing.
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use api_machinery::entropy::Entropy;
 
 use crate::harness::machine::{Cluster, Form, times, until};
+use crate::harness::runtime::{Runtime, TASKS};
 
 /// The duration in seconds; a soak runs longer.
 const DURATION: (usize, usize) = (25, 600);
@@ -77,15 +78,24 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, targetPort: 8080
 fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
     let agent = cluster.data().join("agent");
     let agent = agent.display();
-    let ctr = format!("ctr --address {agent}/containerd/containerd.sock --namespace k8s.io");
+    let containers = match cluster.runtime() {
+        Runtime::Builtin => {
+            format!("find {agent}/runtime/containers {agent}/runtime/sandboxes -mindepth 1 -maxdepth 1")
+        }
+        _ => {
+            format!("ctr --address {agent}/containerd/containerd.sock --namespace k8s.io containers list -q")
+        }
+    };
     let lines = [
-        ("containers and sandboxes", format!("{ctr} containers list -q")),
-        ("tasks", format!("{ctr} tasks list -q")),
-        ("shims", "pgrep --full '[/]containerd-shim' || true".to_owned()),
+        ("containers and sandboxes", containers),
+        ("tasks", TASKS.to_owned()),
+        ("shims and monitors", format!("pgrep --full '[/]containerd-shim|^{agent}/runtime/' || true")),
         ("mounts", "awk '{ print $5 }' /proc/self/mountinfo | sort".to_owned()),
         (
             "network namespaces",
-            format!("ls /run/netns {agent}/containerd/state/io.containerd.grpc.v1.cri/netns"),
+            format!(
+                "echo /run/netns/* {agent}/runtime/sandboxes/*/net* {agent}/containerd/state/io.containerd.grpc.v1.cri/netns/*"
+            ),
         ),
         ("links", "ip -brief link | awk '{ print $1 }'".to_owned()),
         ("cgroups", format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*' | sort", cluster.name())),
@@ -139,13 +149,13 @@ fn disturb(cluster: &Cluster, entropy: &Entropy) -> Result<String, String> {
     cluster.try_kubectl(&format!("{line} -n unlucky --request-timeout=2s"))
 }
 
-/// Kills the server, the agent or both, and sometimes containerd.
+/// Kills the server, the agent or both, and sometimes the container runtime.
 fn kill(cluster: &Cluster, entropy: &Entropy) {
     let choice = entropy.below(3);
     if entropy.below(3) == 0
-        && let Ok(containerd) = cluster.process("containerd --config")
+        && let Ok(daemon) = cluster.process(cluster.runtime().daemon())
     {
-        cluster.inside(&format!("kill -9 {containerd}"));
+        cluster.inside(&format!("kill -9 {daemon}"));
     }
     if choice != 0 {
         // It may still be dead from the last round: restarts back off.
@@ -165,7 +175,17 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
 
 #[test]
 fn random_kills_converge_and_leak_nothing() {
-    let cluster = Cluster::start("kills", Form::Server);
+    kill_at_random("kills", Runtime::Builtin);
+}
+
+#[test]
+fn random_kills_converge_and_leak_nothing_on_containerd() {
+    kill_at_random("ctr-kills", Runtime::Containerd);
+}
+
+fn kill_at_random(name: &str, runtime: Runtime) {
+    let cluster = Cluster::machine(name, Form::Server).with_runtime(runtime);
+    cluster.begin();
     let seed = std::env::var("SKIFF_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed: u64 = seed.unwrap_or_else(|| Entropy::from_os().below(1_000_000));
     eprintln!("SKIFF_SEED={seed}");

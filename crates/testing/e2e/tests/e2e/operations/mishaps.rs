@@ -74,7 +74,15 @@ fn stop_ends_every_process_and_a_volume_that_was_lost_meanwhile_gets_an_event() 
         binary().display(),
         cluster.name()
     ));
-    for process in ["skiff server", "skiff agent", "etcd --config-file", "containerd", "^sleep 5001"] {
+    for process in [
+        "skiff server",
+        "skiff agent",
+        "etcd --config-file",
+        "containerd",
+        "agent/runtime",
+        "^/pause",
+        "^sleep 5001",
+    ] {
         cluster.process(process).expect_err(process);
     }
     assert_eq!(cluster.inside(&format!("cat {data}/storage/*/state")), "flushed");

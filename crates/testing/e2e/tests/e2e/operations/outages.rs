@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use crate::harness::load::Load;
 use crate::harness::machine::{repository, until};
-use crate::setup::local_cluster::{LocalCluster, Pod, TASKS};
+use crate::harness::runtime::TASKS;
+use crate::setup::local_cluster::{LocalCluster, Pod};
 
 /// Duration of the control plane outage.
 const OUTAGE: Duration = Duration::from_secs(60);
@@ -80,7 +81,7 @@ fn restarts(cluster: &LocalCluster, app: &str) -> String {
 /// The containers that run on a node, sandboxes among them.
 fn running(cluster: &LocalCluster, node: &str) -> Vec<String> {
     let list = cluster.on(node, TASKS).unwrap_or_default();
-    list.lines().filter(|line| line.ends_with("RUNNING")).map(str::to_owned).collect()
+    list.lines().map(str::to_owned).collect()
 }
 
 /// The control plane is killed and stays away for a minute, while requests come from another node through a Service, and a

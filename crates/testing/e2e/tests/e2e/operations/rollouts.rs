@@ -3,6 +3,7 @@
 
 use crate::harness::load::Load;
 use crate::harness::machine::{Cluster, Form, NODE, repository, times, until};
+use crate::harness::runtime::TASKS;
 
 /// The number of updates, normally and in a soak test.
 const UPDATES: (usize, usize) = (2, 20);
@@ -59,10 +60,7 @@ fn start_agent(cluster: &Cluster) {
 fn lives(cluster: &Cluster) -> String {
     let path = "{range .items[*]}{.metadata.name} {.metadata.uid} {.status.podIP} {.status.containerStatuses[0]}{\"\\n\"}{end}";
     let reported = cluster.kubectl(&format!("get pods -l app=web -o jsonpath='{path}'"));
-    let socket = cluster.data().join("agent/containerd/containerd.sock");
-    let list = format!("ctr --address {} --namespace k8s.io tasks list", socket.display());
-    // Columns are as wide as the longest number in them.
-    format!("{reported}\n{}", cluster.inside(&format!("{list} | awk 'NR > 1 {{ print $1, $2, $3 }}' | sort")))
+    format!("{reported}\n{}", cluster.inside(TASKS))
 }
 
 #[test]
@@ -76,7 +74,7 @@ fn containers_and_requests_survive_deaths_of_the_node_process() {
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
     let address = deploy(&cluster);
     let before = lives(&cluster);
-    assert_eq!(before.matches("RUNNING").count(), 20, "ten containers and their sandboxes: {before}");
+    assert_eq!(cluster.inside(TASKS).lines().count(), 20, "ten containers and their sandboxes: {before}");
 
     let load = Load::beside(&cluster, &address);
     for death in 1..=times(DEATHS.0, DEATHS.1) {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, until};
+use crate::harness::runtime::Runtime;
 
 const POD: &str = r#"
 apiVersion: v1
@@ -20,7 +21,7 @@ spec:
 
 #[test]
 fn what_keeps_a_node_from_running_pods_is_reported_until_it_is_fixed() {
-    let cluster = Cluster::machine("checks", Form::Server);
+    let cluster = Cluster::machine("checks", Form::Server).with_runtime(Runtime::Containerd);
     let programs = cluster.state().join("bin");
     cluster.inside(&format!(
         "mkdir {0} && cd {0} && for program in containerd containerd-shim-runc-v2 ctr nft iptables iptables-save \

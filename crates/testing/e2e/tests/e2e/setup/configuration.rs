@@ -150,7 +150,7 @@ fn daemons_get_proxy_and_plugin_variables_but_not_those_of_a_login_session() {
     let session = "XDG_RUNTIME_DIR=/run/user/gone SSH_AUTH_SOCK=/gone";
     let kept = "NO_PROXY=example.test AWS_PROFILE=pull TMPDIR=/tmp";
     cluster.start_skiff_with(&format!("{session} {kept}"), "server.log", &cluster.server_arguments());
-    for daemon in ["^[^ ]*skiff agent", "^[^ ]*containerd --config"] {
+    for daemon in ["^[^ ]*skiff agent", cluster.runtime().daemon()] {
         until(60, daemon, || cluster.process(daemon).is_ok());
         let pid = cluster.process(daemon).expect("it runs");
         let environment = cluster.inside(&format!("xargs -0 -n1 </proc/{pid}/environ"));

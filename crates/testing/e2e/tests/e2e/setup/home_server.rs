@@ -5,6 +5,7 @@
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, until};
 use crate::harness::neighbour::Neighbour;
+use crate::harness::runtime::Runtime;
 use crate::node::registries::{REGISTRY_NAME, secure_config, start_registry};
 use crate::setup::system::SYSTEMCTL;
 
@@ -62,7 +63,8 @@ spec:
 #[test]
 fn an_installed_server_serves_an_ingress_before_and_after_a_reboot() {
     require_files(&[TRAEFIK]);
-    let network = Cluster::machine("home-server", Form::Server);
+    let network =
+        Cluster::machine("home-server", Form::Server).with_runtime(Runtime::Containerd.unless_overridden());
     network.prepare();
     prepare_disk(&network);
     let host = boot(&network, "172.30.0.10");

@@ -11,6 +11,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 use crate::harness::machine::{binary, repository, require_cluster_tools, until};
+use crate::harness::runtime::{Runtime, find_process};
 use crate::operations::outages;
 
 const WEB: &str = r#"
@@ -55,9 +56,6 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
-pub const TASKS: &str =
-    "ctr --address /var/lib/skiff/agent/containerd/containerd.sock --namespace k8s.io tasks list";
-
 /// The diagnostics that are printed for a failing cluster.
 const QUESTIONS: [&str; 5] = [
     "get nodes,pods -A -o wide",
@@ -92,6 +90,7 @@ impl LocalCluster {
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(binary());
         command.arg("cluster").args(words).env("SKIFF_CLUSTERS", &self.root);
+        command.envs(Runtime::Builtin.unless_overridden().environment());
         command.current_dir(repository()).stdin(Stdio::null());
         command
     }
@@ -174,9 +173,7 @@ impl LocalCluster {
             "get pod {} -o jsonpath='{{.status.containerStatuses[?(@.name==\"{container}\")].containerID}}'",
             pod.name
         ));
-        let find =
-            format!("{TASKS} | awk '$1 == \"{}\" {{ print $2 }}'", id.trim_start_matches("containerd://"));
-        self.on(&pod.node, &find).expect("a process")
+        self.on(&pod.node, &find_process(&id)).expect("a process")
     }
 
     /// Runs a shell command in a pod's network and mount namespaces.

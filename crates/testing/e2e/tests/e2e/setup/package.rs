@@ -3,6 +3,7 @@
 use api_machinery::VERSION;
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, until};
+use crate::harness::runtime::Runtime;
 
 /// Gives the machine writable system directories of its own.
 fn overlay_system(cluster: &Cluster) {
@@ -33,7 +34,7 @@ fn check_small_commands(cluster: &Cluster) {
 
 #[test]
 fn the_deb_runs_the_example_outside_the_checkout() {
-    let cluster = Cluster::machine("package", Form::Server);
+    let cluster = Cluster::machine("package", Form::Server).with_runtime(Runtime::Unset);
     let packages = cluster.state().join("packages");
     let packages = packages.display();
     cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));

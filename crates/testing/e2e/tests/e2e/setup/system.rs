@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use api_machinery::VERSION;
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, until};
+use crate::harness::runtime::{Runtime, TASKS};
 use crate::setup::versions::{other_binary, version};
 
 const APPLICATION: &str = r#"
@@ -45,10 +46,7 @@ fn deploy(cluster: &Cluster, replicas: u32, host_port: bool) -> String {
 
 /// Containers and their processes.
 fn tasks(cluster: &Cluster) -> String {
-    let socket = cluster.data().join("agent/containerd/containerd.sock");
-    // Without the header and in one format: columns are as wide as the longest number in them.
-    let lines = "awk 'NR > 1 { print $1, $2, $3 }' | sort";
-    cluster.inside(&format!("ctr --address {} --namespace k8s.io tasks list | {lines}", socket.display()))
+    cluster.inside(TASKS)
 }
 
 /// A process that sends requests through a Service until it is stopped.
@@ -201,7 +199,16 @@ fn machine(cluster: &Cluster) -> String {
 
 #[test]
 fn an_uninstalled_skiff_leaves_nothing() {
-    let mut cluster = Cluster::machine("uninstall", Form::Server);
+    uninstall_leaves_nothing("builtin-uninstall", Runtime::Builtin);
+}
+
+#[test]
+fn an_uninstalled_skiff_leaves_nothing_of_containerd() {
+    uninstall_leaves_nothing("ctr-uninstall", Runtime::Containerd);
+}
+
+fn uninstall_leaves_nothing(name: &str, runtime: Runtime) {
+    let mut cluster = Cluster::machine(name, Form::Server).with_runtime(runtime);
     use_private_directories(&cluster);
     let before = machine(&cluster);
     let output = cluster.inside(&format!(

@@ -12,8 +12,20 @@ const PYTHON: &str = "out/otlp/bin/python";
 
 #[test]
 fn generated_pods_show_only_known_differences() {
+    let is_replaced = std::env::var_os("SKIFF_COMPARED_RUNTIME").is_some();
+    compare("kubelets", if is_replaced { r#"--skiff-runtime "$SKIFF_COMPARED_RUNTIME""# } else { "" });
+}
+
+/// Both kubelets get the built-in runtime, so this also shows that the stock one works with it.
+#[test]
+fn generated_pods_show_only_known_differences_on_the_builtin_runtime() {
+    let command = format!("'sh {DIRECTORY}/kubelets/builtin.sh {}'", binary().display());
+    compare("builtin-kubelets", &format!("--skiff-runtime {command} --stock-runtime {command}"));
+}
+
+fn compare(machine: &str, runtime_options: &str) {
     require_files(&[PYTHON]);
-    let cluster = empty_machine("kubelets");
+    let cluster = empty_machine(machine);
     cluster.prepare();
     for node in ["by-skiff", "by-stock"] {
         cluster.certify_node(node, NODE);
@@ -24,14 +36,9 @@ fn generated_pods_show_only_known_differences() {
 
     let seed = setting("SKIFF_SEED", 0);
     let scenarios = setting("SKIFF_SCENARIOS", times(20, 2_000));
-    let runtime = if std::env::var_os("SKIFF_COMPARED_RUNTIME").is_some() {
-        r#"--skiff-runtime "$SKIFF_COMPARED_RUNTIME""#
-    } else {
-        ""
-    };
     let report = cluster.inside(&format!(
         "PYTHONPATH={DIRECTORY} {PYTHON} -B -m kubelets --kubeconfigs {} --skiff-binary {} --stock-binary {STOCK}/kubelet \
-         --logs {} --cgroup-prefix /skiff-{} --seed {seed} --scenarios {scenarios} --concurrency {} {runtime}",
+         --logs {} --cgroup-prefix /skiff-{} --seed {seed} --scenarios {scenarios} --concurrency {} {runtime_options}",
         cluster.kubeconfig().parent().expect("a directory").display(),
         binary().display(),
         cluster.state().display(),

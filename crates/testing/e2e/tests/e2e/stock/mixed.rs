@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use crate::harness::machine::{Cluster, Form, NODE, require_files, until};
+use crate::harness::runtime::Runtime;
 use crate::setup::components::{self, Node};
 
 /// Where `scripts/setup --tests` puts the programs of stock Kubernetes.
@@ -87,7 +88,7 @@ fn cgroup(cluster: &Cluster) -> String {
 /// An empty machine; `None` unless stock Kubernetes is [`require_files`].
 pub fn empty_machine(name: &str) -> Cluster {
     require_files(&[&format!("{STOCK}/kubelet")]);
-    Cluster::machine(name, Form::Components)
+    Cluster::machine(name, Form::Components).with_runtime(Runtime::Unset)
 }
 
 /// The same with certificates and images, where nothing runs yet.
